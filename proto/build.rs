@@ -33,7 +33,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.skip_debug([".raftmq.v1.Secret"]);
     // Log ids are ordered by term, then by index, which is the order of their fields.
     config.type_attribute(".raftmq.v1.LogId", "#[derive(PartialOrd, Ord)]");
-    // Each item of the response stream is moved many times, and a message struct takes 600 bytes.
+    // A `Message` takes 600 bytes. Boxing it makes the items of the `ReceiveMessage` response
+    // stream cheap to move.
     config.boxed(".apache.rocketmq.v2.ReceiveMessageResponse.content.message");
     tonic_prost_build::configure()
         .bytes(".")

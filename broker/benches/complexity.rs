@@ -1,5 +1,6 @@
 //! The cost of an operation must not grow with the number of consumer groups, clients or in-flight
-//! messages. Each case times the operation on a small and on a large state, and compares the two.
+//! messages. Most cases time an operation on a small and on a large state, and compare the two. The
+//! others check that expensive requests do not starve sends.
 //!
 //! Run with `make bench SUITE=limits PARTS=complexity`.
 
@@ -99,8 +100,8 @@ fn delete_group(name: &str) -> Command {
     Command::DeleteGroup(wire::DeleteGroup { name: name.to_owned() })
 }
 
-/// Asserts that the CPU time of `delete` and the following entry does not scale with the number of
-/// items that `fill` adds.
+/// Asserts that the CPU time of `delete` grows less than fourfold when `fill` adds ten times as
+/// many items. The next log entry is timed too, because later entries continue the cleanup.
 fn assert_constant_delete_cost(delete: &Command, fill: impl Fn(&mut Replica, u32)) {
     let measure = |count: u32| {
         let mut replica = Replica::new();
@@ -154,7 +155,8 @@ fn deleting_a_topic_costs_the_same_with_many_lite_topics_and_subscribers() {
     });
 }
 
-/// RocksDB sorts all deleted ranges again on the first read after each range deletion.
+/// Deleting consumer groups must not leave many range tombstones, because RocksDB sorts all of them
+/// again on the first read after each range deletion.
 #[test]
 fn deleted_consumer_groups_do_not_slow_later_entries() {
     const TOPICS: u32 = 300;
@@ -189,7 +191,8 @@ fn with_messages(count: u64) -> Replica {
     replica
 }
 
-/// Pops all messages. If `client_id` is not empty, that client owns the deliveries.
+/// Pops all messages. If `client_id` is not empty, the deliveries are tied to that client, and are
+/// released when it exits.
 fn pop_all(replica: &mut Replica, client_id: &str) {
     let count = replica.state.read().view(&replica.store).queues(TopicId(1))[0].max.get();
     let part = commands::new_messages(0, count, &(0..count).collect::<Vec<_>>());
@@ -207,7 +210,8 @@ fn with_in_flight(count: u64, client_id: &str) -> Replica {
 
 #[test]
 fn a_reset_costs_the_same_with_many_messages_in_flight() {
-    // In both replicas, the reset leaves at least as many stale deliveries as one entry frees.
+    // The deliveries that a reset discards are freed incrementally, a limited number per log entry.
+    // Both sizes reach that limit, so both replicas free equally many.
     let replicas = [1000, 20_000].map(with_messages);
     assert_constant_cost(replicas, |replica| {
         pop_all(replica, "stays");
@@ -236,7 +240,8 @@ fn client_exit_costs_the_same_with_many_messages_in_flight() {
 
 #[test]
 fn client_exit_after_a_reset_costs_the_same_with_many_deliveries() {
-    // In both replicas, the reset leaves more stale deliveries than one entry frees.
+    // The deliveries that a reset discards are freed incrementally, a limited number per log entry.
+    // Both sizes exceed that limit, so some remain when the client exits.
     assert_constant_cost([2000, 20_000].map(with_messages), |replica| {
         pop_all(replica, "leaves");
         apply(replica, [commands::reset_offset(0)]);

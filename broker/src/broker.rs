@@ -108,8 +108,8 @@ impl Broker {
         let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
         let (node, raft) = assemble(config.clone(), on_fatal, state_machine, stop.clone()).await?;
 
-        // Bind only after the data is open. An accepted connection must be served, whereas a
-        // refused client fails over to another node immediately.
+        // Bind only after the data directory is open. A client that connected earlier would wait
+        // for a response, whereas a refused client fails over to another node immediately.
         let peers = net::Listener::bind(&config.peer_listen)
             .map_err(|source| listen_error(&config.peer_listen, source))?;
         let connection_budget = ConnectionBudget::from_descriptor_limit(config.descriptors);
@@ -119,8 +119,8 @@ impl Broker {
         let http_listener = http_listener.name("http");
         let (remoting_sender, remoting_connections) = remoting::channel();
         let client = bind(&config.client_listen, tls.clone(), connection_budget.clients).await?;
-        // The client port requests a client certificate, because name servers present one when they
-        // forward a request.
+        // The client port requests a client certificate but does not require one. Name servers
+        // present one when they forward a client's request.
         let client = client.role(Role::Anonymous).route_remoting_to(remoting_sender);
         let remoting = remoting_listeners(&config, tls, &client).await?;
         let addresses = (client.local_addr(), admin.local_addr(), http_listener.local_addr());
@@ -184,8 +184,8 @@ impl Broker {
         self.http_address
     }
 
-    /// Returns how many times the state machine held the state lock for too long. Intended for
-    /// tests; only debug builds count.
+    /// Returns how many times a writer held the lock on the replicated state for too long. It is
+    /// intended for tests, and is always 0 in release builds.
     pub fn long_lock_hold_count(&self) -> u64 {
         self.node.state.long_lock_hold_count.load(Ordering::Relaxed)
     }
@@ -234,9 +234,9 @@ async fn bind(
     Ok(listener.limits(Limits { connections_max, ..Limits::default() }))
 }
 
-/// Binds the remoting ports: a regular port and a VIP channel port for each broker name. Each
-/// listener is paired with the index of its broker name and shares the connection limit of
-/// `clients`.
+/// Binds the remoting ports. Remoting clients see a broker group as `BROKER_NAME_COUNT` brokers,
+/// and each of these broker names has a regular port and a VIP channel port. Each listener is
+/// paired with the index of its broker name and shares the connection limit of `clients`.
 async fn remoting_listeners(
     config: &Config,
     tls: Option<Certificates>,
@@ -267,7 +267,7 @@ fn server() -> Server {
         .tcp_nodelay(true)
         .max_concurrent_streams(Some(STREAMS_MAX))
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
-        // Keepalives detect a client whose host has vanished, which would otherwise stay alive.
+        // Without keepalives, the connection of a client whose host has vanished would stay open.
         .http2_keepalive_interval(Some(Duration::from_secs(15)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
 }

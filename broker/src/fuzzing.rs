@@ -1,5 +1,5 @@
 //! Entry points that expose private decoders to the targets in `fuzz/`. Test builds also compile
-//! this module, so that it stays up to date.
+//! this module, so that API changes cannot break it unnoticed.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -24,8 +24,8 @@ pub fn filter(expression: &str, properties: &str) {
     }
 }
 
-/// Decodes `text` as a receipt handle and as a recall handle, both as given and with a valid
-/// checksum appended.
+/// Decodes `text` as a receipt handle and as a recall handle (which cancels a delayed message).
+/// Also tries it with a valid checksum appended, so that random input gets past the checksum test.
 pub fn handle(text: &str) {
     for text in [text.to_owned(), handle::append_checksum(text.to_owned())] {
         if let Some((receipt, issuer)) = handle::decode_with_issuer(&text) {

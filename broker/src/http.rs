@@ -1,8 +1,8 @@
 //! HTTP endpoints for Prometheus metrics and health probes. The console shares this port.
 //!
 //! - `/livez` fails when the process should be restarted.
-//! - `/readyz` fails when clients should not be routed to this node and no other node should be
-//!   stopped.
+//! - `/readyz` fails when this node is not ready to serve clients. While it fails, a rolling
+//!   restart must not stop another node.
 //! - `/startupz` fails until the node has joined its broker group.
 
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use raftmq_core::node::Node;
 struct HttpState {
     node: Node,
     metrics: PrometheusHandle,
-    /// The lock serializes scrapes, because concurrent scrapes would only take CPU time from
-    /// clients.
+    /// The cached counts of pending timers, which are expensive to compute. The lock also
+    /// serializes scrapes, so that they take little CPU time from client requests.
     timers: Arc<Mutex<TimerCache>>,
 }
 

@@ -117,7 +117,7 @@ impl SimulatedBroker {
     /// `raftmq cluster accept-loss` does.
     ///
     /// # Errors
-    /// Fails if this node is not the leader or does not list the entries as unavailable.
+    /// Fails if this node is not the leader, or has not found that the entries lack an intact copy.
     pub async fn accept_loss(&self, entries: Range<u64>) -> Result<(), Status> {
         let ranges = vec![wire::IndexRange { first_index: entries.start, next_index: entries.end }];
         losses::accept(&self.node, wire::AcceptLossRequest { ranges }).await.map(drop)

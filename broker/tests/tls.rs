@@ -48,7 +48,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     std::fs::write(path("tls.key"), node.key).unwrap();
     let (certificate, key, ca) = (path("tls.crt"), path("tls.key"), Some(path("ca.crt")));
     let tls = Tls::Files { certificate, key, ca };
-    // A second broker group, which acts as the name server of the first.
+    // This broker group also acts as the name server of the three-node group below.
     let other = Cluster::start_with(1, |config| {
         config.broker_group = "broker-b".to_owned();
         (config.tls, config.plaintext) = (tls.clone(), Some(Plaintext::Nobody));
@@ -76,7 +76,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
         assert_eq!(code(&sent.status), Code::Ok);
     }
 
-    // A remoting pop consumer is assigned the broker names of both broker groups.
+    // A remoting pop consumer is assigned queues in both broker groups.
     let mut client = TcpStream::connect(cluster.address(0)).await.unwrap();
     let consumer = json!({ "clientID": "c", "consumerDataSet": [{ "groupName": "g" }] });
     invoke(&mut client, codes::HEART_BEAT, consumer).await;
@@ -84,11 +84,12 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     let assigned = invoke(&mut client, codes::QUERY_ASSIGNMENT, assign).await;
     assert!(["broker-a.0", "broker-b.2"].iter().all(|name| assigned.contains(name)), "{assigned}");
 
-    // CLI commands that use the remoting protocol also connect over TLS.
+    // `other` rejects plaintext, but accepts remoting requests over the TLS stream that CLI
+    // commands use.
     let mut command = raftmq_transport::stream(other.address(0).to_owned()).await.unwrap();
     invoke(&mut command, codes::HEART_BEAT, json!({ "clientID": "c" })).await;
 
-    // With plaintext disabled, only metrics and probes are served without TLS.
+    // Without TLS, `other` serves only metrics and health probes.
     for (path, status) in [("/", 403), ("/v1/session", 403), ("/livez", 200), ("/metrics", 200)] {
         let response = other.http_get(0, path).await;
         assert!(response.starts_with(&format!("HTTP/1.0 {status}")), "{path}: {response}");

@@ -37,8 +37,8 @@ const PEEK_COUNT: u32 = 100;
 /// Servers inherit it.
 pub(crate) const FEATURE_LEVEL_ENV: &str = "RAFTMQ_FEATURE_LEVEL";
 
-// All servers use these ports. They differ from the defaults, which another program may have bound
-// on all addresses of the machine.
+// All servers use these ports, each on its own IP address. They differ from the defaults, which
+// another program may have bound on all addresses of the machine.
 const CLIENT_PORT: u16 = 28_081;
 const PEER_PORT: u16 = CLIENT_PORT + 1;
 const ADMIN_PORT: u16 = CLIENT_PORT + 2;
@@ -70,14 +70,15 @@ pub struct StoredMessage {
     pub value: String,
 }
 
-/// A running cluster. Brokers are indexed from 0, and a broker's node ID is its index plus 1.
+/// A running cluster. Name servers and brokers are indexed from 0, and a broker's node ID is its
+/// index plus 1.
 pub struct Cluster {
     name_servers: Vec<Node>,
     brokers: Vec<Node>,
 }
 
 /// The launch configuration of one server, and its process while it runs. The port fields hold the
-/// ports that other hosts connect to.
+/// ports that other hosts connect to, which belong to a proxy if the server is behind one.
 struct Node {
     name: String,
     args: Vec<String>,
@@ -582,14 +583,16 @@ impl Cluster {
         Ok(stored)
     }
 
-    /// Returns a group's backlog across all queues from which it has ever received. Except in lite
-    /// topics, every message from the commit offset on counts, even if it is already acknowledged.
+    /// Returns a consumer group's backlog across all queues from which it has ever received. In a
+    /// regular queue, every message from the commit offset on counts, even if it is already
+    /// acknowledged.
     pub async fn unconsumed(&self, group: &str) -> anyhow::Result<u64> {
         let request = wire::DescribeGroupRequest { name: group.into(), ..Default::default() };
         let described = self.admin().await?.describe_group(request).await?.into_inner();
         let backlog = |queue: &wire::QueueProgress| match queue.lite_topic_count {
             0 => queue.max_offset - queue.commit_offset,
-            // The progress of lite topics is aggregated and has no offsets.
+            // Lite topics (small named queues within a topic) are reported together, as message
+            // counts without offsets.
             _ => queue.ready_count + queue.inflight_count + queue.held_count,
         };
         Ok(described.progress.iter().map(backlog).sum())

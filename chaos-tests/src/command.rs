@@ -256,8 +256,8 @@ impl Runner {
                     say!("{:<42} SKIPPED  unmet requirement: {missing}", drill.name);
                     return Verdict::Pass;
                 }
-                // A random fault that had no effect may have one with the next seed. Failures and
-                // errors of the harness are never retried.
+                // Retry only an unknown verdict: a random fault that had no effect may have one
+                // with the next seed. A drill that failed or could not run is never retried.
                 for seed in suite.seed..suite.seed + ATTEMPTS_MAX {
                     if begin.elapsed() > suite.budget {
                         show_not_run(drill, seed, "time budget exhausted");

@@ -41,8 +41,8 @@ const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_secs(6);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// Sends have recovered when 80% of the sends expected in a window of this length are acknowledged.
 const THROUGHPUT_WINDOW: Duration = Duration::from_secs(3);
-/// The drain, in which consumers finish the backlog, ends after this long without progress. It
-/// exceeds every invisible time.
+/// The drain, in which the consumer finishes the backlog, ends after this long without progress.
+/// This exceeds the invisible time, so unacknowledged messages are redelivered before then.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A fault that targets broker processes.
@@ -70,8 +70,8 @@ impl Fault {
     /// Returns the time until the processes are resumed or restarted.
     fn duration(self) -> Duration {
         let seconds = match self {
-            // This exceeds the failure detection time of every cluster, so the write gap measures
-            // the failover and not the restart of the killed broker.
+            // This exceeds the failure detection time of every cluster, so the time without
+            // acknowledged sends measures the failover and not the restart of the killed broker.
             Self::KillLeader => 20,
             Self::PauseLeader => 6,
             Self::RestartLeader => 0,
@@ -100,8 +100,9 @@ impl Fault {
 /// The statistics of one cluster, keyed by fault name.
 type Rows = BTreeMap<&'static str, FaultStats>;
 
-/// Runs RaftMQ and both RocketMQ configurations, and writes the comparison table to `compare.md` in
-/// `directory`. Returns the verdict for RaftMQ and the table.
+/// Runs RaftMQ, RocketMQ with synchronous flush and replication, and RocketMQ with its defaults.
+/// Writes the comparison table to `compare.md` in `directory`, and returns it with the verdict,
+/// which fails if RaftMQ lost a message or stored one twice.
 pub async fn compare(directory: &Path, seed: u64) -> anyhow::Result<(Verdict, String)> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut faults = Vec::new();

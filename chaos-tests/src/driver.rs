@@ -2,7 +2,8 @@
 //!
 //! A driver wraps one client library and executes commands that it reads as JSON lines (see
 //! `clients/README.md`). A reader thread per driver matches responses to commands by sequence
-//! number and collects all other lines as events.
+//! number and collects the other lines as events. A driver runs any number of clients (producers
+//! and consumers), each under an ID that the test chooses.
 //!
 //! The workloads in `driver_workload` and the scenarios in `tests/clients` build on this module.
 
@@ -147,7 +148,7 @@ impl Client {
             Self::Node => &["node", "npm"],
             Self::Rust => &["cargo"],
         };
-        // A driver that is already built needs only its runtime, which is the first tool.
+        // A driver that is already built needs only the first tool, which runs it.
         let needed = if self.is_built() { &tools[..1] } else { tools };
         match needed.iter().find(|tool| !is_in_path(tool)) {
             Some(tool) => Err(format!("{tool} is not installed")),

@@ -1,7 +1,8 @@
 //! Workloads that run an official client and convert its activity into history operations.
 //!
-//! Each `Producer` and each `Consumer` runs in a separate process. A client error does not prove
-//! that a send had no effect, so every unacknowledged send has an unknown outcome.
+//! Each `Producer` and each `Consumer` runs in its own driver, a process that wraps an official
+//! client library. A client error does not prove that a send had no effect, so every unacknowledged
+//! send has an unknown outcome.
 //!
 //! A push consumer polls and acknowledges internally. Its receives are therefore recorded as
 //! invoked when the consumer started, and its acknowledgements have an unknown outcome.
@@ -26,8 +27,7 @@ use crate::history::{self, Action, ExternalOperation, MessageKind, Phase, monoto
 /// busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The client IDs of the single producer or consumer in a driver, the process that wraps a client
-/// library.
+/// The IDs by which a driver's requests and events refer to its producer or consumer.
 const PRODUCER: &str = "producer";
 const CONSUMER: &str = "consumer";
 /// The number of concurrent receive loops of a simple consumer.
@@ -37,8 +37,8 @@ const RECEIVE_BATCH_SIZE: usize = 8;
 /// The client IDs of the [`RemotingConsumers`].
 const BROADCAST: &str = "broadcast";
 const ORDERLY: [&str; 2] = ["one", "other"];
-/// The timeout for the [`RemotingConsumers`] to catch up. It exceeds the lifetime of a queue lock
-/// plus the 20 s after which a member requests the lock again.
+/// The timeout for the [`RemotingConsumers`] to catch up. An orderly consumer may have to wait for
+/// a stale queue lock to expire, and then up to 20 s until it requests the lock again.
 const READ_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// An open-loop producer: it sends at a fixed rate, without waiting for earlier acknowledgements.
@@ -264,7 +264,8 @@ fn ensure_no_duplicates(events: &[Value]) -> anyhow::Result<()> {
 /// Fails if orderly consumers skip an offset, or if two of them hold the lock of a queue at once.
 ///
 /// Two concurrent lock holders alternate, and each resumes from its own last offset. A member that
-/// regains a queue after a lost offset commit does the same, but not three times in a row.
+/// regains a queue after the other member's offset commit was lost also resumes that way, so only
+/// three such handovers in a row count as a failure.
 pub fn ensure_one_reader(events: &[Value]) -> anyhow::Result<()> {
     let mut queues: HashMap<&str, (&str, u64, u32)> = HashMap::new();
     let mut stopped_at = HashMap::new();

@@ -1,4 +1,4 @@
-//! Per-fault statistics on the messages of an official client.
+//! Per-fault statistics on the messages that an official RocketMQ client sent and received.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -29,8 +29,9 @@ pub struct FaultStats {
 
 /// Returns the statistics for each fault name.
 ///
-/// `fault_starts` lists the name and start time of each fault in order, and `end_ns` is the end of
-/// the last fault, both on the monotonic clock. `received` holds the consumer's operations.
+/// `fault_starts` lists the name and start time of each fault in order. A fault's period lasts
+/// until the next fault starts, and the last one until `end_ns`. All times are on the monotonic
+/// clock. `received` holds the consumer's operations.
 pub fn by_fault(
     fault_starts: &[(&'static str, u64)],
     end_ns: u64,

@@ -1,5 +1,5 @@
-//! Owner IDs, which are embedded in resource names so that a run can distinguish leftovers of dead
-//! processes from the resources of concurrent runs.
+//! Owner IDs, which are embedded in the names of files and other resources so that a chaos test run
+//! can distinguish leftovers of dead processes from the resources of concurrent runs.
 //!
 //! An owner ID is `<process ID>-<process start time in ticks since boot>`. The start time prevents
 //! a reused process ID from making a leftover appear to be in use.

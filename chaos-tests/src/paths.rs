@@ -33,8 +33,9 @@ pub fn scratch(name: &str) -> anyhow::Result<PathBuf> {
     Ok(directory)
 }
 
-/// Returns the path of the `raftmq` binary: `RAFTMQ_BIN` if set, otherwise the binary next to
-/// `chaos`. In tests, the first call builds the binary from this checkout.
+/// Returns the path of the `raftmq` binary: `RAFTMQ_BIN` if set, or the binary next to the current
+/// executable if that is the `chaos` tool. Otherwise, as in tests, the first call builds the binary
+/// from this checkout.
 pub fn binary() -> anyhow::Result<&'static Path> {
     static BINARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let found = BINARY.get_or_init(|| find_binary().map_err(|error| format!("{error:#}")));
@@ -56,9 +57,9 @@ fn find_binary() -> anyhow::Result<PathBuf> {
     if executable.file_name().is_some_and(|name| name == "chaos") {
         return Ok(executable.with_file_name("raftmq"));
     }
-    // A test may run alone after the broker changed, so rebuild the binary. Selecting a workspace
-    // test gives dependencies the same features as `cargo test --workspace`, which avoids
-    // recompiling them.
+    // Cargo does not rebuild `raftmq` when it runs only this crate's tests, so build it here.
+    // Adding any test target (`--test docs`) gives dependencies the same features as
+    // `cargo test --workspace`, which avoids recompiling them.
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);
     // Cargo sets these variables for the running test's crate. Inheriting them would rerun the

@@ -19,7 +19,8 @@ pub struct ProbeResult {
     pub missing: Option<String>,
 }
 
-/// Probes the network, volume (loop-mounted file system), shim and client requirements.
+/// Probes the requirements for network faults, volumes (loop-mounted file systems), the shim (a
+/// preloaded library that intercepts libc calls) and the official RocketMQ clients.
 pub fn probe() -> Vec<ProbeResult> {
     let clients = Client::GRPC.into_iter().chain(Client::REMOTING).map(Requirement::Client);
     let needs =

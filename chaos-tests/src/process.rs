@@ -35,8 +35,8 @@ impl Process {
         Ok(Self { name: name.to_owned(), child, logs: None })
     }
 
-    /// Spawns `command` and appends its output to `logs`. Its standard input stays open, with no
-    /// data, until it exits.
+    /// Spawns `command` and appends its output to `logs`. Its standard input is an empty pipe that
+    /// stays open until `wait` or `kill` is called.
     pub fn with_logs(name: &str, logs: Logs, mut command: Command) -> anyhow::Result<Self> {
         let append = |path: &Path| File::options().create(true).append(true).open(path);
         command.stdin(Stdio::piped()).stdout(append(&logs.stdout)?).stderr(append(&logs.stderr)?);
@@ -93,7 +93,8 @@ impl Process {
 
     /// Sends a signal, given by its name without the `SIG` prefix.
     pub fn signal(&self, name: &str) -> anyhow::Result<()> {
-        // The child has not been reaped, so its process ID cannot have been reused.
+        // The process ID cannot be reused until the child is reaped, so callers must not signal a
+        // process after they have seen it exit.
         let pid = self.pid().to_string();
         let status = Command::new("kill").args([&format!("-{name}"), &pid]).status()?;
         ensure!(status.success(), "failed to send {name} to {}: {status}", self.name);

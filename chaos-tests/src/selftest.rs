@@ -1,7 +1,7 @@
 //! Verifies that the harness detects bugs: each bug injected into the server must fail its drill
 //! (chaos test).
 //!
-//! This exposes a checker that passes everything. It requires a `raftmq` binary built with the
+//! This would expose a checker that never fails. It requires a `raftmq` binary built with the
 //! injected bugs (`chaos-tests/planted-bugs.sh chaos`). The table in `docs/planted-bugs.md` lists
 //! the drill and the checkers that should detect each bug. Failures of other checkers do not count,
 //! because they can occur on a busy machine without the bug.
@@ -82,7 +82,8 @@ async fn try_to_detect(
 ) -> anyhow::Result<Result<String, String>> {
     let drill = drill::find(bug.drill)
         .with_context(|| format!("bug {} refers to unknown drill {}", bug.name, bug.drill))?;
-    // Some bugs only make the group unavailable for a while, which the latency limits detect.
+    // `benchmark` enables the drill's latency limits, which detect the bugs that only make the
+    // brokers unavailable for a while.
     let drill = Drill { benchmark: true, ..drill };
     if let Some(missing) = probe::missing(drill.needs) {
         return Ok(Err(format!("unmet requirement: {missing}")));

@@ -11,7 +11,8 @@ pub(crate) trait SystemUnderTest {
     async fn create_topic_and_group(&self, topic: &str) -> anyhow::Result<()>;
     /// Waits for a leader and returns its index.
     async fn leader(&self) -> anyhow::Result<usize>;
-    /// Fails unless every broker has caught up, or nearly caught up, with the leader.
+    /// Fails unless every broker has caught up, or nearly caught up, with the leader. An
+    /// implementation may first wait for that.
     async fn ensure_caught_up(&self) -> anyhow::Result<()>;
     /// Kills several brokers at once with SIGKILL.
     fn kill(&mut self, brokers: &[usize]) -> anyhow::Result<()>;

@@ -42,7 +42,8 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
             command.args(arguments).args(["--admin", &admin, "--endpoint", &endpoint]).output();
         String::from_utf8_lossy(&output.unwrap().stdout).into_owned()
     };
-    // On a disk this small, the reserve is a quarter of the capacity.
+    // Leave 100 MiB free, which is below the reserve: a quarter of the capacity on a disk this
+    // small.
     volume.fill(100 << 20).unwrap();
     eventually("the broker to reject messages", TEST_TIMEOUT, async || {
         let report = raftmq(&["why", "not-writable", "topic"]);
@@ -58,7 +59,8 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     );
 
     let more_topics = async {
-        // The first topics still fit into the last allocated block of the log.
+        // Keep writing to the log, because the broker notices the full disk only after it has used
+        // up the space that the log has already allocated.
         for number in 0..1000 {
             let _rejected =
                 cluster.create_topics_and_groups(&[format!("{number:0100}")], &[]).await;

@@ -1,5 +1,5 @@
-//! Kills leaders under load from the official clients, and checks that applications are not
-//! affected.
+//! Kills leaders under load from the official clients, and checks that few sends fail and that no
+//! acknowledged message is lost or stored twice.
 //!
 //! The tests print how long each client was unable to send. The per-client chaos tests
 //! (`chaos list`) cover the loss of all brokers and all other guarantees.
@@ -28,8 +28,9 @@ const DOWNTIME: Duration = Duration::from_millis(1500);
 /// 10 s. A client that has isolated two of three brokers makes all attempts at the third, so
 /// killing the third would fail its sends regardless of the broker's behaviour.
 const RECOVERY_TIME: Duration = Duration::from_secs(11);
-/// The time between kills that lets remoting clients fetch a route without the leader. They poll
-/// routes every 30 s, and name servers get a membership update every 2 s.
+/// The time between kills that lets remoting clients refresh their routes. Routes list only
+/// followers if possible, so refreshed clients are not connected to the next leader to be killed.
+/// Clients poll routes every 30 s, and name servers get a membership update every 2 s.
 const ROUTE_REFRESH_TIME: Duration = Duration::from_secs(35);
 /// The time allowed for consuming the remaining messages on a busy machine.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
@@ -42,8 +43,9 @@ fn failed_sends_max(client: Client) -> usize {
         // The Rust client does not retry sends.
         Client::Rust => usize::MAX,
         Client::Node => 30,
-        // This client may still be connected to the leader. It loses an in-flight send if another
-        // thread replaces the broken connection before the connection is cleaned up.
+        // Its route may be too old to exclude the leader, so the kill can break its connection. It
+        // loses an in-flight send if another thread replaces that connection before the connection
+        // is cleaned up.
         Client::RemotingJava => 2,
         _ => 10,
     }
@@ -138,8 +140,8 @@ async fn kill_leaders(
     cluster: &mut Cluster,
     recovery_time: Duration,
 ) -> anyhow::Result<Vec<(&'static str, u64)>> {
-    // The first route may predate the leader's contact with all followers, so wait for the next
-    // one.
+    // A client's first route may list the leader, which had not reached all followers yet. Give the
+    // clients the same time to refresh it as between kills.
     tokio::time::sleep(recovery_time).await;
     let mut kills = Vec::new();
     for _ in 0..KILLS {

@@ -82,7 +82,7 @@ async fn check_retries_and_dead_letters_migrate(
     for group in ["never", "later"] {
         old_client.wait_for_events(group, 1).await?;
     }
-    // The client reports the event before it sends the message back.
+    // The driver reports a delivery before the client sends the failed message back to the broker.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for group in ["never", "later"] {
         old_client.request("stop", group, json!({})).await?;
@@ -138,8 +138,8 @@ async fn cut_over(
     send(source_client, topic, 20..40).await?;
     source_client.wait_for_events(topic, 40).await?;
 
-    // Move the consumer group. The round of the second report starts after the old consumer has
-    // stopped.
+    // Move the consumer group. Each copy round syncs the group's offsets and prints a report. Wait
+    // for two reports, because the first round may have begun before the old consumer stopped.
     source_client.request("stop", topic, json!({})).await?;
     send(source_client, topic, 40..60).await?;
     wait_for_reports(&copy, 60, 2).await?;
@@ -180,7 +180,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     old_client.request("stop", "reader", json!({})).await?;
     let retries = ["updateSubGroup", "-c", "DefaultCluster", "-g", "readers", "-r", "5"];
     old_client.request("mqadmin", "mqadmin", json!({ "args": retries })).await?;
-    // RocketMQ keeps the offsets of a deleted group.
+    // Create and delete a second group. RocketMQ keeps its offsets, which must not be migrated.
     for command in [
         "updateSubGroup -c DefaultCluster -g gone",
         "cloneGroupOffset -s readers -d gone -t orders",
@@ -237,7 +237,8 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
         "received the wrong messages"
     );
 
-    // The group has moved, and has no members when the next migration inspects it.
+    // The group has consumed further on RaftMQ. Another migration must not rewind it to its
+    // RocketMQ offsets, even while the group has no members.
     new_client.request("stop", "reader", json!({})).await?;
     eventually("the final offsets of the group", COPY_TIMEOUT, async || {
         let unconsumed = new.unconsumed("readers").await?;

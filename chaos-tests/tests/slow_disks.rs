@@ -63,14 +63,15 @@ async fn leadership_moves_away_from_the_only_slow_disk() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Building a snapshot takes longer than retention waits for one before it deletes segments.
+/// Retention needs a snapshot before it can delete log segments, and waits 10 s for one. It must
+/// still make progress if every snapshot takes longer.
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_advances_although_every_snapshot_takes_12_s() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
     let options =
         ["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=1000"];
     let mut group = SlowDiskGroup::start("slow-snapshots", 1, &options).await?;
-    // Each snapshot writes its `MANIFEST` file once.
+    // Each snapshot flushes its `MANIFEST` file once, so this delays each snapshot by 12 s.
     let manifest = "snapshots/building/MANIFEST";
     group.inject_faults(0, manifest, Settings { sync_delay_ms: 12_000, ..Settings::default() })?;
     group.write("t").await?;
@@ -111,7 +112,7 @@ async fn old_messages_on_a_slow_disk_do_not_block_other_clients() -> anyhow::Res
     let mut rounds = 0..20;
     let baseline = max_startup_time(&options, || rounds.next().is_some()).await?;
     let consumer = Arc::new(Consumer::start(ConsumerOptions::new(brokers, "t", "g")).await?);
-    // Each receive reads from the disk for 3.2 s.
+    // Each receive reads 16 messages from the disk at 200 ms each, which takes 3.2 s.
     let wait = Duration::from_secs(10);
     let sixteen = ReceiveOptions { count_max: 16, wait, ..ReceiveOptions::default() };
     let receive = |_| {

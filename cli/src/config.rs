@@ -108,8 +108,9 @@ impl fmt::Debug for SecretString {
     }
 }
 
-/// Declares the settings struct of a server from a table in the format of
-/// `raftmq_broker::broker_settings!`. The `=>` parts name fields of the `Config` that is in scope.
+/// Declares the settings struct of a server from a table with rows of the form `key("VALUE NAME"):
+/// type, "help" => field;`. The optional `=>` part names the field that stores the setting in the
+/// server's `Config` type, which must be in scope.
 macro_rules! declare_settings {
     ($name:ident; $(
         $(#[$($attribute:tt)+])*
@@ -151,7 +152,7 @@ macro_rules! declare_settings {
                 }
             }
 
-            /// Appends the default of the setting `key` to `text`, unless `text` describes it.
+            /// Appends `[default: ...]` for the setting `key` to `text`, unless `text` has one.
             fn help(key: &str, text: &str) -> String {
                 use $crate::config::Fields;
                 static DEFAULTS: std::sync::LazyLock<Fields> = std::sync::LazyLock::new(|| {
@@ -168,7 +169,8 @@ macro_rules! declare_settings {
 }
 use declare_settings;
 
-/// The value of a setting as the user writes it, which a server's `Config` stores as a `Field`.
+/// Converts between a setting as the user writes it (`Self`) and as a server's `Config` stores it
+/// (`Field`).
 trait SettingValue<Field>: Sized {
     fn to_field(&self) -> Field;
 

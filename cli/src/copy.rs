@@ -2,11 +2,12 @@
 //! and `raftmq mirror`.
 //!
 //! Both clusters are accessed through the remoting protocol. Each source queue is copied in order
-//! into one target queue. Every copy records its source queue and offset in a property, so a
-//! restarted command resumes after the last copied message.
+//! into one target queue. Every copied message records its source queue and offset in a property,
+//! so a restarted command resumes after the last copied message.
 //!
 //! - `queue` has the loop that copies a queue, and `offset_sync` translates consumer offsets.
-//! - `metadata`, `remote_queue` and `retries` handle topics, consumer groups and their progress.
+//! - `metadata` copies topics and consumer groups, `remote_queue` accesses the offsets of a queue,
+//!   and `retries` moves the retry messages of a group that has switched clusters.
 //! - `migrate` copies in one direction, and `mirror` in both.
 //!
 //! One task per queue copies messages and retries after errors. The caller's task periodically
@@ -31,7 +32,7 @@ use crate::exit::Failure;
 /// The delay before the copy of a queue resumes after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns a usage error if both clients reach the same cluster, which cannot be copied onto
+/// Returns a usage error if `from` and `to` are the same cluster, which cannot be copied onto
 /// itself.
 async fn check_distinct(from: &Cluster, to: &Cluster) -> Result<(), Failure> {
     let (from, to) = tokio::try_join!(from.masters(), to.masters())?;

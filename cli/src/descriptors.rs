@@ -2,14 +2,15 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The recommended number of descriptors per server. With fewer, a server accepts fewer client
-/// connections than usual.
+/// The recommended number of descriptors per server. A lower limit causes a warning, because a
+/// server derives its maximum number of connections from the limit.
 const RECOMMENDED_PER_SERVER: usize = 1 << 14;
-/// The value in `<sys/syslimits.h>` of macOS.
+/// The fallback soft limit for macOS, as defined in its `<sys/syslimits.h>`.
 const OPEN_MAX: u64 = 10_240;
 
-/// Raises the soft limit to the hard limit, and returns the share of each of the `servers` in this
-/// process. The usual soft limit of 1024 exists only for programs that use `select`.
+/// Raises the soft limit to the hard limit, and divides it among the `servers` (brokers and name
+/// servers) in this process. Returns the number of descriptors per server. The usual soft limit of
+/// 1024 exists only for programs that use `select`.
 pub fn raise_limit(servers: usize) -> usize {
     let hard = getrlimit(Resource::Nofile).maximum;
     let set = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum: hard });

@@ -6,7 +6,7 @@
 //! - `health` reports every problem of a cluster.
 //! - `lag`, `not_writable` and `slow` each report the most likely cause of one symptom. Their
 //!   checks run in order of priority, and the first match wins.
-//! - `liveness` detects broker groups that are entirely down, for both kinds of diagnosis.
+//! - `liveness` detects broker groups that are entirely down. Both commands use it.
 
 mod collector;
 pub mod health;

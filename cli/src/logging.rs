@@ -2,7 +2,8 @@
 //!
 //! Servers log through two bounded queues with dedicated writer threads, so that a stalled log
 //! collector does not block request handling. One queue is lossless and holds audit and fatal
-//! lines. The other drops lines when it is full. All other commands write synchronously.
+//! lines. The other drops lines when it is full. CLI commands that are not servers write
+//! synchronously.
 
 use std::io::{IsTerminal, Write};
 use std::os::unix::process::CommandExt;
@@ -104,8 +105,8 @@ pub fn queued_stderr() -> BoxMakeWriter {
 /// Whether this process has received a shutdown signal.
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
-/// Records a shutdown signal. From then on, the errors that a shutdown causes are not logged, and a
-/// corrupt state store does not restart the process.
+/// Records a shutdown signal. From then on, openraft's errors about having stopped are not logged,
+/// and a corrupt state store does not restart the process.
 pub fn begin_shutdown() {
     IS_STOPPING.store(true, Ordering::Relaxed);
 }
@@ -172,7 +173,7 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
 }
 
 /// Enables the audit log, overriding any `audit` directive in `filter`. Servers write the audit log
-/// at every log level.
+/// regardless of the configured log level.
 fn with_audit(filter: EnvFilter) -> EnvFilter {
     filter.add_directive("audit=info".parse().expect("the directive is valid"))
 }

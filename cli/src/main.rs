@@ -5,7 +5,8 @@
 //! signal, log through background threads, and abort on a panic.
 //!
 //! - `commands` and `bench` implement the subcommands.
-//! - `backup`, `copy` and `diagnose` are the engines behind the larger commands.
+//! - `backup` has the logic of the `backup` command, `copy` that of `migrate` and `mirror`, and
+//!   `diagnose` that of `doctor` and `why`.
 //! - `config` merges flags, environment variables and the TOML file into a server configuration.
 //! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
 //!   to standard error.

@@ -1,4 +1,4 @@
-//! Queries the status of broker groups and summarizes consumer lag, for commands and diagnoses.
+//! Queries the status of broker groups and summarizes consumer lag.
 
 use std::collections::BTreeMap;
 
@@ -85,8 +85,8 @@ pub async fn status_of_all_groups(
     Ok((broker_groups, listed))
 }
 
-/// Returns the leader's status, or `None` if no reachable node is the leader or a quorum is
-/// unreachable.
+/// Returns the leader's status, or `None` if no reachable node is the leader or `has_quorum` is
+/// false.
 pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusResponse> {
     if !has_quorum(broker_group) {
         return None;
@@ -94,7 +94,8 @@ pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusRespons
     statuses(broker_group).filter(|status| status.role == "leader").max_by_key(|status| status.term)
 }
 
-/// Returns whether enough nodes are reachable to elect a leader.
+/// Returns whether the number of reachable nodes, including non-voters, exceeds half the number of
+/// voters.
 pub fn has_quorum(broker_group: &ClusterStatusResponse) -> bool {
     statuses(broker_group).count() * 2 > broker_group.voter_count as usize
 }
@@ -127,15 +128,14 @@ pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
 /// The messages that a consumer group has not consumed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LagView {
-    /// The sum of the ready, in-flight and deferred (skipped for now, to be delivered later)
-    /// messages.
+    /// The sum of `ready_count`, `inflight_count` and `held_count`.
     pub lag_count: u64,
     pub ready_count: u64,
     pub inflight_count: u64,
     /// The in-flight messages that have been delivered more than once.
     pub retry_count: u64,
-    /// The messages deferred behind an earlier message of their message group, or for another
-    /// consumer's filter.
+    /// The deferred messages: those that were skipped for now, because an earlier message of their
+    /// message group is unconsumed or because they match only another consumer's filter.
     pub held_count: u64,
     /// The age of the oldest unconsumed message, in milliseconds.
     pub lag_ms: u64,

@@ -56,7 +56,8 @@ pub struct Admin {
     start_index: Arc<AtomicUsize>,
     timeout: Duration,
     credentials: Option<Credentials>,
-    /// The broker group that requests target, or `None` for the group of the responding node.
+    /// The broker group that requests target, or `None` if none is selected. An empty name selects
+    /// the group of the responding node.
     broker_group: Option<String>,
 }
 
@@ -117,8 +118,8 @@ impl Admin {
         Self { broker_group: Some(name.into()), ..self.clone() }
     }
 
-    /// Returns a client that targets a broker group as named by [`Self::query_all`]. An empty name
-    /// keeps the current target.
+    /// Returns a client that targets the broker group `name` from a result of `query_all`. That
+    /// name may be empty, which keeps the current target.
     pub fn for_listed_group(&self, name: &str) -> Self {
         if name.is_empty() { self.clone() } else { self.for_broker_group(name) }
     }
@@ -244,8 +245,8 @@ impl Admin {
     pub async fn broker_groups(&self) -> Vec<BrokerGroup> {
         let request = ListBrokerGroupsRequest {};
         let listed = self.call(request, AdminClient::list_broker_groups).await;
-        // Ignore errors, because the request that needs the list will fail too and report the
-        // cause.
+        // Ignore errors. The caller then sends its request to a single group, which usually fails
+        // for the same reason and reports it.
         let broker_groups = listed.map_or_else(|_| Vec::new(), |listed| listed.groups);
         if broker_groups.len() > 1 { broker_groups } else { Vec::new() }
     }
@@ -259,9 +260,9 @@ impl Admin {
         }
     }
 
-    /// Sends a query to every broker group, and returns each response with the group's name, which
-    /// is empty if there is only one group. Omits groups that fail or do not have the requested
-    /// resource.
+    /// Sends a query to every broker group, or only to the selected one. Returns each response with
+    /// the group's name, which is empty if only one group was queried. Omits groups that fail or do
+    /// not have the requested resource.
     ///
     /// # Errors
     /// Returns an error if no broker group responds successfully.
@@ -273,8 +274,8 @@ impl Admin {
         collect_results(self.fan_out(request, call).await, false)
     }
 
-    /// Sends a change to every broker group, and requires each group that has the resource to apply
-    /// it.
+    /// Sends a change to every broker group, or only to the selected one, and requires each group
+    /// that has the resource to apply it.
     ///
     /// # Errors
     /// Returns an error if no broker group has the resource, or if any group fails. Other groups
@@ -367,8 +368,9 @@ impl AdminError {
 }
 
 /// Checks that the node responds, and returns the cause otherwise. A hung process still accepts
-/// connections and could execute a request much later. The probe therefore uses an RPC that admin
-/// ports do not implement, and accepts any response.
+/// connections and could execute a request much later, so a request that was sent to it cannot be
+/// retried elsewhere. The probe has no effect, because it uses an RPC that admin ports do not
+/// implement. Any response counts as success.
 async fn probe_liveness(channel: Channel, timeout: Duration) -> Result<(), String> {
     let mut client = NameServerClient::new(channel);
     match tokio::time::timeout(timeout, client.list_routes(ListRoutesRequest {})).await {

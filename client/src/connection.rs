@@ -22,9 +22,9 @@ use super::message::resource;
 use super::session::{Session, SessionTarget, TransactionCheck};
 use super::{Route, RpcError};
 
-/// The connect timeout. A dead host never responds, while an intercontinental connection takes half
-/// a second. The kernel retransmits a lost SYN only after one second, so a new attempt is no
-/// slower.
+/// The connect timeout. It is short because a dead host never responds, but allows for an
+/// intercontinental connection (half a second). Waiting longer would not help with a lost SYN: the
+/// kernel retransmits it only after one second, so a new attempt is just as fast.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval of HTTP/2 pings. A dead server is detected within this interval plus
 /// `KEEPALIVE_TIMEOUT`.
@@ -33,7 +33,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The HTTP/2 flow-control window of a stream, which is large enough for a full batch.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// The maximum size of a response, which must fit a message with a 4 MiB body or a large route.
+/// The maximum size of a response or request. It must hold a message with a 4 MiB body, or a large
+/// route.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The time for which a server is avoided after it failed to respond.
 const SUSPECT_DURATION: Duration = Duration::from_secs(2);
@@ -112,8 +113,8 @@ impl Connection {
             endpoints: raftmq_proto::route::endpoints(&self.0.address),
         };
         let mut client = self.0.client.clone();
-        // Bypass `call`, because a broker that serves routes may still hang on sends and must
-        // remain suspect.
+        // Bypass `call`, which would clear the suspect mark: a broker that serves routes may still
+        // hang on sends.
         let pending = client.query_route(self.request(request));
         let response = await_response(&self.0.address, RPC, self.0.timeout, pending).await?;
         RpcError::check(&self.0.address, RPC, response.status)?;
@@ -298,8 +299,8 @@ impl Connection {
         let response =
             self.call(RPC, Client::forward_message_to_dead_letter_queue, request).await?;
         let mut status = response.status;
-        // For an expired delivery, RaftMQ returns OK with a different message, because push
-        // consumers would retry an error forever.
+        // For an expired delivery, RaftMQ returns the code OK with a status text other than "OK",
+        // because push consumers would retry an error forever.
         if let Some(status) = &mut status
             && status.code() == Code::Ok
             && status.message != "OK"

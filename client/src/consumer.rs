@@ -23,7 +23,8 @@ use super::{Delivery, REQUEST_TIMEOUT, Route, RpcError};
 const BATCH_MAX: i32 = 32;
 /// The long-polling time per broker group when polling several groups round-robin.
 const ROUND_ROBIN_WAIT: Duration = Duration::from_millis(100);
-/// The minimum long-polling time that a server may apply, even if the request specifies less.
+/// The time for which an Apache RocketMQ server may hold a long poll even if the request specifies
+/// less. The request timeout must allow for it.
 const SERVER_WAIT_MIN: Duration = Duration::from_secs(5);
 
 /// The configuration of a [`Consumer`].
@@ -123,7 +124,7 @@ impl ConsumerOptions {
 pub struct ReceiveOptions {
     /// The maximum number of messages, from 1 to 32.
     pub count_max: u32,
-    /// The long-polling timeout. Servers may clamp it to between 5 s and 20 s.
+    /// The long-polling timeout. Servers cap it at 20 s, and Apache RocketMQ may raise it to 5 s.
     pub wait: Duration,
     /// The time for which received messages stay invisible to other consumers, from 10 s to 12 h.
     /// It is ignored with [`ConsumerOptions::auto_renew`].
@@ -181,8 +182,8 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Subscribes to the lite topics in every broker group, because each group stores different
-    /// messages. Any node accepts the subscription for its whole group.
+    /// Subscribes to the lite topics in every broker group, because each broker group stores
+    /// different messages. Any node accepts the subscription for its whole broker group.
     async fn subscribe_lite(&self) -> Result<(), RpcError> {
         let lite_topics = self.options.lite_topics.clone();
         let request = self.options.lite_request(LiteSubscriptionAction::CompleteAdd, lite_topics);
@@ -204,7 +205,8 @@ impl Consumer {
     /// Receives messages from one broker. Successive calls use the queues round-robin.
     ///
     /// # Errors
-    /// Returns the [`RpcError`] of the selected broker. The next call selects another broker.
+    /// Returns the [`RpcError`] of the selected broker. If that broker did not respond, later calls
+    /// avoid it for a while.
     ///
     /// # Cancel safety
     /// If the future is dropped, messages may stay invisible until their invisible duration
@@ -213,8 +215,9 @@ impl Consumer {
         self.receive_via_route(&self.pool.route.current(), options).await
     }
 
-    /// Receives messages like [`Consumer::receive`], but polls multiple broker groups round-robin,
-    /// and waits at most 100 ms for each.
+    /// Receives messages like [`Consumer::receive`]. If the topic spans several broker groups, each
+    /// call polls the next one with a long-polling timeout of at most 100 ms, so that an idle
+    /// broker group does not delay the messages of the others.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -242,7 +245,8 @@ impl Consumer {
         let mut queue = &route.queues[sequence % route.queues.len()];
         let (position, connection) = self.pool.pick(route, queue.broker)?;
         if position != queue.broker {
-            // The queue's broker recently failed to respond, so use a queue of its substitute.
+            // The queue's broker recently failed to respond, so the pool picked another broker. Use
+            // one of that broker's queues.
             queue = route.queues.iter().find(|other| other.broker == position).unwrap_or(queue);
         }
         let broker_name = route.brokers[position].name.clone();

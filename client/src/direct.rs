@@ -1,9 +1,8 @@
 //! Clients that make exactly one attempt per call, for tests that record every attempt.
 //!
 //! They connect to a fixed list of brokers without querying a route, and leave retries to the
-//! caller. A request goes to the current broker. If that broker does not respond, or the outcome is
-//! unknown, the next request goes to the next broker. Every request fails with the [`RpcError`] of
-//! its one attempt.
+//! caller. Requests go to the same broker until it does not respond or the outcome of a request is
+//! unknown, and then to the next broker. A failed call returns the [`RpcError`] of its one attempt.
 //!
 //! A background task per broker keeps a telemetry session open, and requests do not wait for it.
 //! Dropping a client disconnects it without notifying the brokers, as a crash would.

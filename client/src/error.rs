@@ -26,7 +26,7 @@ pub enum RpcError {
         /// The root cause, as text.
         cause: String,
     },
-    /// The request was sent, but no response arrived within the timeout.
+    /// No response arrived within the timeout. The server may have received the request.
     #[error("{address} did not respond to {rpc} within {timeout:?}")]
     Timeout {
         /// The server, as `host:port`.
@@ -58,7 +58,7 @@ pub enum RpcError {
         /// The status message of the response.
         message: String,
     },
-    /// The response violates the protocol.
+    /// The response violates the protocol, or the server does not implement the RPC.
     #[error("{address} sent an invalid response to {rpc}: {problem}")]
     Malformed {
         /// The server, as `host:port`.

@@ -11,8 +11,8 @@ use tonic::metadata::AsciiMetadataValue;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The value of `x-mq-language`, which servers also use in metrics. Apache's servers reject unknown
-/// languages. `RUST` is not used, because the official Rust client, unlike this client, cannot
-/// receive 4 MiB messages.
+/// languages. `RUST` is not used, because RaftMQ would then withhold messages larger than 4 MiB,
+/// which the official Rust client cannot receive.
 const LANGUAGE: &str = "OTHER";
 
 /// The identity of one client instance. Servers key all state about the client by its ID.
@@ -24,7 +24,8 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Generates a client ID in the format of the official clients: `host@pid@index@start`.
+    /// Generates a client ID in the format of the official clients, `host@pid@index@start`, but
+    /// with a random value in place of the start time.
     pub(crate) fn generate() -> Self {
         static INDEX: AtomicU32 = AtomicU32::new(0);
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();

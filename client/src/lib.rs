@@ -16,7 +16,8 @@
 //! [`probe`] sends diagnostic requests, and [`remoting`] implements RocketMQ's remoting protocol.
 //!
 //! Compression, local message caches and push consumers are not supported. Only the [`direct`]
-//! clients support transactions and attempt IDs.
+//! clients support transactions and attempt IDs, with which a retried receive can return the same
+//! deliveries.
 //!
 //! # Examples
 //!
@@ -126,7 +127,8 @@ use raftmq_transport::{Plaintext, TlsError, init_operator_tls};
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the credentials with which this process signs requests: `RAFTMQ_ACCESS_KEY` and
-/// `RAFTMQ_SECRET_KEY` if both are set, or else `RAFTMQ_FIRST_USER` from a broker's environment.
+/// `RAFTMQ_SECRET_KEY` if both are set, or else `RAFTMQ_FIRST_USER`, the variable from which a
+/// broker creates its first user. That variable holds the credentials, or `@` and a file path.
 pub fn credentials() -> Option<Credentials> {
     let keys = env::var("RAFTMQ_ACCESS_KEY").ok().zip(env::var("RAFTMQ_SECRET_KEY").ok());
     if let Some((access_key, secret_key)) = keys {

@@ -73,7 +73,7 @@ impl OutgoingMessage {
     }
 
     /// Returns the message type. Like the official clients, it reports one type even if several
-    /// apply; servers go by the properties.
+    /// apply. Servers derive the type from fields such as `message_group` instead.
     fn message_type(&self) -> MessageType {
         if self.message_group.is_some() {
             MessageType::Fifo
@@ -92,8 +92,8 @@ impl OutgoingMessage {
 /// A received message, with the receipt handle needed to acknowledge it.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    /// The ID that the producer assigned. It has the version 1 format if the producer was a 5.x
-    /// client.
+    /// The ID that the producer assigned. It is a string because only 5.x clients use the format of
+    /// `MessageId`.
     pub message_id: String,
     /// The topic to which the message was sent.
     pub topic: String,

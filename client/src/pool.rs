@@ -37,11 +37,11 @@ pub(crate) struct ConnectionPool {
 }
 
 impl ConnectionPool {
-    /// Queries the route of `topic`, and opens a session with the first broker that responds.
+    /// Queries the route of `topic`, and opens a telemetry session with the first broker that
+    /// responds.
     ///
     /// # Errors
-    /// Returns an [`RpcError`] if the route query fails or no session can be opened; see
-    /// [`call_with_failover`].
+    /// Returns an [`RpcError`] if the route query fails or no session can be opened.
     pub(crate) async fn start(
         endpoints: &[String],
         topic: &str,
@@ -84,8 +84,8 @@ impl ConnectionPool {
     }
 
     /// Returns the position and connection of the first broker that is not suspect, searching the
-    /// route from `start` and wrapping around. Falls back to the broker at `start` if all are
-    /// suspect.
+    /// route from `start` and wrapping around. A broker is suspect if it recently failed to
+    /// respond. Falls back to the broker at `start` if all are suspect.
     pub(crate) fn pick(
         &self,
         route: &Route,

@@ -40,8 +40,8 @@ pub async fn round_trip(address: &str) -> Result<Duration, RpcError> {
     Ok(elapsed)
 }
 
-/// Returns the time of a name server or broker from the `date` header of a response, such as
-/// `Fri, 01 Jan 2021 00:00:00 GMT`. Rejections also have this header, so no authentication is
+/// Returns the current time on a name server or broker, such as `Fri, 01 Jan 2021 00:00:00 GMT`,
+/// from the `date` header of a response. Rejections also have this header, so no authentication is
 /// needed.
 pub async fn date(address: &str) -> Option<String> {
     let mut server = MessagingServiceClient::new(channel(address).ok()?);

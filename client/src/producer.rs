@@ -13,8 +13,8 @@ use super::{MessageId, Outcome, OutgoingMessage, REQUEST_TIMEOUT, Route, RpcErro
 
 /// The maximum number of attempts if the server's settings do not specify one.
 const ATTEMPTS_DEFAULT: usize = 3;
-/// The initial backoff before a send retries a broker that already failed. It doubles with each
-/// round.
+/// The initial backoff before a send retries a broker that already failed. It doubles each time all
+/// brokers have been tried, or with each attempt if the send is throttled.
 const RETRY_BACKOFF: Duration = Duration::from_millis(10);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -122,7 +122,7 @@ impl Producer {
     /// If the future is dropped, the message may or may not be stored.
     pub async fn send(&self, message: &OutgoingMessage) -> Result<SendReceipt, SendError> {
         let mut receipts = self.send_batch(std::slice::from_ref(message)).await?;
-        // The connection verified that the response has one result per message.
+        // `Connection::send` fails unless the response has one result per message.
         Ok(receipts.swap_remove(0))
     }
 
@@ -210,7 +210,7 @@ impl Producer {
     }
 
     /// Selects the target of an attempt. Sends use the queues round-robin, and each retry moves to
-    /// the next broker.
+    /// the next broker. Brokers that recently did not respond are skipped if possible.
     fn target(
         &self,
         route: &Route,

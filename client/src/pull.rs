@@ -1,5 +1,5 @@
-//! Pull consumption: reads a queue from an offset that the caller tracks, without in-flight state
-//! or acknowledgements.
+//! Pull consumption: reads a queue from an offset that the caller tracks. Pulled messages stay
+//! visible to other consumers and are not acknowledged.
 
 use std::time::Duration;
 
@@ -26,15 +26,15 @@ pub struct PullOptions {
 /// The result of one pull request.
 #[derive(Clone, Debug)]
 pub struct Pulled {
-    /// The messages, which have no receipt handle and no attempt number. It is empty if the long
-    /// poll timed out.
+    /// The messages, or none if the long poll timed out. They have no receipt handle and no attempt
+    /// number.
     pub deliveries: Vec<Delivery>,
     /// The offset to resume from.
     pub next_offset: u64,
 }
 
 impl ConsumerOptions {
-    /// Returns a queue of the topic, without a broker.
+    /// Returns the `MessageQueue` for queue `id` of the topic, with its `broker` field unset.
     pub(crate) fn queue(&self, id: u32) -> MessageQueue {
         let id = i32::try_from(id).unwrap_or(i32::MAX);
         MessageQueue { topic: Some(resource(&self.topic)), id, ..MessageQueue::default() }
@@ -57,8 +57,8 @@ impl Consumer {
     /// consumer group's offset is neither used nor changed.
     ///
     /// # Errors
-    /// Returns an [`RpcError`] if no broker in the route responds, or if the offset is out of
-    /// range.
+    /// Returns an [`RpcError`] if no broker in the route responds, or if a broker rejects the
+    /// request, for example because the offset is out of range.
     ///
     /// # Cancel safety
     /// This method is cancel safe, because a pull has no side effects.

@@ -114,7 +114,9 @@ struct Clusters {
 /// Builds a send request for `queue`. The caller adds the message-specific fields: system flag
 /// (`f`), born timestamp (`g`), flag (`h`), properties (`i`) and batch flag (`m`).
 ///
-/// The fields have one-letter names; see `raftmq_proto::remoting::codes::SEND_MESSAGE_V2`.
+/// This function sets the producer group (`a`), topic (`b`), template topic for auto-creation and
+/// its queue count (`c`, `d`), queue id (`e`), retry count (`j`), unit mode (`k`) and broker name
+/// (`n`).
 pub fn send(code: i32, producer_group: &str, topic: &str, queue: &Queue) -> Frame {
     Frame::request(code)
         .with("a", producer_group)
@@ -182,7 +184,7 @@ impl Cluster {
         result
     }
 
-    /// Returns all broker names, sorted.
+    /// Returns the sorted names of all brokers for which the address of a master is known.
     pub async fn brokers(&self) -> Result<Vec<String>, RemotingError> {
         self.cache_masters(self.clusters().await?.broker_addr_table.into_values());
         let mut names: Vec<_> = self.brokers.lock().keys().cloned().collect();
@@ -414,7 +416,7 @@ mod tests {
         assert!(matches!(refused, Ok(Err(RemotingError::Transport { .. }))));
     }
 
-    /// Otherwise the server would complete a large message with the bytes of later requests.
+    /// On a reused connection, the server would read later requests as the rest of the partial one.
     #[tokio::test]
     async fn connection_is_not_reused_after_a_partial_write() {
         let listener = bind().await;
@@ -442,7 +444,7 @@ mod tests {
         result.unwrap();
     }
 
-    /// Otherwise the first request after a server restart would wait for its timeout.
+    /// On a reused connection, the first request after a server restart would fail.
     #[tokio::test]
     async fn connection_closed_by_the_server_is_not_reused() {
         let listener = bind().await;

@@ -8,16 +8,17 @@ use raftmq_proto::v2::{MessageQueue, Permission};
 /// The queues of one topic, in the order that the server returned.
 #[derive(Clone, Debug)]
 pub struct Route {
-    /// The queues, of which there is at least one.
+    /// The queues. A route query fails rather than return a route without queues.
     pub queues: Vec<Queue>,
-    /// The distinct brokers in order of first appearance, which puts a broker group's leader first.
+    /// The distinct brokers in order of first appearance. Servers list a broker group's leader
+    /// before its followers, unless they omit it.
     pub brokers: Vec<Broker>,
 }
 
 /// A queue that a producer or consumer can address.
 #[derive(Clone, Debug)]
 pub struct Queue {
-    /// The queue ID, which servers treat as a hint.
+    /// The queue ID. It selects the queue of a pull, but not of a send or a receive.
     pub id: i32,
     /// The index of the queue's broker in [`Route::brokers`].
     pub broker: usize,
@@ -68,7 +69,8 @@ impl Queue {
     }
 }
 
-/// Returns the queue's broker if it has an address and the ID 0. Clients ignore all other brokers.
+/// Returns the queue's broker if it has an address and the ID 0, which marks a master in RocketMQ.
+/// The official clients also ignore brokers with other IDs.
 fn usable_broker(queue: &MessageQueue) -> Option<Broker> {
     let broker = queue.broker.as_ref()?;
     let address = broker.endpoints.as_ref()?.addresses.first()?;

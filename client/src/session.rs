@@ -3,8 +3,8 @@
 //! [`Session::is_alive`] reports whether the stream is open. If the broker closes the stream or
 //! requests a reconnect, the client opens a new session before its next request.
 //!
-//! Transaction checks are passed to the client if it has a queue for them. Message verification is
-//! not supported.
+//! Transaction checks are passed to the client if it provides a channel for them. The broker's
+//! requests to verify a message or print a stack trace are answered with `NotImplemented`.
 
 use std::time::Duration;
 
@@ -39,13 +39,13 @@ pub(crate) struct Session {
     task: JoinHandle<()>,
 }
 
-/// The broker with which a session is opened, and the state that the session needs to serve it.
+/// The broker to open a session with, and the client state that the session needs.
 pub(crate) struct SessionTarget {
     pub(crate) address: String,
     pub(crate) identity: Identity,
     pub(crate) client: MessagingServiceClient<Channel>,
     pub(crate) timeout: Duration,
-    /// The queue for transaction checks, or `None` to ignore them.
+    /// The channel for transaction checks, or `None` to ignore them.
     pub(crate) checks: Option<mpsc::Sender<TransactionCheck>>,
 }
 
@@ -71,8 +71,8 @@ impl Drop for Session {
     }
 }
 
-/// Returns the status code from RaftMQ's trailer. Apache's brokers send no specific code, so the
-/// default is `BadRequest`.
+/// Returns the reason for rejected settings, which RaftMQ brokers send in a gRPC trailer. Apache
+/// RocketMQ brokers send no such trailer, so the default is `BadRequest`.
 fn rejection_code(status: &tonic::Status) -> Code {
     let code = header(status.metadata(), CODE_TRAILER).parse::<i32>().ok();
     code.and_then(|code| Code::try_from(code).ok()).unwrap_or(Code::BadRequest)
@@ -173,7 +173,7 @@ impl SessionTarget {
                 let _sent = responses.try_send(TelemetryCommand { status, command: None });
             }
             Some(Command::RecoverOrphanedTransactionCommand(check)) => {
-                // If the queue is full, the check is dropped. The broker will repeat it.
+                // If the channel is full, the check is dropped. The broker will repeat it.
                 if let Some(checks) = &self.checks {
                     let _sent = checks.try_send(check.clone());
                 }

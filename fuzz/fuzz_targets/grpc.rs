@@ -1,5 +1,6 @@
-//! Fuzzes gRPC client and admin requests, including the limit checks that precede decoding. Input
-//! that starts with `?`, which no protobuf message does, is also treated as a console request.
+//! Fuzzes gRPC client and admin requests, including their `authorization` header and the limit
+//! checks that precede decoding. Input that starts with `?`, which no protobuf message does, is
+//! also treated as a request to the web console's JSON API.
 #![no_main]
 
 use bytes::Bytes;

@@ -1,5 +1,5 @@
-//! Fuzzes messages between servers: Raft RPCs, log frames and their commands, forwarded requests,
-//! and route registrations.
+//! Fuzzes messages between servers: Raft RPCs, log frames and their commands, client requests that
+//! one node forwards to another, and route registrations with a name server.
 #![no_main]
 
 use std::time::{Duration, Instant};
@@ -15,7 +15,8 @@ use raftmq_proto::{raftmq, remoting};
 use raftmq_raft_store::commit_log::format;
 use raftmq_state::command;
 
-/// Registers a route with a name server, and queries its first topic through both protocols.
+/// Registers a route with a name server, and builds the remoting and gRPC responses for its first
+/// topic.
 fn register(request: raftmq::RegisterRequest) -> Option<()> {
     let route = request.route?;
     let name = route.topics.first().map(|topic| topic.name.clone()).unwrap_or_default();

@@ -6,10 +6,11 @@ use raftmq_proto::v2::Code;
 use raftmq_transport::{AdmissionError, ConnectionInfo, RequestBudget, RequestPermit, Role};
 use tonic::Status;
 
-/// The total bytes of requests that are being received or forwarded. Brokers and other peers each
-/// have a separate budget of this size.
+/// The total bytes of requests that are being received or forwarded. Callers that are trusted as
+/// brokers share one budget of this size, and all other callers share another.
 const BYTES_MAX: usize = 48 << 20;
-/// The request bytes allowed per connection: one maximum-size registration plus some headroom.
+/// The request bytes allowed per connection: one maximum-size broker registration plus some
+/// headroom.
 const CONNECTION_BYTES_MAX: usize = 20 << 20;
 /// Extra bytes above the total and per-connection limits, reserved for small requests.
 const SMALL_REQUEST_RESERVE_BYTES: usize = 16 << 20;

@@ -6,7 +6,8 @@
 //!
 //! [`NameServer`] serves gRPC and the RocketMQ remoting protocol. It handles route queries from the
 //! in-memory [`route_table::RouteTable`] and forwards other gRPC client requests to a broker. All
-//! Tokio tasks share the table behind a read-write lock.
+//! Tokio tasks share the table behind a read-write lock. A broker group is one Raft group of
+//! brokers.
 //!
 //! # Invariants
 //!

@@ -1,5 +1,5 @@
-//! Memory budget for responses that clients have not read yet. Responses are accounted like
-//! requests, so a client that never reads cannot starve other clients.
+//! Memory budget for responses that clients have not read yet. Each connection and each IP address
+//! may use only a share of it, so a client that never reads cannot starve other clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,13 +56,14 @@ impl ResponseBudget {
         add(&permit, bytes).then_some(permit)
     }
 
-    /// Creates an empty permit for a stream that is forwarded from a broker. See [`reserve_next`].
+    /// Creates an empty permit for a stream that is forwarded from a broker. `reserve_next` resizes
+    /// it for each item.
     pub(crate) fn stream_permit(&self, connection: Option<SocketAddr>) -> ResponsePermit {
         self.large.begin(connection)
     }
 
-    /// Builds a response that counts against the budget until it has been sent. See
-    /// [`raftmq_transport::hold_until_sent`].
+    /// Builds a response that carries its permit as an extension, which the server holds until the
+    /// response has been sent. Fails if the budget is exhausted.
     pub(crate) fn respond<Q, A: Message>(
         &self,
         request: &Request<Q>,
@@ -80,8 +81,8 @@ impl ResponseBudget {
     }
 }
 
-/// Releases the previous stream item, which the client has read, and reserves memory for `item`.
-/// Small items are not counted, because only a few exist at a time.
+/// Replaces the reservation for a stream's previous item with one for `item`. Small items are not
+/// counted, because flow control lets only a few of them accumulate per stream.
 ///
 /// Returns `false` if the budget is exhausted.
 pub(crate) fn reserve_next(permit: &ResponsePermit, item: &impl Message) -> bool {

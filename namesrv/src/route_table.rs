@@ -1,12 +1,15 @@
 //! The route table: the latest registration from the leader of each broker group.
 //!
-//! [`RouteTable`] is a plain data structure without locks, I/O or a clock; callers pass `now`.
+//! [`RouteTable`] is a plain data structure without locks, I/O or a clock; callers lock it and pass
+//! `now`. Group ids and cluster ids grow with the creation time, so the smaller id is the older
+//! one.
 //!
 //! # Invariants
 //!
-//! - A group name belongs to the unique broker group id that registered it first, until no node
-//!   reports with that id.
-//! - The registration with the highest (term, revision) wins, and each term has only one leader.
+//! - A group name belongs to the group that registered it first, identified by its group id, for as
+//!   long as any of its nodes keeps reporting.
+//! - The registration with the highest Raft term wins, and within a term the one with the highest
+//!   revision (the version of the group's topics). Each term has only one leader.
 //! - A copy of a group's data that runs at other addresses gets no routes while the original group
 //!   reports.
 //! - A route that was not renewed within its TTL is never returned.
@@ -39,7 +42,7 @@ pub const GROUPS_MAX: usize = 1_000;
 /// The maximum number of members per group: five voters plus learners.
 pub const MEMBERS_MAX: usize = 15;
 /// The maximum number of topics across all groups, not counting the first [`TOPICS_GUARANTEED`] of
-/// each group. They take about 60 MB.
+/// each group. This many topics take about 60 MB.
 pub const TOPICS_MAX: usize = 200_000;
 /// The number of topics that every group may register, regardless of other groups.
 pub const TOPICS_GUARANTEED: usize = 200;
@@ -51,16 +54,16 @@ const SYNC_SOURCES_MAX: usize = 16;
 /// The maximum number of queues per topic in one group. Each queue is an entry in every route
 /// response.
 pub const QUEUES_MAX: u32 = 1_024;
-/// The minimum time for which a group that stopped reporting keeps its name. It exceeds the time
-/// that all its nodes need to restart.
+/// The time for which a group that stopped reporting keeps its name, unless a new group replaces it
+/// at one of its addresses. It exceeds the time that all its nodes need to restart.
 pub const NAME_TTL: Duration = Duration::from_secs(30);
 /// The time for which a group that stopped reporting is remembered and listed as unreachable.
 const UNREACHABLE_GROUP_TTL: Duration = Duration::from_secs(86_400);
 /// The grace period (five heartbeats) after the first registration that the table receives.
 ///
 /// A restarted name server does not know which group owned a name. During this period the older of
-/// two groups gets the name regardless of arrival order, and a previously rejected group must wait
-/// for the other group to register.
+/// two groups gets the name regardless of arrival order, and a group whose last registration was
+/// rejected for a name conflict cannot claim a name that has no owner yet.
 pub const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The routes of all broker groups that have registered with this name server.
@@ -120,6 +123,7 @@ pub struct RouteSnapshot {
     route: GroupRoute,
     topics: Arc<Topics>,
     expires_in_ms: u64,
+    /// The leader of a group that was recently rejected for claiming this group's name, or empty.
     refused: String,
 }
 
@@ -184,7 +188,7 @@ struct Owner {
 /// The effect of an accepted registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accepted {
-    /// The group is new, or its leader or members changed.
+    /// The group had no live route, or its term or members changed.
     Changed,
     /// Only the topics changed.
     NewTopics,
@@ -308,8 +312,8 @@ impl RouteTable {
     ///
     /// # Errors
     /// Returns a [`RegisterError`] if the route is stale, conflicts with another group, is
-    /// malformed, exceeds a limit, or omits topics that the table does not have. The existing
-    /// registration is left unchanged.
+    /// malformed, exceeds a limit, or omits topics that the table does not have. A rejected route
+    /// is not stored, but it may already have evicted other groups.
     pub fn register(
         &mut self,
         route: GroupRoute,
@@ -429,8 +433,8 @@ impl RouteTable {
                 registered,
             });
         }
-        // This name server restarted, and a younger cluster registered before the cluster that it
-        // served previously. Evict the younger cluster.
+        // The sender reports that it was accepted before this name server restarted, and its
+        // cluster is older than the one that registered first. Evict the younger cluster.
         self.owners
             .retain(|_, owner| owner.cluster != route.cluster || owner.cluster_id != registered);
         self.groups.retain(|_, entry| {
@@ -456,7 +460,8 @@ impl RouteTable {
         let is_older = route.group_id < owner.group_id;
         let shares_address = route.members.iter().any(is_owner_address);
         let has_moved = is_same && is_live && !shares_address;
-        // A group that was recreated or restored at an address of the old one need not wait.
+        // A group that was recreated or restored at an address of the old one need not wait for
+        // `NAME_TTL`.
         let is_gone = !is_live && (shares_address || now >= owner.last_seen + NAME_TTL);
         if (is_same && !has_moved) || is_gone || (is_older && now < grace_period_end) {
             return Ok(());
@@ -701,8 +706,8 @@ impl RouteTable {
         RESPONSE_BYTES_MAX / self.groups_with_topic(topic, now).count().max(1)
     }
 
-    /// Concatenates the items of all groups that have `topic`, or returns the items of the group
-    /// that would auto-create it.
+    /// Concatenates the results of `to_items` for all live groups that have `topic`. If there are
+    /// none, calls it for the group that would auto-create the topic.
     fn collect<'a, T>(
         &'a self,
         topic: &str,
@@ -729,8 +734,8 @@ impl RouteTable {
         Err(if self.live(now).next().is_some() { NoRoute::UnknownTopic } else { NoRoute::NoGroup })
     }
 
-    /// Evicts groups that first registered after `route` did, until the group and topic limits
-    /// allow the registration. Rejects the registration if that is not enough.
+    /// Evicts groups that first registered later than the group of `route`, until the group and
+    /// topic limits allow the registration. Rejects the registration if that is not enough.
     fn evict_to_fit(
         &mut self,
         route: &GroupRoute,

@@ -9,7 +9,8 @@ use super::*;
 
 const TTL: Duration = Duration::from_secs(10);
 
-/// Returns the route of a three-node group with one topic, `demo`, that has four queues.
+/// Returns the route of a three-node broker group with one topic, `demo`, that has four queues.
+/// `revision` is the version of the group's topic list.
 fn group(name: &str, term: u64, leader_id: u64, revision: u64) -> GroupRoute {
     let member = |node_id: u64| RouteMember {
         node_id,
@@ -212,7 +213,8 @@ fn unknown_topic_routes_to_group_that_would_create_it() {
     assert_eq!(table.assignments(&resource("new"), Shape::OneAddress, now).unwrap().len(), 3);
     assert_eq!(table.size(), size, "a query must not modify the table");
 
-    // No route is synthesized for existing topics or for topics that only the broker creates.
+    // The groups that auto-create topics add no queues to an existing topic. A missing dead-letter
+    // topic has no route, because clients cannot auto-create it.
     let demo = table.message_queues(&demo(), Shape::OneAddress, now).unwrap();
     assert_eq!(demo.len(), 3 * 6);
     let dead_letters = table.message_queues(&resource("%DLQ%g"), Shape::OneAddress, now);
@@ -240,8 +242,8 @@ fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
     assert_eq!(query(&table), Err(NoRoute::Leaderless));
     assert_eq!(table.expire(later), ["a"]);
     assert_eq!(query(&table), Err(NoRoute::Leaderless));
-    // Admin requests create topics without a route query, so the cluster listing must report the
-    // group too.
+    // An admin request creates a topic without a route query. The cluster listing must therefore
+    // also name the leaderless group `a`, so that group `b` does not create a second `orders`.
     let owners = |table: &RouteTable, cluster: &str| {
         let (cluster, ordered_topic) = (cluster.to_owned(), "orders".to_owned());
         let request =
@@ -293,7 +295,8 @@ fn cluster_listing_returns_groups_with_newer_metadata() {
     assert!(names("other", None).is_empty());
 }
 
-/// Returns a younger group that is also named `a` but runs at other addresses.
+/// Returns a group that is also named `a` but runs at other addresses. Its group id is higher,
+/// which means that it was created later.
 fn conflicting_group(term: u64) -> GroupRoute {
     let mut route = GroupRoute { group_id: 9, ..group("a", term, 1, 1) };
     for member in &mut route.members {
@@ -345,7 +348,8 @@ fn group_name_is_released_after_its_owner_expires() {
         table.register(conflicting_group(5), TTL, now + NAME_TTL).is_err(),
         "the owner still reports"
     );
-    // Reports with another broker group id do not extend the ownership.
+    // `keep_name` lets a leaderless group keep its name, but ignores a caller with another group
+    // id.
     table.keep_name(&conflicting_group(0), now + NAME_TTL);
     assert_eq!(
         table.register(conflicting_group(5), TTL, now + TTL + NAME_TTL),
@@ -370,7 +374,9 @@ fn older_group_wins_name_after_restart_in_any_order() {
     assert_eq!(table.register(group("a", 1, 1, 1), TTL, now), Ok(Accepted::Changed));
     assert!(table.register(conflicting_group(5), TTL, now).is_err());
 
-    // A group that was rejected before the restart must wait for the grace period to end.
+    // An empty table stands for a restarted name server. A group that was rejected before the
+    // restart cannot claim the name until the startup grace period ends, so that the owner can
+    // register first.
     let mut table = RouteTable::default();
     let rejected = GroupRoute { was_refused: true, ..conflicting_group(5) };
     assert!(table.register(rejected.clone(), TTL, now).is_err());

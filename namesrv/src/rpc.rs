@@ -23,7 +23,8 @@ pub(crate) use registry::Registry;
 /// Allows only one listing of all topics at a time, to leave CPU and memory for other requests.
 static LISTING: Semaphore = Semaphore::const_new(1);
 
-/// The route table and the response budget, shared by all services.
+/// The route table and the memory budget for responses that clients have not read yet, shared by
+/// all services.
 #[derive(Clone, Default)]
 pub(crate) struct SharedTable {
     table: Arc<RwLock<RouteTable>>,
@@ -35,8 +36,8 @@ impl SharedTable {
         query(&self.table.read(), Instant::now())
     }
 
-    /// Builds a response from all groups and their topics on a blocking thread, without holding the
-    /// table lock.
+    /// Builds a response from all broker groups and their topics on a blocking thread, without
+    /// holding the table lock.
     ///
     /// # Errors
     /// Fails if `build` panics or the runtime is shutting down.

@@ -30,11 +30,12 @@ use crate::{http, metrics, remoting};
 /// The maximum size of a client request: a 4 MiB message with its properties, to be forwarded to a
 /// broker. Other client requests contain only a few names.
 const REQUEST_BYTES_MAX: usize = 5 << 20;
-/// The maximum size of a registration, enough for about 100,000 topics with typical names.
+/// The maximum size of a broker group's registration, enough for about 100,000 topics with typical
+/// names.
 const REGISTER_BYTES_MAX: usize = 16 << 20;
 /// The maximum size of a health or reflection request, which contains only service names.
 const INTROSPECTION_BYTES_MAX: usize = 4 << 10;
-/// The maximum size of a response. No client could use a larger route.
+/// The maximum size of a response. No client could use a topic route that is larger.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of concurrent HTTP/2 streams per connection. Route queries are served from
 /// memory and complete immediately.
@@ -105,7 +106,8 @@ impl NameServer {
             .await
             .map_err(bind_error(&config.listen, "clients"))?
             .name("namesrv")
-            // Brokers use this port too, so request a client certificate without requiring one.
+            // Request a client certificate, with which brokers authenticate on this port, but admit
+            // clients that have none.
             .role(Role::Anonymous)
             .route_remoting_to(remoting_sender)
             .limits(limits(budget.clients));
@@ -140,7 +142,7 @@ impl NameServer {
         Ok(Self { client_address, http_address, table, stop, tasks })
     }
 
-    /// Returns the bound address to which clients and leaders connect.
+    /// Returns the bound address to which clients and the leaders of broker groups connect.
     pub fn client_address(&self) -> SocketAddr {
         self.client_address
     }

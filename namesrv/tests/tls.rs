@@ -1,6 +1,7 @@
 //! Tests broker authentication, limits and certificate reloading with TLS enabled.
 //!
-//! This is a separate test binary because it installs a process-wide node certificate.
+//! This is a separate test binary because the name server installs its certificate process-wide.
+//! Channels from `raftmq_transport::channel` present it, and thereby authenticate as brokers.
 
 #![allow(clippy::unwrap_used, reason = "a panic is the intended way to fail a test")]
 
@@ -84,7 +85,8 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
 
     // With a flow control window of 0, this client never reads its responses. Together they exceed
-    // the per-connection budget.
+    // the server's per-connection memory limit for responses. Other connections must still be
+    // served.
     let stalled = raftmq_transport::channel(&endpoint.clone().initial_stream_window_size(0));
     let topic = Some(Resource { name: "demo".to_owned(), ..Resource::default() });
     let query = QueryRouteRequest { topic, ..QueryRouteRequest::default() };
@@ -108,8 +110,8 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     scraper.write_all(&[0x16, 3, 1, 0, 4, 0, 0, 0, 0]).await.unwrap();
     assert_eq!(scraper.read_u8().await.unwrap(), 0x15);
 
-    // The server must detect new files without a signal. Certificate times have a resolution of one
-    // second, so wait for the next second before reissuing.
+    // The server must detect new certificate files by itself. Certificate times have a resolution
+    // of one second, so wait for the next second before reissuing.
     let before = expiry(&server).await;
     while now_s() == issued_s {
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -2,12 +2,12 @@
 //!
 //! The TCP checksum misses about one corrupt segment in tens of thousands, and memory and network
 //! cards add further corruption. Log entries are already protected, because they are sent in their
-//! checksummed on-disk format. The other fields need protection too: with a corrupt index in an
-//! append response, the leader would count a replica that does not exist, and a follower would
-//! apply a corrupt commit index.
+//! checksummed on-disk format. The other fields need protection too: a corrupt index in an append
+//! response could make the leader count entries that the follower lacks as replicated, and a
+//! corrupt commit index could make a follower apply uncommitted entries.
 //!
-//! These checksums do not authenticate the sender. Client messages are covered by a body digest
-//! instead.
+//! These checksums do not authenticate the sender. They are not used for the messages of producers
+//! and consumers, which carry a digest of their body.
 
 use bytes::Bytes;
 use prost::Message;
@@ -23,8 +23,8 @@ pub struct ChecksumMismatch {
 }
 
 /// A protobuf message that contains the CRC-32C of its encoding, computed with the checksum field
-/// set to zero. The length of the separately checked payload (0 without one) is appended to the
-/// encoding as a little-endian `u64`.
+/// set to zero. A payload that has its own checksums, such as log entries, is left out of that
+/// encoding. Its length (0 without one) is appended instead, as a little-endian `u64`.
 pub trait Checksummed: Message + Sized {
     /// Returns the checksum field.
     fn crc32c_mut(&mut self) -> &mut u32;

@@ -69,8 +69,8 @@ impl<U: Message + Default> Decoder for CheckedDecoder<U> {
     }
 }
 
-/// Converts the error to `INVALID_ARGUMENT`, as admin clients receive it. The error is kept as the
-/// source for [`move_error_to_body`].
+/// Converts the error to an `INVALID_ARGUMENT` status, which admin clients receive unchanged. The
+/// error is kept as the source, so that [`move_error_to_body`] can give RocketMQ clients its code.
 impl From<RejectedRequest> for Status {
     fn from(error: RejectedRequest) -> Self {
         let mut status = Status::invalid_argument(error.to_string());
@@ -79,8 +79,8 @@ impl From<RejectedRequest> for Status {
     }
 }
 
-/// Converts a gRPC error that was raised before the request reached the service into a successful
-/// response with an error status in its body, which is where RocketMQ clients expect errors.
+/// Converts a gRPC error for a `RejectedRequest` or an oversized request into a successful response
+/// with an error status in its body, which is where RocketMQ clients expect errors.
 ///
 /// All other responses are returned unchanged.
 pub fn move_error_to_body(response: Response<Body>) -> Response<Body> {

@@ -45,7 +45,7 @@ macro_rules! integer_newtype {
 }
 
 integer_newtype! {
-    /// The ID of a topic within one broker group. IDs start at 1 and are never reused.
+    /// The ID of a topic within one broker group (Raft group). IDs start at 1 and are never reused.
     TopicId(u32)
 }
 
@@ -55,7 +55,8 @@ integer_newtype! {
 }
 
 integer_newtype! {
-    /// The ID of a queue within its topic. Regular queues are numbered from 0.
+    /// The ID of a queue within its topic. Regular queues are numbered from 0, and the queues of
+    /// lite topics have higher IDs than all of them.
     QueueId(u32)
 }
 
@@ -227,7 +228,8 @@ group_topic_accessors! {
 }
 
 impl wire::Receipt {
-    /// Creates the receipt for the delivery of the message at `offset` that has this `nonce`.
+    /// Creates the receipt for one delivery of the message at `offset`. `nonce` distinguishes it
+    /// from other deliveries of that message.
     pub const fn new(ids: GroupTopic, queue_id: QueueId, offset: QueueOffset, nonce: u64) -> Self {
         Self {
             group_id: ids.group.0,

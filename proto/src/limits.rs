@@ -28,8 +28,8 @@ const SERVICES: [&str; 4] = [
 pub const BODY_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of messages in one send request.
 pub const MESSAGES_MAX: usize = 1024;
-/// The maximum total number of message keys in one request. Each key is an index write that delays
-/// other requests.
+/// The maximum total number of message keys in one request. Each key costs a write to the key
+/// index, and other requests wait while these writes are applied.
 pub const KEYS_MAX: usize = 4096;
 /// The maximum number of user properties of a message.
 pub const USER_PROPERTIES_MAX: usize = 128;
@@ -60,8 +60,8 @@ pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
 /// The maximum amount by which a received Raft term may exceed the last known term of the broker
 /// group.
 ///
-/// It exceeds the number of elections that can occur between two messages. Without this limit, a
-/// bit flip or an attacker could push the term so close to `u64::MAX` that no further election is
+/// The limit exceeds the number of elections that can occur between two Raft messages. Without it,
+/// a bit flip or an attacker could push the term so close to `u64::MAX` that no further election is
 /// possible.
 pub const TERM_STEP_MAX: u64 = 1 << 32;
 
@@ -151,7 +151,8 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     // The entries of an acknowledgement request.
     ("entries", 1024, Code::BadRequest),
     ("publishing.topics", 4096, Code::BadRequest),
-    // This exceeds the name server's own limit, so that the name server reports the error.
+    // The topics in a broker group's registration. The name server has a lower limit, so that
+    // normally its own error is reported.
     ("route.topics", 250_000, Code::BadRequest),
     ("route.members", 64, Code::BadRequest),
     ("subscriptions", 4096, Code::BadRequest),
@@ -317,8 +318,8 @@ fn fields(messages: &HashMap<String, &DescriptorProto>, name: &str, path: &str) 
         };
         let (entries_max, entries_code) = match field.label() {
             Label::Repeated => limit(ENTRY_LIMITS, &path),
-            // Decoders merge repeated occurrences of a singular field, which would bypass the
-            // limits of its nested fields.
+            // A singular field may occur only once. Decoders merge repeated occurrences, which
+            // would bypass the limits of its nested fields.
             Label::Optional | Label::Required => (1, Code::BadRequest),
         };
         let number = field.number() as usize;
@@ -329,7 +330,7 @@ fn fields(messages: &HashMap<String, &DescriptorProto>, name: &str, path: &str) 
 }
 
 /// Returns the limit and error code for `path`. A field without a matching row gets limit 0, which
-/// a test detects.
+/// fails the test `every_request_field_has_an_enforced_limit`.
 fn limit(limits: &[(&str, usize, Code)], path: &str) -> (usize, Code) {
     let has_suffix = |end: &str| {
         path.strip_suffix(end).is_some_and(|before| before.is_empty() || before.ends_with('.'))
@@ -417,7 +418,8 @@ mod tests {
         for request in ["CreateTopicRequest", "DeadLettersRequest", "TransferLeaderCommand"] {
             assert!(requests.contains_key(&format!("raftmq.v1.{request}")), "{request}");
         }
-        // A name server decodes this request before it rejects an unauthenticated sender.
+        // This request needs limits, because a name server decodes it before it rejects an
+        // unauthenticated sender.
         assert!(requests.contains_key("raftmq.v1.RegisterRequest"));
         assert!(!requests.contains_key("raftmq.v1.AppendRequest"));
     }

@@ -38,15 +38,16 @@ pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 /// The property in which `raftmq migrate` and `raftmq mirror` record the origin of a copied
 /// message.
 ///
-/// It holds the broker name, queue and offset of the source message, which a mirror prefixes with a
-/// topic id. If the source was itself a copy, its origins follow, separated by spaces.
+/// The origin is `broker:queue:offset` of the original message. `raftmq mirror` prepends an id of
+/// the original topic and `/`, because two clusters may use the same broker name. If the original
+/// was itself a copy, its origins follow, separated by spaces.
 pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
 
-/// The property that holds the born time of a copied message's source, as Unix time in
+/// The property of a copied message that holds the born time of the original, as Unix time in
 /// milliseconds.
 ///
-/// It is needed because a batch has only one born time for all its messages. The broker removes the
-/// property.
+/// Copies are sent in batches, and a batch has only one born time for all its messages. The broker
+/// removes the property and stores its value as the message's born time.
 pub const COPY_BORN_MS: &str = "RAFTMQ_BORN_MS";
 
 /// The gRPC header that holds the client's namespace. Some clients send the namespace only in this
@@ -213,8 +214,8 @@ pub fn qualified_name(resource: &Resource) -> String {
     in_namespace(&resource.resource_namespace, &resource.name)
 }
 
-/// Strips `namespace` from a qualified topic or consumer group name. Other names are returned
-/// unchanged.
+/// Strips `namespace` from a qualified topic or consumer group name. Other names, including those
+/// of retry and dead-letter topics, are returned unchanged.
 pub fn without_namespace<'a>(namespace: &str, name: &'a str) -> &'a str {
     let rest = name.strip_prefix(namespace).and_then(|rest| rest.strip_prefix(NAMESPACE_SEPARATOR));
     rest.filter(|_| !namespace.is_empty()).unwrap_or(name)
@@ -226,8 +227,8 @@ pub fn retry_topic(consumer_group: &str) -> String {
     format!("{RETRY_PREFIX}{consumer_group}")
 }
 
-/// Returns whether the RocketMQ tools should list the topic as a system topic. The tools recognize
-/// retry and dead-letter topics by their prefixes.
+/// Returns whether the RocketMQ tools should list the topic as a system topic. Retry and
+/// dead-letter topics are excluded, because the tools recognize them by their prefixes.
 pub fn is_system_topic(name: &str) -> bool {
     name == TRACE_TOPIC || name.ends_with(REPLY_TOPIC_SUFFIX)
 }
@@ -242,8 +243,8 @@ pub fn is_broker_managed_topic(name: &str) -> bool {
 /// Returns whether remoting clients need a route for the topic before it exists.
 ///
 /// Dead-letter topics are excluded. Clients need no route for them, and the RocketMQ Dashboard
-/// treats a missing route as an empty list, whereas with a route it would query brokers that lack
-/// the topic.
+/// treats a missing route as an empty list of dead letters, whereas with a route it would query
+/// brokers that lack the topic.
 pub fn is_routable_before_creation(name: &str) -> bool {
     is_broker_managed_topic(name) && !name.starts_with(DEAD_LETTER_PREFIX)
 }

@@ -5,11 +5,11 @@
 //! failed send on another broker name. Each node of a broker group is therefore listed as a
 //! separate broker with a single address.
 //!
-//! Every node accepts every request, and the leader chooses the real queue. The listed queues only
-//! steer traffic: the leader gets all of them, and each follower gets one. Clients try a message
-//! with a message group on one queue only, so FIFO topics list their queues on the followers, whose
-//! connections survive a leader failure. [`Shape`] describes the adjustments for individual
-//! clients.
+//! Every node accepts every request, and the leader chooses the queue that stores a message. The
+//! listed queues only steer traffic: by default, the leader is listed with the topic's queue count
+//! and each follower with one queue. Clients never retry a FIFO message on another queue, so FIFO
+//! topics list their queues on the followers, whose connections survive a leader failure. [`Shape`]
+//! describes the adjustments for individual clients.
 //!
 //! The caller supplies the topics and the current leader.
 
@@ -30,7 +30,8 @@ pub const QUEUES_DEFAULT: u32 = 8;
 /// The admin request header that names the target broker group.
 pub const BROKER_GROUP_HEADER: &str = "raftmq-broker-group";
 
-/// The admin response header that lists the broker groups that have not applied a change yet.
+/// The admin response header that lists the broker groups that have not yet applied the change that
+/// the request made.
 pub const MISSING_HEADER: &str = "raftmq-missing";
 
 /// Returns whether a topic is ordered, that is, FIFO-only or compacted.
@@ -140,7 +141,8 @@ impl Shape {
     }
 
     /// Returns whether each broker lists the addresses of all nodes. `is_needed` is true if a retry
-    /// on another broker may not be enough.
+    /// on another broker may not be enough: FIFO sends never switch brokers, and a route that omits
+    /// an unreachable node has fewer brokers to retry on.
     fn has_all_addresses(self, is_needed: bool) -> bool {
         match self {
             Self::AllAddresses => true,
@@ -163,12 +165,13 @@ pub fn message_queues(
 ) -> impl Iterator<Item = MessageQueue> {
     let mut members = route.members_leader_first();
     let reachable = members.iter().filter(|member| !member.is_silent).count();
-    // Before the client refreshes the route, an unreachable node may return and another node may
-    // stop.
+    // While a node is unreachable, list all addresses, including its own. Before the client
+    // refreshes the route, that node may return and the listed nodes may stop.
     let has_all = shape.has_all_addresses(has_message_groups(topic) || reachable < members.len());
     // Unreachable nodes are omitted: the Java and Go clients start only if every node in the route
-    // responds, and all clients pin a message group to one queue. At least two nodes stay listed,
-    // because clients cache a route for 30 s and need an alternative when a node stops.
+    // responds, and a message group that is pinned to a queue of such a node could not be sent. At
+    // least two nodes stay listed, because clients cache a route for 30 s and need an alternative
+    // when a node stops.
     if reachable > 1 {
         members.retain(|member| !member.is_silent);
     }
@@ -180,7 +183,7 @@ pub fn message_queues(
     let is_interleaved = !matches!(shape, Shape::OneAddress | Shape::AnyAddress);
     let queue_count = u64::from(if shape == Shape::OneQueue { 1 } else { topic.queue_count });
     let node_count = members.len() as u64;
-    // Without interleaving, the leader gets all queues and every other node gets one.
+    // Without interleaving, the leader (if listed) gets all queues and every other node gets one.
     let first_node_queues = match members.first() {
         Some(first) if first.node_id == route.leader_id => queue_count,
         _ => 1,
@@ -411,7 +414,8 @@ mod tests {
         let all = ["broker-a-1 8082,8083,8084", "broker-a-3 8084,8082,8083"];
         assert_eq!(describe_queues(&route(2), &fifo, "JAVA"), all);
         assert_eq!(describe_queues(&route(2), &topic(), "JAVA")[0], "broker-a-2 8083");
-        // Clients cache this route while the unreachable node returns and the next node restarts.
+        // With one follower unreachable, the leader stays listed, so that clients still have two
+        // nodes.
         let mut smaller = route(2);
         smaller.members[2].is_silent = true;
         let names = describe_queues(&smaller, &fifo, "GO");
@@ -434,8 +438,8 @@ mod tests {
         assert_eq!(names(&route), ["broker-a-1", "broker-a-2", "broker-a-3"]);
     }
 
-    /// During a rolling restart, both listed nodes may be down while the client still caches the
-    /// route.
+    /// The route lists only the two reachable nodes as brokers. During a rolling restart, both may
+    /// be down while the client still caches the route, so it needs the third node's address.
     #[test]
     fn java_routes_keep_the_address_of_an_unreachable_node() {
         let mut route = route(3);

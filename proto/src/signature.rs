@@ -82,11 +82,11 @@ impl<'a> SignedRequest<'a> {
     }
 }
 
-/// Returns the header fields without the credentials, so that they can be forwarded to another
-/// client.
+/// Returns a request's header fields without the credentials, so that the broker can log them or
+/// forward the request to a client other than its sender.
 ///
-/// The signature does not cover the request code. A client that obtained it could replay the same
-/// fields as a different request.
+/// The signature does not cover the request code, so anyone who obtained the signature could replay
+/// the same fields as a different request.
 pub fn without_credentials(fields: &Fields) -> BTreeMap<String, String> {
     let is_signature = |name: &str| [ACCESS_KEY, SIGNATURE, SECURITY_TOKEN].contains(&name);
     let others = fields.sorted().into_iter().filter(|(name, _)| !is_signature(name));

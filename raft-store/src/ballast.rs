@@ -1,7 +1,7 @@
 //! The ballast file, which reserves disk space for recovery from a full disk.
 //!
 //! Even deleting old messages requires free space. A node whose disk is full deletes the ballast
-//! file, and then waits until more space is available.
+//! file to gain that space, and creates it again once enough space is free.
 
 use std::io;
 use std::path::Path;
@@ -10,9 +10,9 @@ use crate::files;
 use raftmq_env::fs;
 
 const FILE_NAME: &str = "spare";
-/// The ballast size. It covers startup and one run of retention, mostly state store flushes.
+/// The ballast size. It covers the writes of startup and one retention run, mostly state flushes.
 const BALLAST_BYTES: u64 = 32 << 20;
-/// Caps the ballast at this fraction of a small disk, whose state store is also small.
+/// The ballast is at most the disk size divided by this. A small disk has little state to flush.
 const DISK_SIZE_DIVISOR: u64 = 16;
 /// The ballast is created only if this multiple of its size is free.
 const FREE_SPACE_FACTOR: u64 = 4;
@@ -21,13 +21,13 @@ fn ballast_size(disk_bytes: u64) -> u64 {
     BALLAST_BYTES.min(disk_bytes / DISK_SIZE_DIVISOR)
 }
 
-/// Returns whether the disk can take `bytes` from a peer and still keep enough free space for
-/// votes, new entries and a restart.
+/// Returns whether the disk can take `bytes` fetched from a peer and still have as much free space
+/// as the ballast size, which is enough for votes, new entries and a restart.
 pub(crate) fn has_space_for(bytes: u64, (free_bytes, disk_bytes): (u64, u64)) -> bool {
     free_bytes >= ballast_size(disk_bytes) + bytes
 }
 
-/// Deletes the ballast file if the disk is full.
+/// Deletes the ballast file if the disk is full, meaning that less than the ballast size is free.
 pub(crate) fn release(directory: &Path, (free_bytes, disk_bytes): (u64, u64)) -> io::Result<()> {
     let path = directory.join(FILE_NAME);
     if free_bytes >= ballast_size(disk_bytes) || !fs::exists(&path)? {

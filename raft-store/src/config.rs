@@ -29,17 +29,17 @@ pub struct RaftConfig {
     pub remoting_port: u32,
     /// Whether an append completes before or after `fdatasync`.
     pub flush: FlushMode,
-    /// The size at which this node, as leader, seals (ends) a segment.
+    /// The size at which this node, as leader, ends a log segment so that a new one starts.
     pub segment_bytes: u64,
     /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
     /// The minimum and maximum election timeout (Raft thesis §3.4), counted from the expiry of the
     /// leader lease. The maximum is also the lease duration.
     pub election: (Duration, Duration),
-    /// The combined rate limit for snapshots, segments, backups and the object store, or 0 for no
-    /// limit. Changes take effect immediately.
+    /// The combined rate limit for transfers of snapshots, segments, backups and tiered data, or 0
+    /// for no limit. Changes take effect immediately.
     pub transfer_bytes_per_second: Arc<AtomicU64>,
-    /// The time in which the scrubber reads all closed segments once to detect corruption.
+    /// The period of the background scan that reads all completed log segments to find corruption.
     pub scrub_interval: Duration,
     /// The directory or bucket URL for tiered storage.
     pub tier_to: Option<String>,
@@ -55,7 +55,7 @@ pub struct RaftConfig {
 }
 
 impl RaftConfig {
-    /// Returns the record that the membership should have for this node.
+    /// Returns the entry that the Raft membership should contain for this node.
     pub(crate) fn local_node(&self, identity: Identity) -> Node {
         Node {
             peer_address: self.local_peer_address(),

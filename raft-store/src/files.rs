@@ -84,7 +84,7 @@ pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
-/// Locks the data directory until the file is dropped. Returns `None` if it is already locked.
+/// Locks `directory` until the returned file is dropped. Returns `None` if the lock is unavailable.
 pub(crate) fn lock_directory(directory: &Path) -> io::Result<Option<File>> {
     let path = directory.join("lock");
     let lock = File::create(&path).map_err(|error| with_path(&path, error))?;

@@ -1,4 +1,4 @@
-//! The identifiers of a broker group: its unique id, and the hash of its name.
+//! The identifiers of a broker group (one Raft group): its unique id, and the hash of its name.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 /// bits of fraction.
 const RANDOM_BITS: u32 = 22;
 
-/// Generates a group id. Older groups have smaller ids, so a name server can determine which of two
-/// unknown groups used a name first.
+/// Generates a group id. Older groups have smaller ids, so when two groups register the same name,
+/// a name server can determine which of them is older.
 pub(crate) fn new_group_id() -> u64 {
     let unix_time = raftmq_env::time::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     group_id(unix_time, rand::random())

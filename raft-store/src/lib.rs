@@ -1,4 +1,4 @@
-//! The Raft-replicated commit log of one broker group, built on openraft.
+//! The replicated commit log of one broker group (a Raft group of brokers), built on openraft.
 //!
 //! ```text
 //!       Member::propose --> openraft --> log_store --> commit_log (segments, group commit)
@@ -16,7 +16,7 @@
 //! `segments` reads entries from the local disk, the object store or a peer, and repairs the disk
 //! to match the manifest. `offline` creates a new group from the data of a stopped group.
 //!
-//! Invariant on log indexes: `first_unpurged_index` <= applied + 1 <= committed + 1 <= last + 1. A
+//! Invariant on log indexes: first unpurged <= applied + 1 <= committed + 1 <= last + 1. A
 //! committed entry is on the disks of a quorum, which need not include this node.
 //!
 //! Raft runs on a dedicated Tokio runtime, and a dedicated thread writes the log. "Raft thesis" in

@@ -3,9 +3,9 @@
 use std::ops::Add;
 
 raftmq_proto::integer_newtype! {
-    /// The index of an entry in the log, as the broker stores it to find a record again.
+    /// The index of a log entry, which the broker stores to locate a message in the log.
     ///
-    /// Raft, the commit log and the manifest compute with plain integers.
+    /// The Raft and storage code in this crate uses plain `u64` indexes instead.
     LogIndex(u64)
 }
 

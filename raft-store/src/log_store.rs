@@ -24,7 +24,7 @@ const REPLICATION_BYTES_MAX: usize = 1 << 20;
 /// after a crash.
 const APPLY_BYTES_MAX: usize = 4 << 20;
 
-/// The delay after a failed attempt to obtain an entry.
+/// The delay after a failed read of an entry.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The commit log as Raft's log storage.
@@ -32,16 +32,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct LogStore {
     log: CommitLog,
     incoming: Option<Incoming>,
-    /// The source of the entries that the local files lack.
+    /// Reads entries from the local files or, if they lack them, from peers or the object store.
     pub(crate) segments: Option<Arc<Segments>>,
-    /// The index of an entry that could not be read for a follower, or `u64::MAX`. The follower's
-    /// connection resets it and fails the replication stream.
+    /// The index of an entry that could not be read for a follower, or `u64::MAX`. The network
+    /// layer then fails that follower's stream, so that Raft can fall back to a snapshot.
     pub(crate) unreadable_index: Arc<AtomicU64>,
 }
 
 impl LogStore {
-    /// Wraps `log`. `incoming` determines which entries are kept when a snapshot is installed;
-    /// without it, none are kept.
+    /// Wraps `log`. `incoming` is the staging directory for snapshots from the leader, and records
+    /// which local entries to keep when one is installed. Without it, none are kept.
     pub fn new(log: CommitLog, incoming: Option<Incoming>) -> Self {
         Self { log, incoming, segments: None, unreadable_index: Arc::new(u64::MAX.into()) }
     }
@@ -62,7 +62,7 @@ impl LogStore {
         frames.into_iter().map(types::entry_from_frame).collect()
     }
 
-    /// Reads entries, retrying while they are unavailable, because Raft must not skip an entry.
+    /// Reads entries, which Raft must not skip. Retries transient failures if there are peers.
     async fn entries(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         loop {
             match self.try_entries(start, end, APPLY_BYTES_MAX).await {
@@ -75,7 +75,7 @@ impl LogStore {
         }
     }
 
-    /// Returns whether the terms of all unpurged entries are readable, as Raft requires at startup.
+    /// Returns whether Raft's startup search for term boundaries can read the entries it needs.
     pub(crate) async fn has_terms(&mut self) -> bool {
         let first = self.log.first_unpurged_index();
         let Some(last) = self.log.last().filter(|last| last.index >= first) else { return true };
@@ -108,8 +108,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// Drops the commands of an entry. At startup Raft needs only log ids and memberships, and the
-/// commands of 64 entries can take 1 GiB.
+/// Drops the commands of an entry. At startup Raft needs only log ids and memberships, and it reads
+/// 64 entries at a time, whose commands can take 1 GiB.
 fn without_commands(mut entry: Entry) -> Entry {
     if let EntryPayload::Normal(body) = &mut entry.payload {
         *body = Body::new(Bytes::new(), false);
@@ -254,7 +254,7 @@ mod tests {
         log
     }
 
-    /// A single-node group has no peer from which to repair the entry.
+    /// The log has no peers, so the corrupt entry cannot be repaired and reads do not retry.
     #[tokio::test]
     async fn corrupt_body_stops_neither_startup_nor_the_leader() {
         let directory = tempfile::tempdir().unwrap();

@@ -131,7 +131,7 @@ impl ObjectStore {
             Backend::Bucket(store, root) => {
                 let mut upload = store.put_multipart(&join(root, name)).await?;
                 let written = async {
-                    // Upload sequentially: concurrent parts would all be slow to complete.
+                    // Concurrent parts would share the bandwidth, and might all time out.
                     for part in bytes.chunks(PART_BYTES) {
                         upload.put_part(part.to_vec().into()).await?;
                         self.record_transfer(part.len());
@@ -160,7 +160,7 @@ impl ObjectStore {
         }
     }
 
-    /// Deletes the partial files that killed writers left in `folder`. Does nothing for a bucket.
+    /// Deletes the partial files in `folder` that are over a day old. Does nothing for a bucket.
     pub fn delete_unfinished(&self, folder: &str) {
         match &self.backend {
             Backend::Directory(root) => {
@@ -212,7 +212,7 @@ impl ObjectStore {
         }
     }
 
-    /// Lists a group's tiered storage objects in index order, with their sizes set to 0.
+    /// Lists a broker group's tiered storage objects in log order, with their sizes set to 0.
     pub(crate) async fn list(&self, group_id: u64) -> io::Result<Vec<wire::StoredObject>> {
         let parse = |name: &str| {
             let (first, next) = name.split_once('-')?;
@@ -337,7 +337,7 @@ mod tests {
         objects.exists_with_size("file/below", 1).await.unwrap_err();
     }
 
-    /// A single request for the whole object would exceed the request timeout.
+    /// The upload takes longer than `PROGRESS_TIMEOUT`, but each part counts as progress.
     #[cfg(feature = "object-store")]
     #[tokio::test(start_paused = true)]
     async fn large_object_uploads_to_a_slow_bucket_in_parts() {

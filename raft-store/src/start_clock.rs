@@ -61,7 +61,7 @@ fn ahead_of_majority_ms(own_ms: u64, mut others_ms: Vec<u64>, voters: usize) -> 
 mod tests {
     use super::*;
 
-    /// The peers may have been down when this node started.
+    /// The peers may be down at startup, so a comparison with too few of them must not be final.
     #[test]
     fn clock_is_compared_once_enough_peers_respond() {
         let is_compared = |responses, voters| {

@@ -23,7 +23,7 @@ pub type NodeId = u64;
 pub type Node = wire::MemberNode;
 
 openraft::declare_raft_types!(
-    /// The openraft types: one leader per term, as in standard Raft, and shared bytes as bodies.
+    /// The openraft types. `LeaderId` allows only one leader per term, as in standard Raft.
     pub TypeConfig:
         D = Body,
         R = Reply,
@@ -45,10 +45,10 @@ type CommittedLeaderId = <<TypeConfig as RaftTypeConfig>::LeaderId as RaftLeader
 #[derive(Clone, PartialEq, Eq)]
 pub struct Body {
     pub(crate) commands: Bytes,
-    /// Whether the entry is the last one of its segment.
+    /// Whether the entry is the last one of its log segment file.
     pub(crate) seals: bool,
-    /// The encoded frame that contains `commands`, if the entry came from the log or a peer. It is
-    /// stored and replicated without re-encoding.
+    /// The whole entry in its on-disk encoding, if it came from the log or a peer. It is stored and
+    /// replicated without re-encoding.
     frame: Option<Bytes>,
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn is_same_endpoint(left: &Node, right: &Node) -> bool {
         && left.volume_id == right.volume_id
 }
 
-/// Returns whether `recorded` has the endpoint, feature level and at least the epoch of `current`.
+/// Returns whether `recorded`, a node's record in the membership, needs no update from `current`.
 pub(crate) fn is_up_to_date(recorded: &Node, current: &Node) -> bool {
     is_same_endpoint(recorded, current)
         && recorded.feature_level == current.feature_level

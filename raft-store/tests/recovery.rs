@@ -139,7 +139,8 @@ async fn restart_does_not_allow_a_second_vote_in_a_term() {
     let log = reopen();
     assert_eq!(log.vote(), Some(vote(4, 2)));
 
-    // A vote in a reserved term is not persisted, so a restart recovers the self-vote.
+    // Reserving a term persists a vote for this node in it. A later vote in that term stays in
+    // memory, so a restart recovers the self-vote.
     log.reserve_term(5).await.unwrap();
     log.store_vote(vote(5, 2)).await.unwrap();
     assert_eq!(log.vote(), Some(vote(5, 2)));
@@ -147,7 +148,7 @@ async fn restart_does_not_allow_a_second_vote_in_a_term() {
     let log = reopen();
     assert_eq!(log.vote(), Some(vote(5, OWN_ID)));
 
-    // A late reservation does not overwrite a persisted vote.
+    // Reserving a term does not overwrite a persisted vote of the same or a later term.
     log.store_vote(vote(6, 3)).await.unwrap();
     log.reserve_term(5).await.unwrap();
     log.reserve_term(6).await.unwrap();
@@ -163,7 +164,8 @@ async fn segment_of_another_node_is_rejected() {
     assert!(matches!(CommitLog::open(other), Err(OpenError::Foreign { node_id: 1, .. })));
 }
 
-/// The usual cause is a file owned by another user.
+/// In production, a file usually fails to open because another user owns it. Here, a directory with
+/// the file's name causes the failure.
 #[tokio::test]
 async fn open_error_includes_the_file_path() {
     for name in ["synced", "meta", "00000000000000000000.log"] {
@@ -320,14 +322,16 @@ async fn corrupt_headers_and_footers_are_rebuilt() {
     }
 }
 
-/// The inspected log may be the group's only remaining copy.
+/// Inspection continues after an unreadable segment, because the log may be the Raft group's only
+/// remaining copy.
 #[tokio::test]
 async fn a_segment_that_cannot_be_read_does_not_hide_the_others() {
     let directory = tempfile::tempdir().unwrap();
     write_log(directory.path(), 300).await;
     let unreadable = &segments(directory.path())[1];
     std::fs::remove_file(unreadable).unwrap();
-    // Reading a directory fails like a bad sector. The files give it a size on all file systems.
+    // Reading a directory fails, as reading a bad sector does. The files in the directory give it a
+    // non-zero size on all file systems.
     std::fs::create_dir(unreadable).unwrap();
     (0..100).for_each(|number| {
         std::fs::write(unreadable.join(number.to_string()), []).unwrap();
@@ -352,7 +356,8 @@ async fn torn_write_with_an_embedded_frame_is_not_corruption() {
     assert_holds(&log, 0..20);
 }
 
-/// The pages of one flush reach the disk in any order.
+/// The pages of one flush reach the disk in any order, so a power failure can leave a zeroed page
+/// before a written one. A page with other wrong contents is corruption.
 #[tokio::test]
 async fn unwritten_page_after_power_failure_is_not_corruption() {
     let directory = tempfile::tempdir().unwrap();
@@ -462,7 +467,7 @@ async fn an_inspection_finds_a_segment_of_another_node() {
 }
 
 /// A node that lost acknowledged entries or its vote opens with a new identity and the remaining
-/// entries (Raft thesis, section 3.8). Without peers, it fails to open and changes nothing.
+/// entries (Raft thesis, section 3.8). Without peers, it fails to open.
 #[tokio::test]
 async fn node_resets_its_identity_after_losing_entries_or_its_vote() {
     type InjectFault = fn(&Path);
@@ -509,7 +514,8 @@ async fn node_resets_its_identity_after_losing_entries_or_its_vote() {
         drop(log);
         wait_for_writer_exit(directory.path());
         inject(directory.path());
-        // The stored membership overrides a stale configuration, unless the meta file is lost.
+        // The stored `has_peers` overrides the configured `can_rejoin`, so configure the opposite.
+        // If the `meta` file, which holds it and the vote, is lost, the configuration decides.
         let is_known = !description.starts_with("the vote");
         let can_rejoin = if is_known { !has_peers } else { has_peers };
         let config = LogConfig { can_rejoin, ..config(directory.path()) };

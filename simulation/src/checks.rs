@@ -48,7 +48,8 @@ struct Model {
     /// The highest index before which retention has ever deleted messages, even in entries that a
     /// recovery has since discarded.
     ever_trimmed_before: u64,
-    /// The index before which each committed trim deletes messages, by the index of the trim.
+    /// The index before which each committed trim (retention command) deletes messages, by the
+    /// index of the trim.
     trims: BTreeMap<u64, u64>,
     /// The node that gets an injected state divergence, and whether it has been injected yet.
     diverging: Option<(u64, bool)>,
@@ -60,7 +61,7 @@ struct Model {
     time_ms: u64,
     /// The number of installed snapshots.
     installed: u64,
-    /// The last status of each node's current incarnation.
+    /// The last status that each node has reported since its latest start.
     last_status: BTreeMap<u64, ObservedStatus>,
     /// The last reported volume id of each node, which identifies its data directory.
     volumes: BTreeMap<u64, String>,
@@ -153,13 +154,14 @@ struct ObservedStatus {
     out_of_order_count: u64,
 }
 
-/// The number of consecutive status reports that may have log indexes out of order.
+/// The number of consecutive status reports that may have log indexes out of order. The expected
+/// order is log start, first unpurged entry, applied entry, last entry.
 const OUT_OF_ORDER_MAX: u64 = 40;
 /// A marker file that exists while a received snapshot is being installed. The state store is then
 /// ahead of the log until the log has been reset to continue after the snapshot.
 const INSTALL_MARKER: &str = "incoming/COMPLETE";
 
-/// A key outside all of the broker's key ranges, written to inject a state divergence.
+/// A state store key that the broker never uses, written to make one node's state diverge.
 const DIVERGENCE_KEY: &[u8] = &[200];
 
 impl Checks {
@@ -260,7 +262,7 @@ impl Checks {
         self.model.lock().is_sync_flush
     }
 
-    /// Returns the number of entries applied so far.
+    /// Returns the number of committed entries that contain commands.
     pub fn committed_count(&self) -> usize {
         self.model.lock().committed.len()
     }
@@ -357,7 +359,8 @@ impl Checks {
             applied: status.applied_index,
             out_of_order_count: last.out_of_order_count,
         };
-        // A rebuild reapplies the entries that follow a peer's snapshot.
+        // A node that rebuilds its state goes back to a peer's snapshot and reapplies the later
+        // entries, so its indexes may decrease.
         let is_rebuilding = status.trouble.contains("rebuilding its state");
         let has_regressed = now.committed < last.committed || now.applied < last.applied;
         if now.term < last.term || has_regressed && !is_rebuilding {
@@ -489,14 +492,15 @@ impl Apply for CheckedRecovery {
                     ));
                 }
             }
-            // The recovery sources lack the rest of the committed log.
+            // The entry is new or replaces a committed one that the recovery did not find. The
+            // model drops everything from this index on, and all entries of later terms.
             _ => {
                 let newer =
                     model.committed.iter().find(|(_, committed)| committed.term > entry.term);
                 let end = newer.map_or(index, |(newer, _)| index.min(*newer));
                 model.truncate(end);
-                // The last entry of a recovery is written after these checks, so its hash is not
-                // final.
+                // A recovery changes the state again after it applies its last entry, so the hash
+                // is recorded as unknown.
                 model.add(index, Committed { state: 0, ..entry }, body);
             }
         }
@@ -550,7 +554,8 @@ pub struct History {
     pub unread: BTreeMap<String, Option<String>>,
     /// The messages in entries that an operator has declared lost.
     pub lost: BTreeSet<String>,
-    /// Whether a recovery has skipped an entry, which may have ended a transaction.
+    /// Whether a recovery has skipped a missing entry. That entry may have been the rollback of a
+    /// transaction, so deliveries of uncommitted messages are then tolerated.
     pub has_gaps: bool,
     /// The messages that a consumer acknowledged successfully.
     pub consumed: BTreeSet<String>,

@@ -36,7 +36,7 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 
 /// The number of nodes that can replace a member in one run.
 const SPARE_NODES: u64 = 3;
-/// The host of the object store and the backups.
+/// The number of the simulated host that holds the object store and the backups.
 const STORAGE_HOST: u64 = 100;
 
 /// All nodes of a run.
@@ -52,6 +52,7 @@ pub struct Cluster {
     is_stopped: AtomicBool,
 }
 
+/// The simulation's record of one node, which survives the node's restarts.
 struct Slot {
     disk: Disk,
     process: Option<Process>,
@@ -59,7 +60,8 @@ struct Slot {
     next_crash: Crash,
     /// Whether a fault keeps the running node from participating in the group.
     is_impaired: bool,
-    /// Whether the node was a voter when the group last had a leader and has lost no data since.
+    /// Whether the node has been seen as a caught-up voter since it last lost log entries or its
+    /// vote.
     is_voter: bool,
 }
 
@@ -145,7 +147,8 @@ impl Cluster {
         result
     }
 
-    /// Forgets a node's vote and voter status, because its data directory was replaced.
+    /// Forgets a node's vote and voter status, because it lost log entries or its vote, or its data
+    /// directory was replaced. It must rejoin as a new member.
     pub fn forget(&self, node_id: u64) {
         self.slot(node_id).is_voter = false;
         votes::forget(node_id);
@@ -195,8 +198,8 @@ impl Cluster {
         self.slot(node_id).is_impaired = is_impaired;
     }
 
-    /// Records which nodes are voters, if there is a leader. Returns whether every node is up,
-    /// caught up and a voter.
+    /// Marks each node that is up, caught up and a voter, and returns whether all nodes are.
+    /// Returns `false` if there is no leader.
     pub fn refresh_voters(&self) -> bool {
         let Some((_, leader)) = self.leader_node() else {
             return false;
@@ -279,12 +282,13 @@ impl Cluster {
                 slot.broker = None;
                 std::mem::take(&mut slot.next_crash)
             };
-            // A crash at the n-th disk operation bypasses `kill`, so cut the power here too.
+            // A crash that a disk fault triggers bypasses `kill`, so cut the power here too.
             if crash.power_lost {
                 net::set_power(node_id, false);
             }
             let mut state = PreCrashState {
-                // With asynchronous flushing, the group may continue without the last entries.
+                // With asynchronous flushing, the group may lose the last entries, so a node is not
+                // required to keep them.
                 last_index: log_file::last_index(&disk)
                     .filter(|_| self.plan.flush == FlushMode::Sync),
                 vote: votes::last_persisted(node_id),
@@ -381,8 +385,9 @@ impl PreCrashState {
             ));
         }
         let vote = group.log().vote();
-        // Following a leader places no constraint on votes in that term. A node that has voted for
-        // itself, or restarts as if it had, cannot vote for another node.
+        // A `committed` vote only records which leader the node follows, so it conflicts with no
+        // vote in that term. A vote for the node itself is safe too, because the node then grants
+        // no other vote in that term.
         let is_compatible = |persisted: VoteRecord| {
             vote.is_some_and(|vote| {
                 vote.term > persisted.term
@@ -425,8 +430,8 @@ async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroke
     SimulatedBroker::start(config, on_fatal, move |machine| checks.watch(&watched, machine)).await
 }
 
-/// Returns the configuration of a process that claims `node_id`. For a real member, the host number
-/// equals the node id.
+/// Returns the configuration of a process that claims `node_id`. Its addresses use
+/// `process.node_id()`, which differs from `node_id` only if the process impersonates a member.
 pub fn config(cluster: &Cluster, process: &Process, node_id: u64) -> Config {
     let (plan, host) = (&cluster.plan, process.node_id());
     let address = |host: u64, port: u16| format!("node-{host}:{port}");
@@ -497,7 +502,7 @@ pub async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
     }
 }
 
-/// Waits until every node is a voter again.
+/// Waits until every node is a voter again, and reports a violation after `REJOIN_TIMEOUT`.
 pub async fn wait_for_rejoin(cluster: &Cluster) {
     if !wait_for_healthy(cluster, REJOIN_TIMEOUT).await {
         let state = |node_id| {
@@ -512,7 +517,8 @@ pub async fn wait_for_rejoin(cluster: &Cluster) {
     }
 }
 
-/// Waits until every node is a voter and has all its segments. Returns `false` on timeout.
+/// Waits until every node is a caught-up voter that is fetching no snapshot or log segments.
+/// Returns `false` on timeout.
 pub async fn wait_for_healthy(cluster: &Cluster, timeout: Duration) -> bool {
     let has_all =
         |id| cluster.node(id).is_some_and(|(_, broker)| !broker.raft().status().is_fetching);

@@ -1,4 +1,5 @@
-//! Injects faults one at a time and heals them.
+//! Injects random faults one after another. Some, such as clock skew or the downtime of a killed
+//! node, last while later faults are injected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +18,13 @@ use crate::loss::Loss;
 use crate::operator::Operator;
 use crate::plan::Fault;
 
-/// The time within which the log must grow enough to be trimmed.
+/// The time within which every node must start to purge its Raft log.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
-/// The host of the process that claims a member's node id.
+/// The simulated host of the second process in `Fault::DuplicateNodeId`.
 const DUPLICATE_NODE_HOST: u64 = 99;
 
-/// Injects faults until the plan's fault phase ends, then heals them all. Returns the number of
-/// injected faults.
+/// Injects faults until the plan's fault phase ends, then clears the faults of the nodes' disks,
+/// processes and links. Returns the number of injected faults.
 pub async fn run_fault_phase(operator: &Operator) -> u64 {
     let cluster = &operator.cluster;
     let deadline = Instant::now() + cluster.plan.fault_phase;
@@ -104,8 +105,8 @@ async fn inject(operator: &Operator, fault: Fault) {
                 ..Crash::default()
             };
             cluster.set_next_crash(node_id, crash);
-            // Crash during one of the next disk operations. If the disk is idle, kill the node
-            // directly.
+            // Crash during one of the next disk operations. If the disk does not reach that
+            // operation in time, kill the node directly.
             disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 40)));
             tokio::time::sleep(random_duration(50, 1500)).await;
             if disk.faults().crash_at_change.is_some() {
@@ -300,7 +301,8 @@ async fn pause(
     cluster.set_impaired(node_id, false);
 }
 
-/// Kills a node and injects `loss` into its disk, then runs `during_restart` as the node restarts.
+/// Kills a node and destroys the data that `loss` names on its disk, then runs `during_restart` as
+/// the node restarts.
 ///
 /// Does nothing unless all nodes are healthy, because the group cannot survive two concurrent
 /// losses.
@@ -343,7 +345,7 @@ async fn wait_for_purge(cluster: &Cluster, index: u64, timeout: Duration) {
     ));
 }
 
-/// Repeatedly breaks the connections of a joining node while its disk is slow.
+/// Repeatedly pauses or isolates a wiped node while it receives a snapshot onto a slow disk.
 async fn interrupt_install(cluster: &Cluster, node_id: u64) {
     let disk = cluster.disk(node_id);
     disk.set_faults(|faults| (faults.directory_op_us, faults.read_us) = ((50_000, 400_000), 50));
@@ -366,7 +368,8 @@ async fn interrupt_install(cluster: &Cluster, node_id: u64) {
     wait_for_rejoin(cluster).await;
 }
 
-/// Crashes a joining node at a random disk operation after it has started to receive a snapshot.
+/// Repeatedly crashes a wiped node at a random disk operation after it has started to receive a
+/// snapshot.
 async fn kill_install(cluster: &Cluster, node_id: u64) {
     let disk = cluster.disk(node_id);
     for _ in 0..4 {
@@ -379,8 +382,8 @@ async fn kill_install(cluster: &Cluster, node_id: u64) {
     wait_for_rejoin(cluster).await;
 }
 
-/// Makes the leader's disk reads hang while a joining node fetches a snapshot from it, and
-/// transfers leadership to another node.
+/// Makes the leader's disk reads hang while the wiped node `node_id` fetches a snapshot from it,
+/// and transfers leadership to a third node.
 async fn hang_source(cluster: &Cluster, node_id: u64) {
     slow_links_to(cluster, node_id);
     let is_receiving =
@@ -393,7 +396,7 @@ async fn hang_source(cluster: &Cluster, node_id: u64) {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         heal_links(cluster);
-        // The node waits a minute before it tries another source.
+        // The wiped node waits a minute before it fetches the snapshot from another node.
         wait_for_healthy(cluster, REJOIN_TIMEOUT).await;
         cluster.disk(source).set_faults(|faults| faults.read_us = 0);
     }
@@ -413,7 +416,8 @@ async fn wait_for_incoming_snapshot(disk: &Disk, timeout: Duration) -> bool {
     false
 }
 
-/// Corrupts an old entry on a node, makes that node the leader, and wipes another node.
+/// Corrupts an old entry on a node, makes that node the leader, and wipes another node, which then
+/// needs that entry.
 async fn corrupt_source(cluster: &Cluster, node_id: u64) {
     lose_disk(cluster, node_id, Loss::OldEntry, wait_for_rejoin(cluster)).await;
     if let Some(leader) = cluster.leader().filter(|leader| *leader != node_id) {
@@ -426,7 +430,8 @@ async fn corrupt_source(cluster: &Cluster, node_id: u64) {
     lose_disk(cluster, node_id, Loss::Everything, wait_for_rejoin(cluster)).await;
 }
 
-/// Two nodes each lose their state store and one entry, while the third stays down for a minute.
+/// Kills all nodes. Nodes 1 and 2 each lose their state store and a different log entry. The other
+/// nodes stay down for a minute, so the two must repair their logs from each other.
 async fn corrupt_pair(cluster: &Cluster) {
     // Let the log grow to several segments.
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -470,8 +475,9 @@ async fn slow_snapshots(cluster: &Cluster) {
     slow(0);
 }
 
-/// Lets a follower return after a long outage. The other nodes restart during the outage, so the
-/// leader must read the missing entries from disk.
+/// Checks that a leader keeps its leadership while it builds a snapshot and slowly reads the
+/// entries that a returning follower lacks. The other nodes restart while the follower is down, so
+/// that these entries are not cached.
 async fn slow_reads(cluster: &Cluster, follower: u64) {
     if !wait_for_healthy(cluster, Duration::from_secs(10)).await {
         return;

@@ -45,7 +45,7 @@ pub fn entries(disk: &Disk) -> BTreeMap<u64, u64> {
         disk.read_durable(DIRECTORY, &name, |segment| {
             each_frame(segment, |_, _, (term, index)| {
                 // Skip term 0, which is used by placeholders (empty frames for missing entries) and
-                // by the first entry.
+                // by the entry that initializes the Raft group.
                 entries.extend((term > 0).then_some((index, term)));
             });
         });
@@ -67,8 +67,8 @@ pub fn last_index(disk: &Disk) -> Option<u64> {
 /// Flips a bit in an entry of the newest segment. Returns whether an entry was corrupted.
 pub fn corrupt_newest(disk: &Disk) -> bool {
     let Some(name) = segments(disk).pop() else { return false };
-    // A killed process may leave a newer segment whose directory entry is not flushed. The newest
-    // durable segment is then closed, and the node would repair it from its peers.
+    // A killed process may leave a newer segment whose directory entry is not flushed. `name` is
+    // then a closed segment, and corrupting it would not simulate damage at the end of the log.
     let is_newer = |file: &PathBuf| file.starts_with(DIRECTORY) && *file > path(&name);
     let is_closed =
         disk.files().iter().any(|file| is_newer(file) && file.extension() == Some("log".as_ref()));
@@ -103,8 +103,8 @@ pub fn corrupt_segment(
         return false;
     };
     FLIPPED.lock().insert(index);
-    // If the entry has no body, flip the checksum, because this module trusts the rest of the
-    // header.
+    // If the entry has no body, flip a bit of the checksum at the start of the frame, because
+    // `each_frame` relies on the rest of the header.
     let byte = if length > format::FRAME_HEADER_BYTES { offset + length - 1 } else { offset };
     disk.flip_bit(&path(name), byte).is_ok()
 }

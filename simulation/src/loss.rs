@@ -28,16 +28,16 @@ pub enum Loss {
     Log,
     /// All segments, the vote, the state store and the snapshots.
     LogAndState,
-    /// The vote file.
+    /// The file that holds the node's Raft vote.
     Vote,
     /// The state store.
     State,
     /// Some files of the state store.
     PartialState,
-    /// The state store and the last snapshot.
+    /// The state store and the snapshots.
     StateAndSnapshots,
-    /// The state store and the last snapshot. In addition, a bit flips in an entry that lies this
-    /// many thirds of the way through the closed segments.
+    /// The state store and the snapshots. In addition, a bit flips in the last entry of the closed
+    /// segment that lies this many thirds of the way through the closed segments.
     StateAndEntry(usize),
     /// The checkpoint that records how far the log was flushed.
     FlushCheckpoint,

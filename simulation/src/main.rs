@@ -1,7 +1,9 @@
 //! Deterministic simulation testing of broker groups.
 //!
 //! The production broker code runs on simulated disks, networks and clocks, thousands of times with
-//! different faults. Every run is reproducible from its seed.
+//! different faults. Every run is reproducible from its seed, which determines its *plan*: the
+//! sizes, timings, features and faults. `load` simulates clients, and `operator` runs admin
+//! operations.
 //!
 //! ```text
 //!   suite: one process per seed --> run --> cluster: starts and restarts nodes
@@ -101,7 +103,7 @@ enum Command {
     },
 }
 
-/// Injected bugs that the simulation must detect.
+/// Injected bugs that the simulation must detect with the plans that the seeds pick.
 const DETECTABLE_BUGS: &[&str] = &[
     "ack-before-fsync",
     "ack-before-write",
@@ -126,7 +128,8 @@ const DETECTABLE_BUGS: &[&str] = &[
     "transaction-ends-twice",
 ];
 
-/// Injected bugs that need a combination of features. The `swarm` plan must detect them.
+/// Injected bugs that need a combination of features. The `swarm` plan, which enables a random
+/// subset of the features for each seed, must detect them.
 const SWARM_BUGS: &[&str] = &[
     "segment-dated-early",
     "corrupt-entry-skipped",

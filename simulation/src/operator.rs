@@ -27,7 +27,7 @@ use crate::cluster::{
 use crate::log_file;
 use crate::plan::Feature;
 
-/// The base host number for offline commands. A command on node N's disk runs on this host plus N.
+/// An offline command on node N's disk runs as a simulated process with this node id plus N.
 const TOOL_HOST: u64 = 200;
 /// The timeout of an admin request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
@@ -151,7 +151,8 @@ impl Operator {
             }
         };
         tokio::join!(self.add_node(new, Some(old)), kill_leader);
-        // The old node counts towards the quorum until the last membership change is committed.
+        // The old node counts towards the quorum until the last membership change is committed, so
+        // wait for a quorum to confirm the leader before killing that node for good.
         let commit = |broker: Arc<SimulatedBroker>| async move {
             broker.raft().confirm_leadership().await.map_err(anyhow::Error::msg)
         };
@@ -169,7 +170,8 @@ impl Operator {
         ) else {
             return;
         };
-        // If all nodes had to apply the entry again, only `raftmq cluster recover` could help.
+        // Take a snapshot beyond the entry on every node, so that none has to replay it after the
+        // restart. If all had to, only `raftmq cluster recover` could help.
         for node_id in cluster.ids() {
             let snapshot = self.request(Some(node_id), |broker| async move {
                 broker.raft().snapshot().await.map_err(anyhow::Error::msg)
@@ -263,7 +265,8 @@ impl Operator {
         }
     }
 
-    /// Runs `raftmq cluster recover` in the directory of the first of `survivors`.
+    /// Runs `raftmq cluster recover` in the directory of the first of `survivors`. Unless `commits`
+    /// is set, it stops before the final step, which makes the result permanent.
     async fn run_recover_command(&self, survivors: &[u64], commits: bool) -> io::Result<Report> {
         let tools: Vec<_> = survivors.iter().map(|id| self.tool(*id)).collect();
         let (tool, machine) = (tools[0].clone(), self.cluster.checks.watch_recovery());
@@ -297,14 +300,14 @@ impl Operator {
         Process::start(TOOL_HOST + node_id, draw().between(0, u64::MAX), disk)
     }
 
-    /// Wipes all disks, and restores the last backup.
+    /// Wipes all disks and restores the last backup. Does nothing if there is no usable backup.
     pub async fn restore(&self) {
         let cluster = &self.cluster;
         let Some(old_group) = self.healthy_leader().await.map(|raft| raft.broker_group_id()) else {
             return;
         };
-        // A backup copies a diverged state if it is taken before the node has compared state
-        // hashes.
+        // The simulation can make a node's state diverge from the other replicas. A backup that was
+        // requested before the divergence was repaired may contain that state, so it is not used.
         let is_usable = |backup: &Backup| {
             backup.source.group_id == old_group
                 && backup.requested_at > cluster.checks.diverged_until()
@@ -381,8 +384,8 @@ impl Operator {
         true
     }
 
-    /// Adds the other nodes to the new group of node `first`, and deletes the old group's objects
-    /// once `raftmq cluster status` no longer reports that they are needed.
+    /// Adds the other nodes to the new group of node `first`. With tiered storage, deletes the old
+    /// group's objects once the leader's status no longer reports that it is copying them.
     async fn complete_group(&self, first: u64, old_group: u64) {
         let cluster = &self.cluster;
         if draw().one_in(2) {
@@ -413,8 +416,8 @@ impl Operator {
         }
     }
 
-    /// Checks, after the last fault, that each node can lead, that a backup succeeds, and that the
-    /// log shrinks.
+    /// Checks, after the last fault, that each node can lead, that a backup succeeds, and, with
+    /// tiered storage or short retention, that the log shrinks.
     pub async fn check_group_works(&self) {
         let cluster = &self.cluster;
         wait_for_rejoin(cluster).await;

@@ -1,4 +1,4 @@
-//! Derives the parameters of a run from its seed: sizes, timings and enabled faults.
+//! Derives the parameters of a simulation run from its seed: sizes, timings and enabled faults.
 //!
 //! This is swarm testing (Groce et al., ISSTA 2012). Each seed omits some features and fault kinds
 //! and skews some parameters, because a fixed mix would hide bugs that appear only when a fault is
@@ -62,11 +62,13 @@ pub enum Fault {
     DataLoss(Loss),
     /// A node with a corrupt old entry becomes the leader, and another node needs that entry.
     CorruptSource,
-    /// All nodes stop and only two restart, each of which needs an entry from the other.
+    /// All nodes stop, and two restart long before the others. Each of the two has a corrupt log
+    /// entry that it must fetch from the other.
     CorruptPair,
-    /// All disks become slow for the rest of the fault phase, and the leader is killed.
+    /// All disks become slow for the rest of `Plan::fault_phase`, and the leader is killed.
     SlowDisks,
-    /// Building a snapshot takes longer than retention waits for one before it deletes segments.
+    /// Snapshots become so slow that retention times out waiting for the one that it needs before
+    /// it can delete segments.
     SlowSnapshots,
     /// The leader builds a snapshot while it slowly reads the entries that a returning follower
     /// lacks.
@@ -151,7 +153,7 @@ pub struct Plan {
     pub tier_after: Duration,
     /// The number of nodes in the group.
     pub node_count: u64,
-    /// The duration of the fault phase.
+    /// The duration of the part of the run in which faults are injected.
     pub fault_phase: Duration,
     /// The enabled faults. A fault that is listed more than once is chosen more often.
     pub faults: Vec<Fault>,
@@ -189,7 +191,8 @@ pub struct Plan {
     pub flush: FlushMode,
     /// The maximum number of files and connections that a process may have open.
     pub open_files_max: u64,
-    /// Whether message bodies contain valid log frames.
+    /// Whether each message body embeds a validly encoded log entry (frame), which crash recovery
+    /// must not mistake for a real one.
     pub frames_in_bodies: bool,
 }
 
@@ -200,7 +203,7 @@ pub struct DirectedPlan {
     /// The property that the plan checks.
     pub property: &'static str,
     /// Whether the plan exposes a known, unfixed bug. Such a plan runs only when it is requested by
-    /// name; seeds pick the other plans at random.
+    /// name, and is never picked at random.
     pub is_known_failure: bool,
     apply: fn(&mut Plan),
 }
@@ -314,8 +317,8 @@ pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "async-flush",
         property: "a node with asynchronous flushing restarts after a power loss",
-        // Fails for about one seed in 300: in debug builds, Raft runs into the lost entries before
-        // the node detects the loss.
+        // Fails for about one seed in 300: in debug builds, Raft accesses log entries that the
+        // power loss erased before the node has detected that they are missing.
         is_known_failure: true,
         apply: |plan| {
             plan.restrict_faults(&[Fault::PowerCut]);
@@ -362,7 +365,8 @@ pub const DIRECTED: &[DirectedPlan] = &[
         apply: |plan| {
             plan.restrict_faults(&[Fault::SlowReads]);
             plan.disable_trimming();
-            // A segment is read in one operation, which takes longer than the election timeout.
+            // Use large segments: one is read in a single operation, which on the slowed disk then
+            // takes longer than the election timeout.
             plan.segment_bytes = 128 << 10;
         },
     },
@@ -395,7 +399,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
 
 impl Plan {
     /// Returns the plan for `seed`, modified by the directed plan called `name`. Without a name,
-    /// the seed picks one, and "swarm" at least half of the time.
+    /// the seed picks the directed plan, which is "swarm" at least half of the time.
     ///
     /// # Errors
     /// Fails if no directed plan is called `name`.

@@ -71,8 +71,8 @@ pub struct Report {
     pub disk_changes: u64,
 }
 
-/// Runs `seed`, optionally with the directed plan called `plan`, which targets one scenario. The
-/// process must do nothing else.
+/// Runs `seed`. `plan` optionally names a predefined plan that targets one failure scenario. The
+/// simulation uses process-wide state, so each run needs its own operating system process.
 ///
 /// # Errors
 /// Fails if the plan is unknown, the process was not started by `sim run`, or the trace file or the
@@ -91,7 +91,7 @@ pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::
     }
     std::panic::set_hook(Box::new(|panic| {
         let process = Process::try_current();
-        // Ignore panics in a killed process: a real process would no longer be running.
+        // Ignore panics in a killed simulated process: a real one would no longer be running.
         if process.as_ref().is_none_or(|process| !process.is_dead()) {
             trace::violation(format_args!("{process:?} panicked: {panic}"));
         }
@@ -99,7 +99,8 @@ pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     let report = runtime.block_on(simulate(seed, plan));
-    // The tasks of killed processes must never be dropped, so leak the runtime.
+    // Leak the runtime, because dropping it would run the destructors of the tasks of killed
+    // simulated processes.
     std::mem::forget(runtime);
     Ok(report)
 }
@@ -259,7 +260,8 @@ impl Scenario {
     /// Verifies the logs and messages of all nodes at the end of the run.
     async fn inspect(&self) {
         self.cluster.checks.check_logs_match(self.cluster.ids());
-        // Retention keeps running, so contents are compared only between equal state hashes.
+        // Retention keeps deleting messages, so compare the messages of two nodes only if their
+        // replicated states had the same hash when they were read.
         let mut contents_by_hash = BTreeMap::new();
         for node_id in self.cluster.ids() {
             let Some((process, broker)) = self.cluster.node(node_id) else { continue };
@@ -293,8 +295,9 @@ impl Scenario {
         }
     }
 
-    /// Checks that a node holds every acknowledged message that was not deleted, replaced or
-    /// accepted as lost.
+    /// Checks that a node's messages are intact and unique. With synchronous flushing, also checks
+    /// that it holds every acknowledged message, unless retention deleted it, a newer message with
+    /// the same key replaced it, or an operator declared it lost.
     fn check_node(&self, node_id: u64, contents: &[StoredMessage]) {
         let checks = &self.cluster.checks;
         let trimmed = checks.trimmed_before();
@@ -302,7 +305,8 @@ impl Scenario {
         check_contents(node_id, contents, &history);
         let held: BTreeMap<&str, i64> =
             contents.iter().map(|m| (m.message_id.as_str(), m.offset.get() as i64)).collect();
-        // For each key, the log index of its newest message that is present or accepted as lost.
+        // For each key of the compacted topic, find the log index of its newest message that is
+        // present or declared lost.
         let mut newest = BTreeMap::new();
         for (id, key) in &history.unread {
             if key.is_some() && (held.contains_key(id.as_str()) || history.lost.contains(id)) {

@@ -18,7 +18,8 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 pub struct Suite {
     /// The number of processes to run in parallel.
     pub jobs: usize,
-    /// The directory for traces and the compiled entropy library.
+    /// The directory for traces and for the preload library that makes system entropy
+    /// deterministic.
     pub directory: PathBuf,
     /// The name of the directed plan (a preset that targets one scenario), if any.
     pub plan: Option<String>,
@@ -40,7 +41,7 @@ impl Suite {
     /// Runs `seeds` and calls `done` with the report of each finished run.
     ///
     /// # Errors
-    /// Fails if the output directory or the entropy library cannot be created, or if a process
+    /// Fails if the output directory or the preload library cannot be created, or if a process
     /// cannot be started or awaited.
     pub fn run(
         &self,
@@ -91,7 +92,8 @@ impl Suite {
         if self.trace {
             command.arg("--trace").arg(self.trace_file(seed));
         }
-        // Inherit no environment variables: their lengths shift stack addresses.
+        // Inherit no environment variables: their lengths shift stack addresses, which must not
+        // vary between runs of a seed.
         command.env_clear();
         if let Some(bug) = &self.bug {
             command.env("RAFTMQ_PLANTED_BUG", bug);

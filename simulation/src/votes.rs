@@ -19,7 +19,8 @@ const VOTE_LOG_TARGET: &str = "raftmq_raft_store::log_store";
 /// The last persisted vote of each node.
 static PERSISTED_VOTES: Mutex<BTreeMap<u64, VoteRecord>> = Mutex::new(BTreeMap::new());
 
-/// Installs a `tracing` subscriber that tracks votes and copies the nodes' warnings to the trace.
+/// Installs a `tracing` subscriber that tracks votes and copies the nodes' warnings to the
+/// simulation's event trace.
 pub fn install_subscriber() {
     let votes = Targets::new().with_target(VOTE_LOG_TARGET, LevelFilter::DEBUG);
     let warnings = Targets::new().with_target("raftmq", LevelFilter::WARN);
@@ -34,7 +35,8 @@ pub fn last_persisted(node_id: u64) -> Option<VoteRecord> {
     PERSISTED_VOTES.lock().get(&node_id).copied()
 }
 
-/// Forgets the vote of a node that rejoins with a new identity and is not bound by earlier votes.
+/// Forgets the vote of a node whose data directory was replaced. It rejoins as a new member, so its
+/// earlier votes do not bind it.
 pub fn forget(node_id: u64) {
     PERSISTED_VOTES.lock().remove(&node_id);
 }
@@ -73,7 +75,8 @@ impl<S: Subscriber> Layer<S> for VoteLayer {
 fn record_vote(node_id: u64, vote: VoteRecord) {
     let before = PERSISTED_VOTES.lock().insert(node_id, vote);
     let Some(before) = before else { return };
-    // A candidate may later follow another node that won the election in the same term.
+    // A vote is `committed` once the node that it names has won the election. Within a term, a node
+    // may replace an uncommitted vote with a committed one for the winner.
     let voted_twice = before.term == vote.term
         && before.node_id != vote.node_id
         && (before.committed || !vote.committed);

@@ -45,8 +45,8 @@ impl Listener {
         Ok(Self::new(TcpListener::bind(address).await?, tls))
     }
 
-    /// Creates a peer port from a bound socket. The port uses this process's certificates and
-    /// requires [`Role::Node`]. Must be called within a tokio runtime.
+    /// Creates a port for connections from other nodes from a bound socket. The port uses this
+    /// process's certificates and requires [`Role::Node`]. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// Returns an error if the socket cannot be made non-blocking or registered with the runtime.
@@ -61,7 +61,8 @@ impl Listener {
         Self { tcp, tls, role: None, limits, slots, name: "clients", remoting: None }
     }
 
-    /// Replaces the default limits.
+    /// Replaces the default limits and creates new connection slots, so call it before sharing
+    /// slots.
     pub fn limits(mut self, limits: Limits) -> Self {
         self.slots = ConnectionSlots::new(limits.connections_max);
         self.limits = limits;
@@ -74,9 +75,9 @@ impl Listener {
         self
     }
 
-    /// Requests a client certificate if a CA is configured, and rejects connections whose role is
-    /// lower than `role`. By default, no certificate is requested and every connection is treated
-    /// as a client.
+    /// Requests a client certificate if a CA is configured, and rejects connections whose role (the
+    /// privilege level that the handshake grants) is lower than `role`. By default, no certificate
+    /// is requested and no role is required.
     pub fn role(mut self, role: Role) -> Self {
         self.role = Some(role);
         self

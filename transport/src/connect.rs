@@ -29,8 +29,8 @@ use crate::crc_stream::{CRC_MAGIC, CrcStream};
 /// that a server can change its address.
 pub const NODE_NAME: &str = "raftmq-node";
 
-/// The delay before the next address of a host is tried in parallel. It is shorter than the
-/// callers' timeouts.
+/// The delay before the next address of a host is tried in parallel. It must be short enough that a
+/// caller does not time out while the first address stalls.
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// The TLS configuration for this process's outbound connections, or `None` for plaintext.
@@ -77,8 +77,8 @@ pub fn channel(endpoint: &Endpoint) -> Channel {
     }
 }
 
-/// Returns a lazily connected gRPC channel for forwarding client requests. Without TLS, it protects
-/// the data with CRC-32C checksums.
+/// Returns a lazily connected gRPC channel on which a broker forwards client requests to another
+/// broker. Without TLS, it protects the data with CRC-32C checksums.
 pub fn crc_channel(endpoint: &Endpoint) -> Channel {
     lazy_channel(endpoint, Framing::Crc)
 }

@@ -1,7 +1,7 @@
 //! An accepted connection whose protocol has been detected.
 //!
-//! The reader receives every byte that the client sent, including the bytes that protocol detection
-//! already consumed, such as the HTTP/2 preface.
+//! Reading from it yields every byte that the client sent, including the bytes that protocol
+//! detection already consumed, such as the HTTP/2 preface.
 
 use std::io;
 use std::io::IoSlice;
@@ -18,11 +18,12 @@ use crate::handshake::{Negotiated, Transport};
 use crate::metrics::OpenGuard;
 use crate::tls;
 
-/// An accepted plaintext or TLS connection. Dropping it releases its connection slot.
+/// An accepted plaintext or TLS connection. It occupies a slot, which counts against the port's
+/// connection limit, until it is dropped.
 pub struct Connection {
     // Declared first, so that the socket is closed before the slot is released.
     transport: Transport,
-    /// Bytes that protocol detection consumed and that the reader has not received yet.
+    /// Bytes that protocol detection consumed and that `poll_read` has not returned yet.
     prefix: Bytes,
     local_address: SocketAddr,
     /// Whether [`Self::reset_unless_shut_down`] is in effect.
@@ -67,7 +68,8 @@ impl Connection {
     }
 
     /// Sets `SO_LINGER` to zero, so that the client receives a TCP reset if the connection is
-    /// dropped or the process dies before a shutdown.
+    /// dropped or the process dies before `poll_shutdown` is called. This has no effect on a
+    /// CRC-protected connection from another node.
     pub fn reset_unless_shut_down(&mut self) {
         self.resets_on_drop =
             self.transport.client_socket().is_some_and(|tcp| tcp.set_zero_linger().is_ok());
@@ -134,7 +136,7 @@ impl AsyncWrite for Connection {
     #[allow(deprecated, reason = "only a linger timeout blocks the thread, and this clears it")]
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(tcp) = self.transport.client_socket().filter(|_| self.resets_on_drop) {
-            // A reset would discard unsent data.
+            // Restore the normal close, because a reset would discard unsent data.
             tcp.set_linger(None)?;
         }
         self.transport.stream().poll_shutdown(cx)

@@ -6,8 +6,9 @@
 //! connections of legitimate clients as protected, and a new connection evicts the oldest
 //! unprotected connection.
 //!
-//! If all connections are protected, the oldest one without an in-flight request is evicted. Some
-//! applications leak connections, whereas an active gRPC client always keeps a stream open.
+//! If all connections are protected, the oldest idle one is evicted: it has finished a request and
+//! has none in flight. Such a connection was probably leaked by its application, because an active
+//! gRPC client always keeps a stream open.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
@@ -30,8 +31,9 @@ use crate::limits::TRANSFER_TIMEOUT;
 use crate::response_body::hold_data_until_sent;
 use crate::tls::Role;
 
-/// The maximum number of cancelled requests on a connection, less one for each request that
-/// completes afterwards. A client that exceeds it wastes server time and is disconnected.
+/// The limit for a connection's cancellation counter, which each cancelled request increments and
+/// each completed request decrements. A client that exceeds it wastes server time and is
+/// disconnected.
 const CANCELLED_REQUESTS_MAX: usize = 4096;
 
 /// The pool of connection slots of one port, or of several ports that share a limit.
@@ -82,7 +84,7 @@ pub struct ConnectionInfo {
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
     /// Whether the remote side presented a node certificate. `role` is not sufficient, because it
-    /// is `Node` for every connection when certificates are optional.
+    /// is `Node` for every connection if the server allows nodes to connect without TLS.
     has_node_certificate: bool,
     id: u64,
     state: Arc<ConnectionState>,
@@ -105,7 +107,7 @@ struct ConnectionState {
 
 impl ConnectionState {
     /// Returns whether at least one request has ended and none is in flight. It therefore always
-    /// returns `false` on ports that do not track requests.
+    /// returns `false` on ports whose server never calls `begin_request`.
     fn is_idle(&self) -> bool {
         let ended = self.ended.load(Ordering::Relaxed);
         ended > 0 && ended == self.started.load(Ordering::Relaxed)
@@ -210,7 +212,7 @@ impl ConnectionSlot {
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, "evicted by a newer connection"))
     }
 
-    /// Resolves when the connection is evicted or must be closed for another reason.
+    /// Resolves when `check` fails. Only an eviction wakes the waiting task.
     pub(crate) async fn wait_for_eviction(&mut self) {
         poll_fn(|context| match self.check(context) {
             Ok(()) => Poll::Pending,

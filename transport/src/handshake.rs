@@ -107,8 +107,9 @@ impl HandshakeError {
 }
 
 /// Performs the TLS handshake if the client starts one, and reads just enough to detect the
-/// protocol. On an HTTP/1 port, no application data is read. On other ports, connections with a
-/// role lower than `required_role` are rejected.
+/// protocol. `protocol` is that of the port: on an HTTP/1 port, no application data is read. Other
+/// ports reject a connection whose role (its privilege level, normally derived from the client
+/// certificate) is lower than `required_role`.
 ///
 /// # Cancel safety
 /// This function is not cancel safe, because it consumes bytes. Dropping the future closes the

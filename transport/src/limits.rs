@@ -30,17 +30,18 @@ impl Default for Limits {
 }
 
 const CLIENTS_MAX: usize = 10_000;
-/// The minimum for the client ports, which also receive the requests that other nodes forward.
+/// The minimum for the client ports, which also accept connections from name servers that forward
+/// client requests.
 const CLIENTS_MIN: usize = 16;
 /// The maximum for each of the peer, admin and HTTP ports.
 const OTHERS_MAX: usize = 1_000;
 /// The minimum for the admin and HTTP ports: enough for Prometheus, the health probes and a manual
 /// request.
 const OTHERS_MIN: usize = 4;
-/// Raft needs up to four connections from each other node.
+/// The minimum for the peer port. Raft needs up to four connections from each other node.
 const PEERS_MIN: usize = 16;
-/// The descriptors reserved for log segments (64), outbound connections and the files that every
-/// process has open. The state store gets another eighth of all descriptors.
+/// The descriptors reserved for up to 64 open log segments, outbound connections and the files that
+/// every process has open. Another eighth of all descriptors is reserved for RocksDB.
 const RESERVED_DESCRIPTORS: usize = 128;
 
 /// The maximum number of connections for each port of a server.

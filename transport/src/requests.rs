@@ -1,8 +1,8 @@
 //! The memory budget for requests, which are counted from their first byte until their response is
 //! ready.
 //!
-//! Requests that exceed the budget are rejected. One IP address may use at most as much as it
-//! leaves free, so that a client cannot starve others by opening many connections. The connections
+//! Requests that exceed the budget are rejected. One IP address may use at most as many bytes as
+//! remain free, so that a client cannot starve others by opening many connections. The connections
 //! of an address share its allowance; see [`MemoryUsage::is_fair`]. Small requests have an
 //! additional reserve, so that heartbeats and acknowledgements still pass while large sends wait
 //! for a leader.
@@ -90,9 +90,10 @@ impl MemoryUsage {
 
     /// Returns whether `connection` is within its fair share of `bytes_max`.
     ///
-    /// A single IP address may use at most half of `bytes_max`. The more its other connections use,
-    /// the less each connection may use, so large requests are rejected while capacity remains for
-    /// small ones.
+    /// An IP address may use at most as many bytes as remain free, so at most half of `bytes_max`.
+    /// A connection may use at most `bytes_max * (free / bytes_max)²`, where `free` is what the
+    /// other connections leave, with those of the same address counted twice. As memory fills up,
+    /// large requests are thus rejected first, which leaves room for small ones.
     pub fn is_fair(&self, connection: Option<SocketAddr>, bytes_max: usize) -> bool {
         let address_bytes = self.by_address.get(&connection.map(|address| address.ip()));
         let (used, connection_bytes) =
@@ -188,7 +189,7 @@ pub struct BudgetedService<S> {
 }
 
 impl<S> BudgetedService<S> {
-    /// Wraps `service`. `begin` creates the permit for each request, and `reject` converts a
+    /// Wraps `service`. `begin` creates the permit for each request, and `reject` converts an
     /// [`AdmissionError`] into the server's gRPC status.
     pub fn new(
         service: S,
@@ -217,7 +218,8 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // This comes first, so that limits, ACL policies and logs all see the same address.
+        // If a node forwarded the request, substitute the original client's address first, so that
+        // limits, ACL policies and logs all see it.
         ConnectionInfo::apply_forwarded_address(&mut request);
         let permit = Arc::new((self.begin)(request.extensions().get::<ConnectionInfo>()));
         // `Telemetry` is the only client-facing RPC whose request is a stream.

@@ -1,4 +1,4 @@
-//! Response body adapters that hold a guard until the data has been sent.
+//! Response body adapters that hold a guard, such as a permit for memory, until the data is sent.
 //!
 //! The HTTP server buffers large parts of a response long before the client reads them. A guard
 //! that accounts for those bytes must therefore be attached to the buffers themselves.
@@ -34,8 +34,8 @@ pub fn hold_until_sent<T: Send + Sync + 'static>(
     })
 }
 
-/// Attaches `guard` to `data` until the data has been sent or dropped. Use it for an in-memory
-/// body, whose length then remains known.
+/// Attaches `guard` to `data` until the data has been sent or dropped. Prefer this for an in-memory
+/// body, because `hold_until_sent` wraps the body and thereby hides its length from the server.
 pub fn hold_data_until_sent(data: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(GuardedBytes { data, _guard: guard })
 }

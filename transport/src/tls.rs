@@ -62,8 +62,8 @@ pub enum Tls {
 /// The policy for connections that do not use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plaintext {
-    /// Clients, servers and operators may use plaintext. This applies without a CA, or during a
-    /// rolling migration to TLS.
+    /// Clients, servers and operators may use plaintext. This is the default without a CA, and also
+    /// allows a rolling migration to TLS.
     Everybody,
     /// Only clients may use plaintext.
     Clients,
@@ -405,8 +405,8 @@ impl MutualTls {
     }
 }
 
-/// Returns whether other servers would reject `chain` regardless of the current time. Expiry is
-/// ignored, because clients that do not check it can still connect.
+/// Returns whether other servers would reject `chain` for a reason other than its validity period.
+/// An expired certificate is tolerated, because it still serves clients that do not verify it.
 fn is_untrusted(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'static>]) -> bool {
     use CertificateError::{BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer};
     let verified = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
@@ -444,8 +444,8 @@ impl OperatorTls {
 /// issued by the CA in the file `ca`. `identity` contains the paths of the client certificate and
 /// its key.
 ///
-/// The files are reloaded periodically, because some commands run for years. Must be called at most
-/// once, and within a tokio runtime.
+/// The files are reloaded periodically, because a long-running command can outlive its certificate.
+/// Must be called at most once, and within a tokio runtime.
 ///
 /// # Errors
 /// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.

@@ -120,8 +120,9 @@ async fn ports_admit_only_the_required_role() {
     let untrusted = Authority::new().unwrap().issue_node(&[]).unwrap();
     let [anonymous, operator_role, node_role] =
         [Role::Anonymous, Role::Operator, Role::Node].map(|role| role as u8);
-    // Each row is a port (client, name server, admin, peer) with the role that it grants for no
-    // certificate, an operator certificate and a node certificate.
+    // The rows are the client, name server, admin and peer ports. Each has the role that the port
+    // requires, and the roles that it grants for no certificate, an operator certificate and a node
+    // certificate. An expected `None` means that the connection is rejected.
     for (port, expected) in [
         (None, [Some(anonymous); 3]),
         (Some(Role::Anonymous), [Some(anonymous), Some(operator_role), Some(node_role)]),

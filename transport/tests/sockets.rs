@@ -140,7 +140,7 @@ async fn http_responds_when_idle_connections_fill_the_port() {
     let mut client = TcpStream::connect(port).await.unwrap();
     client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     let mut response = String::new();
-    // The read completes when the server closes the idle connection.
+    // The read completes when the server closes this connection, which is idle after the response.
     let read = client.read_to_string(&mut response);
     tokio::time::timeout(TEST_TIMEOUT, read).await.unwrap().unwrap();
     assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("here"), "{response}");
@@ -164,6 +164,8 @@ async fn dropping_the_stream_closes_the_port() {
     tokio::time::timeout(TEST_TIMEOUT, closed).await.unwrap();
 }
 
+/// Serves the health service. A connection becomes *protected* with its first request; when the
+/// port is at its connection limit, unprotected connections are evicted to admit new ones.
 async fn serve(tls: Tls, limits: Limits) -> SocketAddr {
     let certificates = tls.load(&[], None).unwrap();
     let listener = Listener::bind("127.0.0.1:0", certificates).await.unwrap().limits(limits);

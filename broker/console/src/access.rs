@@ -42,7 +42,7 @@ const SESSIONS_MAX: usize = 1000;
 /// The maximum size of a sign-in request. It is small because the request is unauthenticated.
 const SIGN_IN_BYTES_MAX: usize = 4 << 10;
 
-/// The method in the permission table against which session requests are checked.
+/// The admin API method whose permission stands for signing in and for describing the session.
 const SESSION_PERMISSION: &str = "cluster_status";
 
 const STATISTICS_ONLY: &str = "access control is disabled, so this port serves only statistics; use \
@@ -183,14 +183,15 @@ fn cookie<'a>(node: &Node, headers: &'a HeaderMap) -> Option<&'a str> {
     cookies.find_map(|cookie| cookie.strip_prefix(&name)?.strip_prefix('='))
 }
 
-/// Returns the signed-in user and the node information that the pages need.
+/// Returns the signed-in user and the node information that the console's web pages need.
 pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Response {
     let access = match authenticate(&console, &parts, SESSION_PERMISSION) {
         Ok(access) => access,
         Err(status) => return error_response(&status),
     };
     let node = &console.service.node;
-    // Without access control, a super user permission passes only for local requests.
+    // Without access control, only local requests may make changes. Test for that with
+    // `create_user`, which is refused to all others.
     let may_change =
         node.config.require_auth || authenticate(&console, &parts, "create_user").is_ok();
     let session = json!({

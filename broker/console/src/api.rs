@@ -41,7 +41,8 @@ use raftmq_core::admission::memory::{
 };
 use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
 
-/// The maximum size of a JSON request body. Message bodies have a separate limit.
+/// The maximum size of a JSON request body. The raw body of a message to send is limited by
+/// `BODY_BYTES_MAX` instead.
 const JSON_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a protobuf-encoded request or response.
 const ENCODED_BYTES_MAX: usize = 8 << 20;
@@ -138,7 +139,7 @@ impl Route {
         let body =
             body.map_err(|_| Status::deadline_exceeded("timed out reading the request"))??;
         let query = parts.uri.query().unwrap_or_default();
-        // Keep only this copy of the request, because the call may wait a long time for a leader.
+        // Keep only the encoded request in memory, because the call may wait long for a leader.
         let message = Bytes::from(self.build_message(params.iter(), query, body)?.encode_to_vec());
 
         let path = self.grpc_path.clone();
@@ -279,7 +280,7 @@ fn set_field(
 }
 
 /// Converts an encoded response to JSON. `missing` is a comma-separated list of the broker groups
-/// that will apply the change later.
+/// that have not yet applied the change that the request made.
 fn to_json(output: MessageDescriptor, response: Bytes, missing: &str) -> Result<Vec<u8>, Status> {
     let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
     let message = DynamicMessage::decode(output, response).map_err(|error| internal(&error))?;

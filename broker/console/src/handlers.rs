@@ -31,12 +31,14 @@ const COUNT_DEFAULT: u32 = 50;
 const COUNT_MAX: u32 = 100;
 /// The maximum number of lagging consumer groups in the overview.
 const LAGGING_MAX: usize = 5;
-/// The maximum number of timers to scan for one page of delayed messages.
+/// The maximum number of timers to scan for one page of delayed messages. Each delayed message has
+/// a timer in the state store, but the scan also passes timers of other kinds and other topics.
 const TIMERS_MAX: usize = 10_000;
 /// The time for which the overview waits for the leader. It is short, because the overview is also
 /// useful without a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(800);
-/// The timeout of all other requests. It must exceed the 20 s for which a receive may long poll.
+/// The timeout for sending, receiving, acknowledging and recalling messages. It must exceed the 20
+/// s for which a receive may long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// The minimum age of the log for a meaningful estimate of its growth rate.
 const LOG_AGE_MIN_MS: u64 = 600_000;
@@ -207,7 +209,7 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::ListDelayedRequest>,
     ) -> AdminResult<wire::ListDelayedResponse> {
         let wire::ListDelayedRequest { topic, count, after } = request.into_inner();
-        // An empty name lists all topics, which requires a policy for all topics.
+        // An empty name selects all topics, so the caller needs permission for all topics.
         self.authorize(Resources::topic(&topic))?;
         let count = validate_limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
         let (topic_id, next_due_ms) = {
@@ -224,8 +226,8 @@ impl wire::console_server::Console for ConsoleHandler {
         let listed = run_blocking(self.node(), move |node| {
             let (mut found, mut scanned, mut stopped_at) = (Vec::new(), 0, None);
             state::timers_starting_at(node.raft.store(), &from, |timer, record, entry| {
-                // Skip transaction checks, and the timers of compacted topics, whose messages are
-                // already in their queues.
+                // Skip the timers that are not for delayed messages: those that trigger transaction
+                // checks, and those that track the newest message of a key in a compacted topic.
                 let is_delayed = !record.check && record.newest.is_none();
                 if is_delayed && topic_id.is_none_or(|topic_id| topic_id == record.topic_id()) {
                     found.push((timer, record, entry.stored_ms));
@@ -274,7 +276,8 @@ impl wire::console_server::Console for ConsoleHandler {
         let topic = request.get_ref().topic.clone();
         let sent = grpc::json_api::send(service, &context, request.into_inner()).await;
         let sent = sent.map_err(|error| to_status(&error));
-        // Audit only sends from browsers, because programs would flood the audit log.
+        // Sends are audited only if they come from a browser, because programs would flood the
+        // audit log.
         if self.is_from_browser {
             let id = sent.as_ref().map_or("", |sent| sent.message_id.as_str());
             let details = format!("topic: {topic:.127}, message_id: {id}");
@@ -308,8 +311,9 @@ impl wire::console_server::Console for ConsoleHandler {
     }
 }
 
-/// Returns the timer at which a page of delayed messages starts. No timer is due before
-/// `next_due_ms`.
+/// Returns the timer at which a page of delayed messages starts. `after` encodes the last timer
+/// that the previous page scanned, and is empty for the first page. No timer is due before
+/// `next_due_ms`, so the page never starts earlier.
 fn first_timer(after: &str, next_due_ms: u64) -> Result<wire::Timer, Status> {
     let first = wire::Timer { due_ms: next_due_ms, ..Default::default() };
     if after.is_empty() {
@@ -329,7 +333,8 @@ fn shutting_down() -> Status {
 }
 
 /// Estimates the time until a node's disk is full, assuming that the log keeps growing at its
-/// average rate. Returns `None` if retention limits the log first, or if there is too little data.
+/// average rate. Returns `None` if retention limits the log first, or if the log is empty or too
+/// young for an estimate. A retention limit of 0 means unlimited.
 fn disk_full_after_ms(
     member: &wire::MemberStatus,
     log_age_ms: u64,

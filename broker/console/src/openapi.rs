@@ -182,7 +182,8 @@ mod tests {
         assert_eq!(properties["style"], "deepObject");
         for (verb, path, ..) in ROUTES {
             let about = &description["paths"][*path][verb.to_lowercase()]["description"];
-            // A list of error codes alone does not count as a description.
+            // Require a lowercase letter, so that a comment that only lists error codes, such as
+            // `NOT_FOUND`, does not count as a description.
             assert!(about.as_str().unwrap().contains(char::is_lowercase), "{verb} {path}");
         }
         let schemas = description["components"]["schemas"].as_object().unwrap();

@@ -4,8 +4,9 @@ use std::sync::LazyLock;
 
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 
-/// The routes, as (HTTP method, path, gRPC method in `raftmq.v1`, method whose permission is
-/// required). The permission table is in `raftmq-core`.
+/// The routes, as (HTTP method, path, gRPC method in `raftmq.v1`, permission key). The key is the
+/// name of an RPC in the permission table of `raftmq-core`; a caller of the route needs the same
+/// permission as a caller of that RPC.
 pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/overview", "Console/GetOverview", "cluster_status"),
     ("GET", "/v1/traffic", "Console/GetTrafficHistory", "cluster_status"),
@@ -70,7 +71,8 @@ pub(super) fn method(name: &str) -> MethodDescriptor {
     found.expect("every route refers to an existing method")
 }
 
-/// Returns whether the HTTP body is passed through unparsed, as the body of a message.
+/// Returns whether the request type `input` has a `body` field. If so, the HTTP body is not parsed
+/// as JSON, but is copied into that field as the payload of the message to send.
 pub(super) fn has_raw_body(input: &MessageDescriptor) -> bool {
     input.get_field_by_name("body").is_some()
 }

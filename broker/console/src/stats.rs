@@ -1,8 +1,9 @@
 //! Statistics about topics and consumer groups for the console.
 //!
-//! Requests search and sort a snapshot of the state, so that they do not block sends. A snapshot is
-//! built in steps, on demand if the cached one is stale, and once a minute for rates and the lag
-//! history of the last hour. It reflects what this node has applied, even if it is not the leader.
+//! Requests search and sort a snapshot instead of the replicated state, whose lock would stall the
+//! applying of sends. A snapshot is built on demand if the cached one is stale, and once a minute
+//! for rates and the lag history of the last hour. It reflects what this node has applied, even if
+//! it is not the leader.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -22,7 +23,7 @@ use raftmq_core::node::Node;
 
 /// The maximum age of a cached snapshot.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(2);
-/// The time for which the overview waits for a new snapshot before it uses an older one.
+/// The time for which `snapshot_or_stale` waits for a new snapshot before it uses an older one.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(50);
 /// The minimum time window for computing a rate.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(10);
@@ -86,13 +87,15 @@ pub(super) struct StatsSnapshot {
     passed: PassedCounts,
 }
 
-/// The number of messages that each consumer group has moved past in each of its topics.
+/// The sum of each consumer group's cursor offsets in each of its topics. Its growth is the number
+/// of messages that the group has received or skipped.
 type PassedCounts = HashMap<GroupTopic, u64>;
 
 /// The statistics of one topic or consumer group.
 pub(super) struct Row<Id, T> {
     id: Id,
-    /// The cumulative number of messages stored in the topic. Zero for a consumer group.
+    /// The sum of the end offsets of the topic's queues, which counts all messages ever stored in
+    /// them. Zero for a consumer group.
     total: u64,
     pub(super) stats: T,
 }
@@ -239,7 +242,7 @@ impl StatsSnapshot {
     }
 }
 
-/// Returns a row for each consumer group, and the number of messages passed in each of its topics.
+/// Returns a row for each consumer group, and the sum of its cursor offsets in each of its topics.
 fn group_rows(
     node: &Node,
     baseline: Option<&StatsSnapshot>,
@@ -254,8 +257,8 @@ fn group_rows(
         let Some(lag) = Lag::compute(node, ids) else { continue };
         passed.insert(ids, lag.passed);
         let Some(row) = groups.get_mut(&ids.group) else { continue };
-        // Count nothing without a baseline: the group may have just started at the end of a topic
-        // with millions of messages.
+        // Count nothing if the baseline lacks this group and topic: the group may have just started
+        // at the end of the topic, skipping millions of messages.
         let previous = baseline.and_then(|baseline| baseline.passed.get(&ids));
         let new = previous.map_or(0, |previous| lag.passed.saturating_sub(*previous));
         row.stats.received_per_second += new as f64 / seconds;
@@ -343,7 +346,8 @@ mod tests {
     use raftmq_core::node::test_util::single_node_fixture;
     use raftmq_state::command::Command;
 
-    /// Otherwise each page reload would start another concurrent build.
+    /// If cancellation released the `latest` lock, each page reload would start another concurrent
+    /// build.
     #[tokio::test(flavor = "multi_thread")]
     async fn snapshot_build_completes_after_its_request_is_cancelled() {
         let (node, raft, _directory) = single_node_fixture().await;
@@ -369,7 +373,8 @@ mod tests {
             node.proposer.propose(&command).await.unwrap();
         }
         let mut before = StatsSnapshot::build(&node, None);
-        // The first pop starts the group's consumption of the topic.
+        // The first pop creates the group's cursor, which is not in the baseline, so only the
+        // second pop counts as received.
         for (offset, is_received) in [(0, false), (1, true)] {
             let part = wire::QueuePop {
                 from_offset: offset,

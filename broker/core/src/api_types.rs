@@ -107,7 +107,8 @@ pub fn to_client(message: Record) -> v2::Message {
         message_id: message.message_id,
         body_digest: Some(digest),
         body_encoding: encoding.into(),
-        // Both enums use the same numeric values.
+        // The message type enums of the log record and of the client API use the same numeric
+        // values.
         message_type: message.message_type,
         // The C# client fails if this field is missing.
         born_timestamp: Some(timestamp(message.born_ms.unwrap_or_default())),
@@ -135,7 +136,8 @@ pub fn resource(name: &str) -> v2::Resource {
     v2::Resource { name: name.to_owned(), ..Default::default() }
 }
 
-/// Converts a message of `topic` that was stored at `stored_ms` but is not in a queue yet.
+/// Converts a delayed or half message of `topic` that was stored at `stored_ms` but is not in a
+/// queue yet.
 pub fn pending(message: Record, topic: &str, stored_ms: u64) -> v2::Message {
     let mut message = to_client(message);
     message.system_properties.get_or_insert_default().store_timestamp = Some(timestamp(stored_ms));

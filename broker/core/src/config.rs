@@ -66,7 +66,7 @@ macro_rules! broker_settings {
              client_listen]"
             => client_advertise: String = "127.0.0.1:8081".to_owned();
 
-        // There is one port for each broker name of the group.
+        // Remoting clients see a broker group as three broker names, each with its own port.
         remoting_listen("HOST:PORT"): String,
             "Listen address for RocketMQ 4 (remoting) clients; the broker serves them on this \
              port, port+3 and port+6. Clients of version 5.0 or later can use client_listen \

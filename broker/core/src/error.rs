@@ -227,15 +227,14 @@ pub enum Limit {
         /// The maximum number of such requests, across all clients.
         max: usize,
     },
-    /// The request memory budget is exhausted. There is no fixed limit to report, because a
-    /// client's share depends on the usage of other clients.
+    /// The memory budget for requests in progress is exhausted. There is no fixed limit to report,
+    /// because a client's share depends on the usage of other clients.
     #[error(
         "request memory limit reached for this node, this client or its source IP; retry with \
          backoff"
     )]
     RequestBytes,
-    /// The response memory budget is exhausted. A client's share depends on the usage of other
-    /// clients.
+    /// The memory budget for responses that clients have not read yet is exhausted.
     #[error("memory limit for unread responses reached on this node; retry with backoff")]
     Answers,
     /// The client registry is full, and no client can be evicted.
@@ -246,7 +245,7 @@ pub enum Limit {
     Clients {
         /// The number of registered clients.
         count: usize,
-        /// The memory that their profiles use.
+        /// The memory used for the settings and subscriptions that they have reported.
         bytes: usize,
     },
     /// There are too many topics and consumer groups to create another one automatically.
@@ -272,7 +271,7 @@ pub enum Limit {
         /// The length up to which an expression is always accepted.
         short_bytes: usize,
     },
-    /// The broker group has too many lite topic subscriptions.
+    /// There are too many lite topic subscriptions across all nodes of the Raft group.
     #[error(
         "lite subscription limit reached ({max} across all clients); unsubscribe from unused \
          lite topics"

@@ -9,7 +9,7 @@
 //! on blocking threads. A request may be retried after a leader change, so handlers are idempotent
 //! or deduplicate.
 //!
-//! Each module may depend only on the modules listed after it (`layers_test` enforces this):
+//! Each module may depend only on those after it in this table (`layers_test` enforces this):
 //!
 //! | layer | modules | responsibility |
 //! |---|---|---|

@@ -1,5 +1,5 @@
-//! Checks that no reader or writer holds the state lock for long, however large the state is. See
-//! `state::shared`.
+//! Checks that no reader or writer holds the lock of the replicated state for long when the state
+//! is large. Committed entries cannot be applied while a reader holds that lock.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::tasks::redelivery::tests::deliver;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, LONG_READS};
 
-/// The number of lite subscriptions of one client, and of messages in flight to another client.
+/// The number of lite topics that one client subscribes to, and of messages in flight to another
+/// client.
 const ITEM_COUNT: u32 = 100_000;
 /// The number of subscriptions or deliveries added per command.
 const BATCH_SIZE: u32 = 1000;
@@ -45,7 +46,8 @@ async fn state_lock_is_never_held_for_long() {
     create_topic(&node, "t", MessageType::Normal).await;
     create_topic(&node, "lite", MessageType::Lite).await;
     let (name, lite_subscriptions_max) = ("g".to_owned(), ITEM_COUNT);
-    // With a single attempt, a slow machine would dead-letter messages before the assertions run.
+    // With `max_attempts` of 1, the deliveries could expire and be dead-lettered on a slow machine
+    // before the assertions run.
     let max_attempts = 16;
     let create_group =
         wire::CreateGroup { name, max_attempts, lite_subscriptions_max, ..Default::default() };
@@ -60,7 +62,8 @@ async fn state_lock_is_never_held_for_long() {
         };
         propose(&node, Command::SubscribeLite(subscribe)).await;
     }
-    // The deliveries are not renewed because their client is gone, but they have not expired yet.
+    // The messages stay in flight until their invisible time ends. The broker does not extend it,
+    // because the client `gone` is not connected.
     let visible_at_ms = clock::now_ms() + 9_000;
     for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
         deliver(&node, u64::from(begin)..u64::from(begin + BATCH_SIZE), "gone", visible_at_ms)

@@ -33,8 +33,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::sql::MessageProperties;
 
-/// The maximum length in bytes of a short filter, which costs less time and memory than the request
-/// that contains it.
+/// The maximum length in bytes of a short filter. Short filters are cheap, so they are exempt from
+/// the limits on concurrent parsing and on filter memory.
 pub const SHORT_BYTES_MAX: usize = 256;
 
 /// Allows only one long filter to be parsed at a time.

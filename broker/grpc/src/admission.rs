@@ -102,7 +102,8 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                     return Box::pin(std::future::ready(Ok(response)));
                 }
             };
-        // When the port is full, the listener evicts only connections that are not protected.
+        // The client is authenticated. At the connection limit, the listener evicts unprotected
+        // connections first.
         if let Some(connection) = connection {
             connection.protect_connection();
         }
@@ -114,8 +115,8 @@ impl Service<http::Request<Body>> for AdmissionLayer {
         Box::pin(async move {
             response.await.map(|response| {
                 let response = raftmq_proto::move_error_to_body(response);
-                // Small responses are not counted against the budget, because they take less memory
-                // than their requests.
+                // Only responses that may be large carry a permit that charges them to the memory
+                // budget. The others take less memory than their requests.
                 let is_counted = response.extensions().get::<Arc<ResponsePermit>>().is_some();
                 let response = hold_until_sent::<ResponsePermit>(response);
                 let Some(mut call) = call else { return response };

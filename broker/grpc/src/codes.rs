@@ -88,12 +88,14 @@ fn apply_error_code(error: &ApplyError) -> Code {
         ApplyError::GroupNotFound => Code::ConsumerGroupNotFound,
         ApplyError::Exists(_) | ApplyError::NotLite(_) => Code::BadRequest,
         ApplyError::ReceiptExpired => Code::InvalidReceiptHandle,
-        // The Python client would treat `MESSAGE_NOT_FOUND` as success.
+        // A recall found no pending delayed message. The code is not `MESSAGE_NOT_FOUND`, because
+        // the Python client would treat that as success.
         ApplyError::NotPending(_) => Code::NotFound,
         ApplyError::TransactionNotFound(_) => Code::InvalidTransactionId,
         ApplyError::TooManyFilters(_) => Code::IllegalFilterExpression,
         ApplyError::LiteTopicGone => Code::IllegalLiteTopic,
-        // The client retries until the topic is available in the other broker group.
+        // Clients retry on this code until they reach the broker group to which the topic has
+        // moved.
         ApplyError::TopicMoved => Code::HaNotAvailable,
         ApplyError::TooManyLiteTopics { .. } => Code::LiteTopicQuotaExceeded,
         ApplyError::TooManyLiteSubscriptions { .. } => Code::LiteSubscriptionQuotaExceeded,

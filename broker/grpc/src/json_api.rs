@@ -1,5 +1,5 @@
-//! Sends and receives for the console's JSON API. They are translated into gRPC client requests, so
-//! that the same validation and limits apply.
+//! The send and receive requests of the web console's JSON API. They are translated into gRPC
+//! client requests, so that the same validation and limits apply.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use raftmq_core::service::Service;
 
 const INVISIBLE_DEFAULT_MS: u64 = 30_000;
 
-/// Sends one message as a gRPC producer would. The response has no offset if the message is not in
-/// a queue yet.
+/// Sends one message as a gRPC producer would. The response has no offset for a delayed message,
+/// which enters its queue only when it is due.
 ///
 /// # Errors
 /// Returns the error with which the equivalent `SendMessage` request is rejected.
@@ -67,7 +67,8 @@ pub async fn receive(
 
 /// Builds the message that a gRPC client would send.
 fn message(sent: wire::SendRequest) -> v2::Message {
-    // `api_types::timestamp` would cap a time beyond the year 9999, which must be rejected instead.
+    // Do not cap the time as `api_types::timestamp` does, so that a due time beyond the year 9999
+    // fails validation.
     let timestamp = |time_ms: u64| Timestamp {
         seconds: (time_ms / 1000) as i64,
         nanos: (time_ms % 1000 * 1_000_000) as i32,

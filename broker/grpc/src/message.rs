@@ -12,12 +12,12 @@ use raftmq_core::log::Record;
 use raftmq_core::produce::message::message_type;
 use raftmq_core::request::{InvalidMessage, RequestError};
 
-/// Converts a producer's message for `topic` to a log record. The addresses become the default born
-/// host and the store host.
+/// Converts a producer's message for `topic` to a log record. `client_address` becomes the born
+/// host if the message names none, and `node_address` becomes the store host.
 ///
 /// # Errors
-/// Returns an error for a reserved property name, an unknown enum value or a negative priority. The
-/// service performs all protocol-independent validation.
+/// Returns an error for a reserved property name, an unknown enum value or a negative priority.
+/// Checks that apply to all client protocols are left to `raftmq_core`.
 pub(super) fn from_client(
     message: v2::Message,
     topic: String,
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn timestamps_are_capped_to_the_range_of_clients() {
-        // This producer puts milliseconds into the seconds field.
+        // Simulate a producer that mistakenly puts milliseconds into the seconds field.
         let born = to_ms_floor(Timestamp { seconds: 1_700_000_000_000, nanos: 0 });
         let last = Timestamp { seconds: 253_402_300_799, nanos: 999_000_000 };
         assert_eq!((timestamp(born), timestamp(u64::MAX)), (last, last));

@@ -178,8 +178,8 @@ impl MessagingService {
             message.message_type() == raftmq_proto::raftmq::MessageType::Transaction
         };
         let topic = messages.first().ok_or(InvalidMessage::NoMessage)?.topic.clone();
-        // Register the producer for the topic, so that it can receive transaction checks. These
-        // include the message, so authorize it first.
+        // Register the producer for the topic, so that it can receive transaction checks. A check
+        // contains the half message, so first verify that the producer may send to the topic.
         if messages.iter().any(is_half) {
             node.authorize(&caller.access, Resources::topic(&topic))?;
             node.clients.record_published_topics(&caller.client_id, [topic.clone()]);
@@ -195,7 +195,7 @@ impl MessagingService {
             } else {
                 String::new()
             },
-            // A message that is not in a queue yet gets offset -1.
+            // A delayed or half message is not in a queue yet, and gets offset -1.
             offset: stored.offset.get() as i64,
             recall_handle: stored.recall_handle,
         };
@@ -262,8 +262,9 @@ impl MessagingService {
             profile.ok_or_else(|| RequestError::UnknownClient(caller.client_id.clone()))?;
         let is_producer = profile.kind == ClientKind::Producer;
         self.service.register_client(&caller, profile)?;
-        // Record this address too: a registered profile has the address that sent the settings, and
-        // a name server may forward heartbeats from another host.
+        // Without authentication, only a host recorded for the client may terminate it. Record this
+        // one, because a heartbeat that a name server forwards comes from another host than the
+        // client's settings did.
         self.service.node.clients.record_host(&caller.client_id, &caller.address);
         if !is_producer {
             match self.service.ensure_exists(&caller, Resources::group(&group)).await {
@@ -428,8 +429,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             drop(reservation);
             record_outcome(&service.node, "receive_message", started, received.as_ref().err());
             let responses = receive::receive_responses(&request, received);
-            // Once the stream is polled to its end, all messages have been written to the
-            // connection and the deliveries can be confirmed.
+            // Once the stream is polled to its end, the connection has taken all messages. Confirm
+            // that they were sent, so that the broker may keep extending their invisible time.
             let sent = std::iter::from_fn(move || {
                 consume::confirm_deliveries(&service.node, &std::mem::take(&mut handles));
                 None
@@ -492,9 +493,9 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let forwarded = self.service.call(&caller, &forward).await;
             let status = match forwarded.map_err(map_delivery_error) {
                 Ok(()) => codes::ok(),
-                // Report success: clients retry this request until it succeeds, and some
-                // block the rest of the received batch until then. If the message still
-                // exists, it is redelivered automatically.
+                // Report an invalid receipt handle as success: clients retry this request until it
+                // succeeds, and some block the rest of the received batch until then. If the
+                // message still exists, it is redelivered automatically.
                 Err(error) if codes::code(&error) == Code::InvalidReceiptHandle => {
                     v2::Status { message: error.to_string(), ..codes::ok() }
                 }

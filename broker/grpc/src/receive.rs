@@ -29,8 +29,8 @@ const INVISIBLE_MIN: Duration = Duration::from_secs(10);
 const INVISIBLE_MAX: Duration = Duration::from_secs(12 * 3600);
 /// The maximum long polling time.
 const POLLING_MAX: Duration = Duration::from_secs(20);
-/// The minimum to which the long polling time is shortened to fit the deadline. Below this, the
-/// receive is rejected.
+/// A receive is rejected if its deadline leaves less than this for long polling, and its requested
+/// polling time clearly exceeds the deadline.
 const POLLING_MIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn parse_receive(
@@ -52,8 +52,8 @@ pub(super) async fn parse_receive(
         invisible,
         renew: request.auto_renew,
         attempt_hash: message_group_hash(request.attempt_id.as_deref()),
-        // The Go and C# push consumers continue with the next message after a failure, which would
-        // break the order within a message group.
+        // The Go and C# push consumers continue with the next message of a response after they fail
+        // to process one, which would break the order within a message group.
         one_per_message_group: request.auto_renew && matches!(&*caller.language, "GO" | "DOTNET"),
     })
 }
@@ -112,7 +112,7 @@ pub(super) fn invisible_duration(
 }
 
 /// Returns the long polling time: the requested time, capped at 20 s and at the time left before
-/// the deadline.
+/// the deadline. Fails if the deadline is too short (see `POLLING_MIN`).
 fn polling_time(
     request: &v2::ReceiveMessageRequest,
     caller: &RequestContext,
@@ -122,8 +122,8 @@ fn polling_time(
         .long_polling_timeout
         .and_then(duration)
         .map_or(POLLING_MAX, |requested| requested.min(POLLING_MAX));
-    // Some clients set the polling time equal to the deadline. It is then shortened only by the
-    // response's transit time.
+    // Some clients set the polling time equal to their request timeout. To accept that, allow one
+    // margin for the request's transit and one for the response's.
     let fits = requested <= available + 2 * RESPONSE_MARGIN;
     let is_unset = request.long_polling_timeout.is_none();
     if fits || is_unset || available >= POLLING_MIN {

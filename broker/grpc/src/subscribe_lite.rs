@@ -11,7 +11,8 @@ use raftmq_core::consume::SubscribeLite;
 use raftmq_core::consume::lite_topics::Start;
 use raftmq_core::request::RequestError;
 
-/// Converts the request. `topic` and `group` are its namespace-qualified names.
+/// Converts the request. `topic` and `group` are the namespace-qualified names of its parent topic
+/// and consumer group.
 pub(super) fn from_client(
     request: v2::SyncLiteSubscriptionRequest,
     [topic, group]: [String; 2],
@@ -33,8 +34,9 @@ pub(super) fn from_client(
     })
 }
 
-/// Converts the start position. Returns `None`, meaning the group's last position, if the option is
-/// absent or has the policy `LAST`.
+/// Converts the start position. Returns `None` if the option is absent or has the policy `LAST`.
+/// The consumer group then resumes where it left off or, in a lite topic that is new to it, starts
+/// at its configured start position.
 fn start(option: Option<v2::OffsetOption>) -> Result<Option<Start>, RequestError> {
     let Some(offset_type) = option.and_then(|option| option.offset_type) else { return Ok(None) };
     let count = |number: i64| u64::try_from(number).map_err(|_| RequestError::LiteStart(number));

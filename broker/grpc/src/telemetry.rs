@@ -81,8 +81,8 @@ pub(super) fn serve(
                         session.response_permit = Some(permit);
                         return Some((Ok(command), Some((commands, notification_rx, session))));
                     }
-                    // The user's secret key has changed. End the stream, so that the client reopens
-                    // it with the new key.
+                    // The user was deleted or has a new secret key. End the stream, so that the
+                    // client must authenticate again.
                     None if session.service.node.has_stale_key(&session.caller.access) => return None,
                     None => continue,
                 },
@@ -164,7 +164,7 @@ impl Session {
             self.response_permit = permit.reserve_unless_small(settings.encoded_len()).await;
         }
         // Release the request's memory only now, so that it stays counted while the response waits
-        // for budget.
+        // for its own memory reservation.
         if let Some(reservation) = &self.request_reservation {
             reservation.clear();
         }
@@ -262,11 +262,11 @@ impl Drop for Session {
 /// brokers that have failed.
 fn send_attempts(language: &str) -> i32 {
     match language {
-        // The Python client retries on any queue, so on average a third of the attempts reach the
-        // failed node.
+        // The Python client retries on any queue, so with three nodes a third of the attempts reach
+        // the failed one on average.
         "PYTHON" => 16,
-        // The Node.js client isolates a failed broker permanently, so all attempts of a send may
-        // reach the same node.
+        // The Node.js client, which may report its language as `HTTP`, avoids a broker forever once
+        // it has failed. Eventually, all attempts of a send go to the same node.
         "HTTP" | "NODE_JS" => 16,
         // In the Go client, dialing an unreachable broker takes up to 5 s of an attempt and blocks
         // other sends.

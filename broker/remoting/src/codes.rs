@@ -23,8 +23,8 @@ impl RemotingError {
 impl From<RequestError> for RemotingError {
     fn from(error: RequestError) -> Self {
         let converted = Self::new(response_code(&error), error.to_string());
-        // These response codes suggest a broker failure, but most of the errors are not the
-        // broker's fault, so the metrics use a different outcome.
+        // `SERVICE_NOT_AVAILABLE` and `SYSTEM_ERROR` suggest a broker failure. Where the client
+        // exceeded a limit or sent an invalid request, the metrics record that outcome instead.
         match error {
             RequestError::OverLimit(_) => Self { outcome: "too_many_requests", ..converted },
             RequestError::Unreadable(_) | RequestError::Rejected(ApplyError::TopicMoved) => {

@@ -79,7 +79,7 @@ const SMALL_REQUEST_BYTES_MAX: usize = 1 << 20;
 /// takes at least 0.1 ms, which would delay other clients.
 const LARGE_BODY_BYTES: usize = 64 << 10;
 /// The maximum size in bytes of a small response. Small responses are sent even if the client has
-/// exhausted its budget with unread responses.
+/// exhausted its response budget, which limits the memory held by responses that it has not read.
 const SMALL_RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// The number of bytes reserved for a response whose size is not known in advance.
 const RESPONSE_RESERVATION_BYTES: usize = 4 << 20;
@@ -101,8 +101,8 @@ struct PendingResponse {
 /// and a memory reservation.
 type RequestPermits = (OwnedSemaphorePermit, RequestPermit);
 
-/// Single-message sends that arrived together and can be merged into one request to the leader,
-/// whose overhead exceeds the cost of a small message.
+/// Single-message sends that arrived together and can be merged into one request to the leader.
+/// Merging pays off because the overhead of such a request exceeds the cost of a small message.
 ///
 /// The sends are dispatched as soon as reading another request would block, or when this value is
 /// dropped.
@@ -121,8 +121,8 @@ impl<'a> SendCoalescer<'a> {
 
     fn add(&mut self, request: Frame, permits: RequestPermits) {
         let bytes = request.body.len() + request.fields.bytes() + MESSAGE_OVERHEAD_BYTES;
-        // Keep the merged request small, so that it does not queue behind large requests to the
-        // leader.
+        // Keep the merged request small enough for the shared stream to the leader, which carries
+        // no large requests that could delay it.
         let fits = self.bytes + bytes <= STREAMED_BYTES_MAX;
         let is_compatible = |first| produce::has_same_user_and_topic(first, &request);
         if !fits || !self.requests.first().is_none_or(is_compatible) {
@@ -187,8 +187,8 @@ pub(super) async fn serve(
         Arc::new(Session::new(service, broker_index, [address, local_address], notifications));
     let reading = async {
         match session.clone().read(&mut reader, &connection_info, responses, &stop).await {
-            // The connection was evicted for a new one, which waits for it to close. Abandon the
-            // in-flight requests.
+            // The listener is at its connection limit and has evicted this connection. A new one
+            // waits for it to close, so abandon the in-flight requests.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Err(error),
             ended => Ok(ended),
         }
@@ -218,8 +218,8 @@ async fn request_close(
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
 }
 
-/// Returns the address that routes advertise for one of the broker group's broker names on this
-/// node.
+/// Returns the address that routes advertise for this node under the broker name with index
+/// `broker_index`. A Raft group appears to clients as several broker names, each with its own port.
 ///
 /// The connection may have arrived on a different port, such as a forwarded port or the VIP channel
 /// that the Dashboard uses. The admin tools connect to the address in a message ID, and report a
@@ -287,9 +287,9 @@ impl Session {
             };
             let Some(frame) = frame else { return Ok(()) };
             if !frame.is_response() && request_name(frame.code).lookup_permission().is_some() {
-                // When the port is full, the listener evicts only connections that are not
-                // protected. With access control, the client must first identify itself in a signed
-                // request.
+                // At its connection limit, the listener evicts only connections that are not
+                // protected. With access control, a client is protected only after it has
+                // identified itself in a signed request.
                 if !self.service.node.config.require_auth || self.is_identified() {
                     connection_info.protect_connection();
                 }
@@ -478,8 +478,8 @@ impl Session {
         (!request.is_one_way() && !would_lose).then_some(PendingResponse { frame, permit })
     }
 
-    /// Validates, authenticates and authorizes a request, and then waits to reserve memory for its
-    /// response.
+    /// Validates, authenticates and authorizes a request. If the response may be large, also waits
+    /// to reserve memory for it, unless the handler does that itself.
     async fn admit(
         &self,
         caller: &mut RequestContext,
@@ -557,8 +557,9 @@ impl Session {
 
     /// Runs a long poll and cancels it if the client disconnects.
     ///
-    /// Otherwise other consumers would get the client's queues only after the poll ends, and
-    /// messages popped by the poll only after their invisible time.
+    /// The session closes only after its last request has ended. Without the cancellation, the
+    /// client's queues would therefore be rebalanced only after the poll ends, and any messages
+    /// that the poll pops would be stuck for their invisible time.
     async fn while_connected(
         &self,
         poll: impl Future<Output = Result<Frame, RemotingError>>,

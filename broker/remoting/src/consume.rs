@@ -1,7 +1,11 @@
 //! Handlers for pull consumers: pulls, offsets, send-backs and queue locks.
 //!
-//! A broker group appears to remoting clients as several brokers, each with its own broker name and
-//! a share of every topic's queues.
+//! A broker group (one Raft group) appears to remoting clients as several brokers, each with its
+//! own broker name and a share of every topic's queues. Each broker name can have a dedicated port;
+//! the gRPC port also accepts remoting requests, for all broker names.
+//!
+//! Clients identify a message by its physical offset, which in RocketMQ is the commit log offset.
+//! RaftMQ packs the queue position and the low bits of the topic ID into that number instead.
 //!
 //! RocketMQ implements most of these in `PullMessageProcessor`, `ConsumerManageProcessor` and
 //! `AdminBrokerProcessor`.
@@ -52,12 +56,12 @@ const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The approximate number of bytes by which a message is larger in a response than in the log.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 /// The encoding time after which no more messages are added to a response. Some bodies must be
-/// recompressed, which delays other requests.
+/// recompressed, which blocks the runtime thread and so delays other requests.
 const ENCODING_TIME_MAX: Duration = Duration::from_millis(50);
 
 impl Session {
-    /// Returns the index of the broker name in `text`, falling back to the broker name of the
-    /// connection's port.
+    /// Returns the index of the broker name `text` among this broker group's names. If `text` is
+    /// not one of them, returns the index of the name whose dedicated port the connection uses.
     ///
     /// # Errors
     /// Returns an error if `text` is not a broker name of this broker group and the connection uses
@@ -269,7 +273,8 @@ pub(super) async fn send_back(request: &ClientRequest<'_>) -> Result<Frame, Remo
         delay_level: request.int_field("delayLevel").unwrap_or(0) as i32,
         retries_max: request.int_field("maxReconsumeTimes").and_then(|max| u32::try_from(max).ok()),
     };
-    // A topic that was deleted and recreated has different messages at the same offsets.
+    // Check the topic ID in the physical offset: a topic that was deleted and recreated has a new
+    // ID, and different messages at the same queue offsets.
     if !position.candidate_topics(request.node()).contains(&send_back.topic) {
         return Err(RequestError::Unreadable(position.offset).into());
     }
@@ -299,10 +304,11 @@ fn offset_error_response(request: &Frame, error: RemotingError) -> Result<Frame,
         return Err(error);
     }
     match request.language.as_str() {
-        // This targets Java clients before 5.0. The offset is omitted because lite pull consumers
-        // would cache any number.
+        // Java clients before 5.0 need this workaround. The offset is omitted because lite pull
+        // consumers would cache any number.
         "JAVA" => Ok(request.response_with_remark(codes::SUCCESS, error.remark)),
-        // This targets all C++ clients, and Go clients before 2.1.1.
+        // All C++ clients, and Go clients before 2.1.1, need this workaround. A negative offset is
+        // unusable, and -1 would mean that the group has no offset.
         "CPP" | "GO" => {
             Ok(request.response_with_remark(codes::SUCCESS, error.remark).with("offset", -2))
         }
@@ -361,7 +367,7 @@ fn decode_physical_offset(physical_offset: Option<i64>) -> Result<PhysicalOffset
 }
 
 /// Reads and encodes the message at a physical offset from this node's log. If the request names no
-/// topic, all candidate topics are tried.
+/// topic, tries every topic whose ID matches the bits in the physical offset.
 pub(super) async fn read_by_physical_offset(
     request: &ClientRequest<'_>,
     physical_offset: Option<i64>,
@@ -451,7 +457,8 @@ mod tests {
     use super::*;
     use crate::request::parse_queue_id;
 
-    /// The limit matters because every node stores the filters of pop consumers.
+    /// Pop requests use the same parser, and their filters are stored in the replicated state, so
+    /// the length must be bounded.
     #[tokio::test]
     async fn filter_length_limit_matches_the_grpc_api() {
         let is_accepted =

@@ -6,10 +6,11 @@
 //!
 //! # Broker names
 //!
-//! A remoting client sees a broker group as a fixed number of brokers. Each broker name owns a
-//! fixed subset of every topic's queues, and its address can move between nodes (see
-//! `raftmq_proto::remoting::route`). Any node can serve any broker name. Clients older than 5.0 do
-//! not include the broker name in their requests, so every node has a dedicated port for each name.
+//! A remoting client sees a broker group (one Raft group of nodes) as a fixed number of broker
+//! names. Each name owns a fixed subset of every topic's queues, and its address can move between
+//! nodes (see `raftmq_proto::remoting::route`). Any node can serve any broker name. Clients older
+//! than 5.0 do not include the broker name in their requests, so every node has a dedicated port
+//! for each name.
 //!
 //! # Structure
 //!
@@ -20,9 +21,10 @@
 //! # Concurrency
 //!
 //! Each connection has one task that reads requests and writes responses. Requests run in separate
-//! tasks, so responses can be sent in any order. Only the requests that `ordering` sequences are
-//! handled in arrival order. Semaphores limit the in-flight requests of a connection, and requests
-//! and unsent responses count against the node's memory budget.
+//! tasks, so responses can be sent in any order. The `ordering` module keeps dependent requests in
+//! arrival order, such as an offset commit and a query of that offset. Semaphores limit the
+//! in-flight requests of a connection, and requests and unsent responses count against the node's
+//! memory budget.
 
 mod admin;
 mod codes;
@@ -50,7 +52,7 @@ use tokio_util::task::TaskTracker;
 use self::codes::RemotingError;
 use raftmq_core::service::Service;
 
-/// The maximum number of connections queued for a session. Each one waits only briefly.
+/// The maximum number of connections that the gRPC port has passed on and that are not served yet.
 const PENDING_CONNECTIONS_MAX: usize = 64;
 
 /// Creates the channel through which the gRPC port passes on connections that use the remoting

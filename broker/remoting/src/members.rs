@@ -30,8 +30,8 @@ use raftmq_core::service::members::ListMembers;
 /// The maximum number of consumer groups, producer groups, or subscriptions per group in a
 /// heartbeat.
 const HEARTBEAT_ENTRIES_MAX: usize = 4096;
-/// The maximum wait for a heartbeat that the client sent to another node before this request.
-/// Clients time out after 1 s.
+/// The maximum time that a request to consume with pop waits for the client's heartbeat to reach
+/// this node. Clients time out after 1 s.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_millis(800);
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -163,7 +163,7 @@ impl ConsumerData {
                 _ => ConsumeFrom::Last,
             },
             filters: filters.collect(),
-            // Pop mode is set later, by an assignment or pop request.
+            // `receives` marks a pop consumer. `register_pop_consumer` sets it later.
             receives: false,
             since_ms: 0,
         };
@@ -207,7 +207,7 @@ pub(super) fn register_requester(
     register(request, client_id, BTreeMap::new(), [producer_group.to_owned()].into())
 }
 
-/// Registers the client that sent `request`, and binds the connection to it.
+/// Registers the client that sent `request`, and uses this connection for its notifications.
 fn register(
     request: &ClientRequest<'_>,
     client_id: &str,
@@ -275,8 +275,8 @@ fn validate(heartbeat: &HeartbeatData) -> Result<(), RemotingError> {
     Ok(())
 }
 
-/// Returns the client's language, or `unknown` for an unrecognized value. This bounds the
-/// cardinality of the metric label.
+/// Returns the client's language, or `unknown` for an unrecognized value. The result is used as a
+/// metric label, whose cardinality must be bounded.
 fn language(request: &Frame) -> &'static str {
     const KNOWN: [&str; 8] = ["JAVA", "CPP", "DOTNET", "PYTHON", "GO", "PHP", "RUST", "NODE_JS"];
     KNOWN.into_iter().find(|known| *known == request.language).unwrap_or("unknown")
@@ -313,8 +313,8 @@ pub(super) async fn register_pop_consumer(
     if clients.client_uses_pop(client_id, group) {
         return Ok(());
     }
-    // The client sends heartbeats to the nodes sequentially and this request to any node, so the
-    // heartbeat may not have arrived yet.
+    // The client sends its heartbeat to one node after another, but may send this request to any
+    // node, so the heartbeat may not have arrived here yet.
     let registered = async {
         loop {
             match clients.profile(client_id) {
@@ -404,7 +404,8 @@ fn unqueued(message: Record, stored_ms: u64) -> QueuedMessage {
 /// message as its body.
 fn check_transaction(session: &Session, transaction_id: &str, message: Record) -> Frame {
     let topic = message.topic.clone();
-    // The producer echoes the physical offset, which only needs to identify the topic.
+    // The producer echoes the physical offset (RocketMQ's commit log offset) in its answer. RaftMQ
+    // packs a topic ID and a queue position into that number, and needs only the topic ID here.
     let topic_id = session.service.node.topic_id(&topic).unwrap_or_default();
     let stored_ms = message.born_ms.unwrap_or(0);
     let queued = unqueued(message, stored_ms);

@@ -27,7 +27,8 @@ const COMPRESSION_SHIFT: u32 = 8;
 /// The system flag for a half message (`MessageSysFlag.TRANSACTION_PREPARED_TYPE`).
 const PREPARED: i32 = 4;
 
-/// The properties that the broker adds on delivery, in ascending order of importance.
+/// The properties that the broker adds on delivery. If the properties exceed the size limit, these
+/// are dropped in this order.
 const BROKER_PROPERTIES: [&str; 5] =
     ["CLUSTER", "ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_TOPIC", "RETRY_TOPIC"];
 
@@ -55,8 +56,8 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let mut properties = properties::parse(sent.properties);
     let mut take = |name: &str| properties.remove(name).filter(|value| !value.is_empty());
     // `RETRY_TOPIC` is honored only when a client sends a message to a retry topic itself.
-    // Elsewhere it could name a topic that the client may not write to, and a dead letter would be
-    // redriven there.
+    // Elsewhere it could name a topic that the client may not write to. If the message were
+    // dead-lettered and then redriven (returned to its original topic), it would end up there.
     let original_topic =
         take("RETRY_TOPIC").filter(|_| sent.topic.starts_with(names::RETRY_PREFIX));
     let topic = original_topic.unwrap_or_else(|| sent.topic.to_owned());
@@ -68,7 +69,8 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let (deliver_at_ms, deliver_after_ms) = match due {
         None => (None, 0),
         Some(DeliveryTime::At(at_ms)) => (Some(at_ms), 0),
-        // Keep the relative delay too, because this node's clock may be wrong.
+        // Keep the relative delay too. The broker schedules the message from the delay, because
+        // this node's wall clock may be wrong.
         Some(DeliveryTime::After(after_ms)) => {
             (Some(clock::now_ms().saturating_add(after_ms)), after_ms)
         }
@@ -186,8 +188,8 @@ pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -
     }
 }
 
-/// Returns the retry count to report. Outside retry and dead-letter topics it is 0, because the
-/// count of a redriven message restarts.
+/// Returns the retry count to report. Outside retry and dead-letter topics it is 0, because a dead
+/// letter that is returned to its original topic starts over but keeps its stored count.
 fn retries(message: &wire::Message, topic: &str) -> u32 {
     if names::group_of_topic(topic).is_some() { message.retries } else { 0 }
 }

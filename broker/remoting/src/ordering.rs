@@ -7,7 +7,8 @@
 //! - A consumer unlocks a queue and locks it again. If the unlock ran last, the consumer would
 //!   continue without the lock.
 //!
-//! Each of these requests is assigned to a slot, and waits for the previous request in that slot.
+//! Requests that must stay in order share a slot, and each waits for the previous request in its
+//! slot. The slot of an offset request is a hash of its consumer group, topic and queue.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -56,8 +57,8 @@ impl RequestSequencer {
                 (LOCK_SLOT, self.0[LOCK_SLOT].take().into_iter().collect())
             }
             codes::HEART_BEAT => (CLIENT_SLOT, self.0[CLIENT_SLOT].take().into_iter().collect()),
-            // Wait for all slots: other members take over the client's queues and query its
-            // offsets.
+            // Wait for all slots. Once the client has left, other members of its consumer group
+            // take over its queues, so its offset commits and unlocks must be complete.
             codes::UNREGISTER_CLIENT => {
                 (CLIENT_SLOT, self.0.iter_mut().filter_map(Option::take).collect())
             }

@@ -11,8 +11,9 @@
 //! | 10 | queue ID |
 //! | 41 | queue offset |
 //!
-//! Most requests also name the topic. For the others, every topic whose ID has the same low bits is
-//! a candidate.
+//! The sign bit is always 0. The low bits of the topic ID do not identify a topic, but most
+//! requests also name it. For the others, every topic whose ID has the same low bits is a
+//! candidate.
 
 use raftmq_core::node::Node;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
@@ -32,8 +33,8 @@ pub(super) struct PhysicalOffset {
 
 impl PhysicalOffset {
     pub(super) fn new(topic_id: TopicId, queue_id: QueueId, offset: QueueOffset) -> Self {
-        // Masking also handles a message that is not in a queue yet and therefore has no real
-        // offset.
+        // A message that is not in a queue yet, such as a delayed message, has a placeholder
+        // offset. Masking keeps it from overwriting the other fields.
         let offset = QueueOffset(offset.get() & ((1 << OFFSET_BITS) - 1));
         let topic_bits = topic_id.get() & ((1 << TOPIC_BITS) - 1);
         Self { topic_bits, is_retry: false, queue_id, offset }

@@ -38,8 +38,8 @@ const MESSAGES_MAX: usize = 32;
 /// minutes.
 const INVISIBLE_DEFAULT_MS: u64 = 60_000;
 const INVISIBLE_MAX_MS: u64 = 12 * 3_600_000;
-/// The maximum reported retry count. At higher counts, Java consumers acknowledge an old message
-/// that fails, so it would never be dead-lettered.
+/// The maximum retry count reported to consumers. From 16 retries on (its default limit), the Java
+/// client acknowledges a sufficiently old message that fails, so it would never be dead-lettered.
 const REPORTED_RETRIES_MAX: u32 = 15;
 /// The timeout for a route query to a name server.
 const ROUTE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -73,8 +73,8 @@ pub(super) async fn query_assignment(request: &ClientRequest<'_>) -> Result<Fram
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-/// Returns all broker names that serve the topic. Other broker groups are discovered through the
-/// name servers.
+/// Returns all broker names that serve the topic. Each broker group appears to remoting clients
+/// under `BROKER_NAME_COUNT` names. Other broker groups are discovered through the name servers.
 async fn broker_names(node: &Node, topic: &str, consumer_group: &str) -> BTreeSet<String> {
     let mut broker_groups = BTreeSet::from([node.config.broker_group.clone()]);
     for name_server in &node.config.name_servers {
@@ -138,8 +138,8 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     let clients = &request.node().clients;
     let (client_id, group) = (&request.caller.client_id, &receive.group);
     if clients.is_member(client_id, group) && !clients.client_uses_pop(client_id, group) {
-        // The client requested its assignment from another node, which may have failed before the
-        // leader did. Register it as a pop consumer again.
+        // The client registered as a pop consumer on the node that answered its assignment request.
+        // That node may have failed since, so register the client here too.
         members::register_pop_consumer(request, client_id, group).await?;
     }
     let caller = long_poll_context(request.caller, wait);
@@ -157,8 +157,8 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
             "{offset} {now_ms} {invisible_ms} 0 0 {broker} {queue_id} {offset} {receipt_handle}"
         );
         if !message::add_property(&mut record.properties, "POP_CK", &info) {
-            // The skipped message is never acknowledged, so it eventually becomes a dead letter,
-            // which can be pulled.
+            // The skipped message is never acknowledged, so it eventually becomes a dead letter. A
+            // pull consumer, which needs no `POP_CK`, can then read it.
             tracing::warn!(
                 topic = receive.topic,
                 offset,
@@ -210,7 +210,8 @@ pub(super) async fn change_invisible(request: &ClientRequest<'_>) -> Result<Fram
 }
 
 /// Returns the topic and receipt handle of the delivery that a request refers to. The topic comes
-/// from the receipt, because clients send the message's original topic, which may differ.
+/// from the receipt, because clients send the topic that the message was first sent to, which may
+/// differ from the topic that it was popped from.
 fn topic_and_receipt_handle(
     request: &ClientRequest<'_>,
 ) -> Result<(String, String), RemotingError> {

@@ -46,8 +46,8 @@ const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
 /// The maximum number of messages in a batch. The response header lists all message IDs, and its
 /// length must fit in 24 bits.
 const BATCH_MESSAGES_MAX: usize = 1 << 18;
-/// The maximum number of messages in a batch that is accepted even if the client has exhausted its
-/// budget with unread responses.
+/// The maximum number of messages in a batch that is accepted even if responses that the client has
+/// not read yet exceed its memory budget.
 const SMALL_BATCH_MAX: usize = 128;
 
 /// A view of a send request's header: `SendMessageRequestHeader`, or `SendMessageRequestHeaderV2`
@@ -106,7 +106,8 @@ pub(super) fn overhead_bytes(request: &Frame) -> usize {
 pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
     let sent = if header.is_batch() { decode_batch(request)? } else { vec![header.message()] };
-    // The response holds one ID per message, so a large batch needs response budget.
+    // The response holds one ID per message, so a large batch would add much to the memory that
+    // unread responses occupy.
     if sent.len() > SMALL_BATCH_MAX && !request.caller.response_permit.has_capacity() {
         return Err(response_budget_exceeded().into());
     }
@@ -155,8 +156,9 @@ pub(super) fn has_same_user_and_topic(first: &Frame, second: &Frame) -> bool {
 
 /// Returns whether the send can be merged with other sends to the same topic.
 ///
-/// Retry topics are excluded because a retry may become a dead letter. Rate-limited topics are
-/// excluded because the limiter accepts or rejects a request as a whole.
+/// Topics that start with `%` are excluded because a send to a retry topic may be redirected to the
+/// dead-letter topic. Rate-limited topics are excluded because the limiter accepts or rejects a
+/// request as a whole.
 pub(super) fn can_merge(session: &Session, request: &Frame) -> bool {
     let (node, name) = (&session.service.node, SendHeader::new(request).field("topic", "b"));
     !name.starts_with('%')
@@ -217,8 +219,8 @@ fn decode_batch(request: &Frame) -> Result<Vec<BatchMessage>, RemotingError> {
 
 /// Validates compressed bodies and authorizes each message's original topic.
 ///
-/// A message sent to a retry topic names its original topic, to which it can be redriven once it is
-/// a dead letter. The consumer must have read permission for that topic.
+/// A message sent to a retry topic names its original topic. If it becomes a dead letter, an
+/// operator can move it back to that topic, so the sender must have read permission for it.
 async fn validate(
     session: &Session,
     caller: &RequestContext,
@@ -234,8 +236,9 @@ async fn validate(
 
 /// Takes the next chunk of a batch, limited to the messages and keys that fit in one log entry.
 ///
-/// A larger entry would block other requests, and converting all messages at once would take many
-/// times their encoded size. If a batch fails midway, the stored chunks are deduplicated on retry.
+/// Other requests wait while an entry is applied, so entries must be small. Converting all messages
+/// at once would also take many times their encoded size in memory. If a batch fails midway, the
+/// stored chunks are deduplicated on retry.
 fn next_chunk(messages: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
     let mut chunk: Vec<Record> = Vec::new();
     let mut keys = 0;
@@ -397,8 +400,8 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
     if !topic.is_empty() && !topics.contains(&topic) {
         topics.push(topic);
     }
-    // Prefer the transaction ID, because the message ID may belong to an earlier message (see
-    // `Stored::new_id`). Some clients send only the message ID.
+    // Prefer the transaction ID. It differs from the message ID if the broker assigned a new ID
+    // because the original belonged to an earlier message. Some clients send only the message ID.
     let ids = ["transactionId", "msgId"].map(|name| request.field(name));
     let transaction_id = ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
     let mut outcome = Err(bad_request("the half message was not found in any topic"));
@@ -417,7 +420,7 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
 pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
     let reply = from_client(request.session, &header, header.message(), 0, false);
-    // Replies bypass `Service::call`, so they must be authorized here.
+    // Replies are not stored, so they bypass `Service::call`, which authorizes other sends.
     request.node().authorize(&request.caller.access, Resources::topic(&reply.topic))?;
     compression::check(std::slice::from_ref(&reply), request.caller.deadline).await?;
     let client = reply.properties.get(REPLY_TO_CLIENT).cloned();

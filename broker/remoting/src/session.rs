@@ -20,14 +20,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::codes;
 use crate::permissions::request_name;
 
-/// The maximum number of consumer groups tracked per connection. For any further group, a late
-/// offset commit is treated as coming from an admin tool.
+/// The maximum size of `joined_groups`. An offset commit from a former member of a group must not
+/// rewind that group, but one from an admin tool may. For groups beyond this limit, a former member
+/// is mistaken for an admin tool.
 const JOINED_GROUPS_MAX: usize = 256;
 /// The timeout of most requests.
 ///
-/// It outlasts an election that starts after 1.5 s without a leader, and leaves the client time to
-/// retry. After 3 s, clients time out and close the connection, which fails all other requests on
-/// it.
+/// It leaves time for a leader election, which by default starts at most 1.5 s after the leader
+/// fails. It is below the 3 s after which clients time out and close the connection, which would
+/// fail all other requests on it and leave no time for a retry.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_450);
 /// The maximum body size in bytes of a response from a client, which can contain the stack traces
 /// of many threads.
@@ -36,8 +37,9 @@ const CLIENT_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The state of one connection, shared by the tasks that handle its requests.
 pub(super) struct Session {
     pub(super) service: Service,
-    /// The index, among the broker group's broker names, of the one whose port accepted the
-    /// connection, or `None` for the shared gRPC port.
+    /// A broker group appears to remoting clients under several broker names, each with its own
+    /// port. This is the index of the name whose port accepted the connection, or `None` for the
+    /// port that is shared with gRPC.
     pub(super) broker_index: Option<u32>,
     /// The client's address.
     pub(super) peer_address: SocketAddr,
@@ -112,8 +114,8 @@ impl Session {
         }
     }
 
-    /// Returns whether the client may send to `topic`, and therefore may see the topic's half
-    /// messages.
+    /// Returns whether the client may send to `topic`, and therefore may receive transaction
+    /// checks, which contain the topic's half messages.
     pub(super) fn may_send(&self, topic: &str) -> bool {
         let access = self.client.lock().as_ref().map(|identity| identity.access.clone());
         let access = access.unwrap_or_default();
@@ -166,7 +168,8 @@ impl Session {
         let mut client = self.client.lock();
         let has_stream =
             client.as_ref().is_some_and(|identity| identity.id == *id && identity.stream.is_some());
-        // The node may have removed the client and its stream since the stream was opened.
+        // Do not rely on `has_stream` alone: the node's client registry may have dropped the
+        // client, and with it the stream, since the stream was opened.
         if has_stream && self.service.node.clients.is_connected(id) {
             return;
         }

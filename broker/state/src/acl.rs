@@ -85,7 +85,7 @@ impl fmt::Display for Resource<'_> {
     }
 }
 
-/// All users and their policies. Requests are authorized against an immutable snapshot.
+/// All users and their policies. Clones share the user records.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AccessControl {
     users: BTreeMap<Arc<str>, Arc<wire::UserRecord>>,
@@ -159,7 +159,8 @@ pub fn is_authorized(
 
 /// Returns whether a user's policies allow sending to `topic`. The source address is unknown, so
 /// policies restricted to certain networks are resolved in the user's favor: allow policies apply
-/// and deny policies do not.
+/// and deny policies do not. Sending to a retry or dead-letter topic requires `Sub` on its consumer
+/// group.
 pub fn may_send(user: &wire::User, topic: &str) -> bool {
     let applicable =
         user.policies.iter().filter(|policy| !policy.deny || policy.source_ips.is_empty());

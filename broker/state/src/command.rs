@@ -31,10 +31,11 @@
 //! | 35 | 1 | number of key hashes |
 //! | 36 | … | key hashes (8 each), message ID, record (an encoded `raftmq.v1.Message`) |
 //!
+//! A timer is the schedule entry of a delayed or half message, and references the message's record.
 //! A relocate body holds the number of timers (4), then for each timer: due time (8), log index
 //! (8), offset (4), record length (4) and the record.
 //!
-//! An index entry locates a record by log index, offset in the entry body and length.
+//! A queue's index locates a record by log index, offset in the entry body and length.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -45,9 +46,9 @@ use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 
 const VERSION: u8 = 2;
-/// The last command kind of each feature level (format version), starting with level 1. A release
-/// that adds kinds adds a level. The proposer rejects a command until the group has its level
-/// (docs/formats.md).
+/// The highest command kind of each feature level (format version), starting with level 1. A
+/// release that adds kinds adds a level. The leader refuses to propose a command until the broker
+/// group has reached the command's level (docs/formats.md).
 const LAST_KINDS: [u8; 1] = [39];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
@@ -66,8 +67,8 @@ const RELOCATED_HEADER_BYTES: usize = 24;
 /// The maximum number of indexed keys per message. Further keys are stored but cannot be queried.
 const KEY_HASHES_MAX: usize = u8::MAX as usize;
 
-/// The maximum number of commands in a log entry. Receipt nonces, which identify deliveries, are
-/// unique only within this limit.
+/// The maximum number of commands in a log entry. The nonce in a delivery's receipt is the log
+/// index times this limit plus the command's position, so more commands would repeat nonces.
 pub const COMMANDS_MAX: usize = 1024;
 /// The cost, in bytes, of each message, delivery or name that a command changes. Applying one
 /// change takes about as long as writing this many bytes, regardless of its encoded size.
@@ -225,8 +226,8 @@ pub fn key_hash(key: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key.as_bytes())
 }
 
-/// Returns a second hash of a message key. Among many millions of keys, a single 64-bit hash could
-/// collide.
+/// Returns a second hash of a message key. A compacted topic identifies a key by two hashes,
+/// because a single 64-bit hash could collide among many millions of keys.
 pub fn second_key_hash(key: &str) -> u64 {
     (xxhash_rust::xxh3::xxh3_128(key.as_bytes()) >> 64) as u64
 }
@@ -355,7 +356,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
 }
 
 /// Estimates the number of messages, deliveries and names that a command changes. A rare command
-/// whose count is known only at apply time is charged enough to fill an entry.
+/// whose count is known only at apply time is charged `CHANGES_MAX`, which nearly fills an entry.
 fn estimate_changes(command: &Command) -> usize {
     match command {
         Command::Send(send) => send.messages.len(),
@@ -375,7 +376,8 @@ fn estimate_changes(command: &Command) -> usize {
         Command::DeleteTopic(_) | Command::PurgeTopic(_) | Command::DeleteGroup(_) => {
             DELETION_CHANGES
         }
-        // This command must be the first in its entry, so it is charged a whole entry.
+        // This command takes effect only as the first of its entry. A charge above the limit of an
+        // entry keeps it from being batched with others.
         Command::AcceptLoss(_) => COMMANDS_MAX,
         Command::Versioned(command, _) => estimate_changes(command),
         Command::Relocate(relocate) => relocate.records.len(),

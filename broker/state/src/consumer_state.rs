@@ -3,13 +3,15 @@
 //! A message that the cursor has passed is consumed, *in flight* (delivered but not acknowledged)
 //! or *deferred* (not delivered yet, because of FIFO order or another member's filter). The last
 //! two are tracked as deliveries. Only the first deferred message of a message group is a delivery;
-//! later ones are *blocked* and exist only in the state store.
+//! later ones are *blocked* and exist only in the state store. A *lite topic* is a named queue of a
+//! parent topic that clients subscribe to individually. It tracks all its deferred messages as
+//! deliveries.
 //!
 //! Invariants:
 //!
-//! - `ConsumerState::unowned`, `ConsumerState::owned`, `ConsumerState::ready`,
-//!   `ConsumerState::by_attempt_id` and `QueueCursor::message_groups` are secondary indexes that
-//!   can be derived from the deliveries.
+//! - `ConsumerState::unowned`, `ConsumerState::owned`, `ConsumerState::by_owner`,
+//!   `ConsumerState::ready`, `ConsumerState::by_attempt_id` and `QueueCursor::message_groups` are
+//!   secondary indexes that can be derived from the deliveries.
 //! - After an offset reset, all these indexes except `message_groups` contain stale entries until
 //!   `ConsumerStates::sweep` removes them.
 //! - A deferred message is ready only if it is the first unconsumed message of its message group.
@@ -36,8 +38,9 @@ use crate::lite::is_lite;
 /// no other consumer receives the message in between.
 pub const RENEWAL_LEAD_MS: u64 = 10_000;
 
-/// The maximum number of blocked messages that one trim of a queue removes per consumer group. The
-/// applier must read the key of each.
+/// The maximum number of blocked messages that one trim of a queue removes per consumer group. A
+/// trim deletes the oldest messages of a queue, and must read the key of each blocked one from the
+/// state store.
 const BLOCKED_TRIM_MAX: u64 = 10_000;
 
 /// Deliveries ordered by the end of their invisible time: (Unix time in milliseconds, queue ID,
@@ -52,14 +55,17 @@ pub struct ConsumerState {
     /// The group's cursors in lite topics, and the subscribers of each lite topic.
     pub lite: LiteConsumerState,
     /// In-flight messages that are not auto-renewed for a client, by attempt number. Suspended
-    /// deliveries do not count as attempts and are filed under 0.
+    /// deliveries, which the consumer returned unprocessed, do not count as attempts and are filed
+    /// under 0.
     ///
-    /// Readers compare the key with the group's attempt limit, so changing the limit takes constant
-    /// time. This index and `owned` omit lite topics that have no subscribers.
+    /// The group's attempt limit is applied on lookup, so changing it needs no reindexing. This
+    /// index and `owned` omit lite topics that have no subscribers.
     pub(super) unowned: BTreeMap<u32, DeadlineIndex>,
-    /// In-flight messages that the leader auto-renews while their client is alive.
+    /// In-flight messages whose invisible time the leader auto-renews while their client is alive.
     pub owned: DeadlineIndex,
-    /// The (queue ID, offset) of owned and abandoned deliveries, by client ID.
+    /// The (queue ID, offset) of owned deliveries, by client ID. Also includes abandoned ones,
+    /// which are no longer renewed because their client is presumed dead or has held them for too
+    /// long.
     pub(super) by_owner: BTreeMap<Arc<str>, BTreeSet<(QueueId, QueueOffset)>>,
     /// Deferred messages that can now be delivered.
     pub ready: ReadySet,
@@ -72,16 +78,17 @@ pub struct ConsumerState {
     pub subscriptions_revision: u64,
     /// The exclusive queue locks held by clients, by queue ID.
     pub locks: BTreeMap<QueueId, wire::LockRecord>,
-    /// The log index of the last cursor reset. Messages that the leader selected before it are
-    /// stale. The value is not persisted: loading sets it to the store's applied index, which no
-    /// earlier reset can exceed.
+    /// The log index of the last cursor reset. The leader must discard any messages that it
+    /// selected for delivery before that reset. The value is not persisted: loading sets it to the
+    /// store's applied index, which no earlier reset can exceed.
     pub last_reset_index: LogIndex,
     /// Messages that retention deleted before the group had consumed them.
     expired: ExpiredCounter,
 }
 
 /// Counts the unconsumed messages that retention deleted in one Raft term. Only a single term is
-/// counted, because a restarted process reapplies entries of earlier terms.
+/// counted, because a restarted process reapplies entries of earlier terms and would report their
+/// deletions again.
 #[derive(Clone, Copy, Debug, Default)]
 struct ExpiredCounter {
     term: u64,
@@ -223,14 +230,14 @@ impl QueueCursor {
         last.any(|(until_ms, _)| *until_ms > time_ms)
     }
 
-    /// Returns the first offset below `offset` that is protected from retention; see
-    /// [`Delivery::is_pinned`].
+    /// Returns the first offset below `offset` that is protected from retention, because its
+    /// message is in flight with an invisible time that ends at or after `since_ms`.
     pub fn first_pinned(&self, offset: QueueOffset, since_ms: u64) -> Option<QueueOffset> {
         let mut before = self.inflight.range(..offset);
         before.find(|(_, delivery)| delivery.is_pinned(since_ms)).map(|(offset, _)| *offset)
     }
 
-    /// Iterates over the unconsumed offsets of a message group that precede `offset`.
+    /// Iterates over the offsets of a message group's deliveries that precede `offset`.
     pub(crate) fn before_in_message_group(
         &self,
         message_group_hash: u64,
@@ -279,7 +286,7 @@ impl ConsumerState {
         self.expired.last_ms
     }
 
-    /// Adds to [`Self::expired_count`].
+    /// Records that retention deleted `count` unconsumed messages. A new term restarts the count.
     pub(super) fn add_expired(&mut self, term: u64, count: u64, time_ms: u64) {
         if count > 0 {
             let count = self.expired_count(term) + count;
@@ -325,7 +332,7 @@ impl ConsumerState {
         self.cursor(queue_id)?.inflight.get(&offset)
     }
 
-    /// Iterates over the (queue ID, offset) of a client's deliveries. After a reset the index may
+    /// Iterates over the (queue ID, offset) of a client's deliveries. After a reset, `by_owner` may
     /// contain very many stale entries, so this seeks from one existing delivery to the next.
     pub fn owned_by(&self, client_id: &str) -> impl Iterator<Item = (QueueId, QueueOffset)> + '_ {
         let positions = self.by_owner.get(client_id);
@@ -400,7 +407,8 @@ impl ConsumerState {
         })
     }
 
-    /// Iterates over the deadline indexes, which together cover all in-flight messages.
+    /// Iterates over the deadline indexes, which together cover all in-flight messages except those
+    /// of lite topics without subscribers.
     pub(super) fn deadline_indexes(&self) -> impl Iterator<Item = &DeadlineIndex> {
         self.unowned.values().chain([&self.owned])
     }
@@ -413,8 +421,8 @@ impl ConsumerState {
         [renewal_ms, self.unowned.values().filter_map(first).min()]
     }
 
-    /// Returns whether the queue can have consumers. Deliveries in a lite topic without subscribers
-    /// never become due.
+    /// Returns whether the queue can have consumers. A lite topic without subscribers cannot, so
+    /// its deliveries are kept out of the deadline indexes.
     fn can_have_consumers(&self, queue_id: QueueId) -> bool {
         !is_lite(queue_id) || self.lite.subscribers(queue_id).next().is_some()
     }
@@ -482,7 +490,7 @@ impl ConsumerState {
     }
 
     /// Removes a delivery. Returns it with the offset of the next message in its message group, if
-    /// that message has become ready.
+    /// that message is now ready.
     fn remove(
         &mut self,
         queue_id: QueueId,
@@ -541,10 +549,10 @@ pub struct ConsumerStates {
     /// entries for renewal and for expiry, so that an expired message that no consumer receives
     /// cannot mask a pending renewal.
     by_deadline: BTreeSet<(u64, GroupTopic)>,
-    /// The pairs in which each client has auto-renewed deliveries or lite subscriptions.
+    /// The pairs in which each client has owned or abandoned deliveries, or lite subscriptions.
     by_client: BTreeMap<Arc<str>, BTreeSet<GroupTopic>>,
-    /// Cursors replaced by a reset, by `ids` and queue ID. The secondary indexes still reference
-    /// their deliveries. They contain no offset that has a new delivery.
+    /// Cursors replaced by a reset, by pair and queue ID. The secondary indexes still reference
+    /// their deliveries. Such a delivery is swept before a new one is inserted at its offset.
     stale_cursors: BTreeMap<(GroupTopic, QueueId), Vec<QueueCursor>>,
     /// The IDs of deleted topics and groups whose consumer states await `take_deleted`.
     /// Other methods skip these states.
@@ -617,21 +625,21 @@ impl ConsumerStates {
         all.take_while(move |_| exists).filter(move |ids| !self.is_deleted(*ids))
     }
 
-    /// Iterates over the pairs in which a client has auto-renewed deliveries or lite subscriptions.
-    /// May include deleted pairs.
+    /// Iterates over the pairs in which a client has owned or abandoned deliveries, or lite
+    /// subscriptions. May include deleted pairs.
     pub(crate) fn ids_for_client(&self, client_id: &str) -> impl Iterator<Item = GroupTopic> + '_ {
         self.by_client.get(client_id).into_iter().flatten().copied()
     }
 
-    /// Returns the number of auto-renewed deliveries that a client has in a group. Overcounts
-    /// briefly after a reset.
+    /// Returns the number of owned and abandoned deliveries that a client has in a group. After a
+    /// reset, this includes discarded deliveries until they are swept.
     pub fn owned_count(&self, group_id: GroupId, client_id: &str) -> usize {
         let topics = self.ids_for_client(client_id).filter(|ids| ids.group == group_id);
         topics.filter_map(|ids| Some(self.get(&ids)?.by_owner.get(client_id)?.len())).sum()
     }
 
-    /// Returns the number of auto-renewed deliveries and lite subscriptions that a client has
-    /// across all groups.
+    /// Returns the number of owned deliveries, abandoned deliveries and lite subscriptions that a
+    /// client has across all groups.
     pub fn releasable_count(&self, client_id: &str) -> usize {
         let counts = self.ids_for_client(client_id).filter_map(|ids| {
             let consumer_state = self.get(&ids)?;
@@ -650,8 +658,8 @@ impl ConsumerStates {
         all.map(|(_, ids)| *ids).filter(move |ids| !self.is_deleted(*ids))
     }
 
-    /// Iterates over the clients that have auto-renewed deliveries or lite subscriptions, in ID
-    /// order, starting after `last`.
+    /// Iterates over the clients that have owned or abandoned deliveries, or lite subscriptions, in
+    /// ID order, starting after `last`.
     pub fn clients_after<'a>(
         &'a self,
         last: &str,
@@ -659,7 +667,7 @@ impl ConsumerStates {
         self.by_client.range::<str, _>((Bound::Excluded(last), Bound::Unbounded))
     }
 
-    /// Removes a consumer state and returns it, because it may be expensive to drop.
+    /// Removes a consumer state. Dropping it may be expensive, so that is left to the caller.
     pub fn remove(&mut self, ids: GroupTopic) -> Option<ConsumerState> {
         let consumer_state = self.take(ids)?;
         for client_id in consumer_state.clients() {
@@ -790,8 +798,8 @@ impl ConsumerStates {
         });
     }
 
-    /// Bounds the work of trimming a queue up to `offset`. Returns the offset that one trim may
-    /// reach and the number of deliveries that it removes.
+    /// Bounds the work of trimming a queue, that is, of deleting its messages below `offset`.
+    /// Returns the offset that one trim may reach and the number of deliveries that it removes.
     ///
     /// The trim removes at most `count` deliveries, or one per consumer group if that is more. If a
     /// group has more than [`BLOCKED_TRIM_MAX`] blocked messages, the trim advances at most that
@@ -839,7 +847,8 @@ impl ConsumerStates {
         });
     }
 
-    /// Removes a delivery; see `ConsumerState::remove`.
+    /// Removes a delivery. Returns it with the offset of the next message in its message group, if
+    /// that message is now ready.
     pub fn remove_delivery(
         &mut self,
         ids: GroupTopic,
@@ -866,7 +875,8 @@ impl ConsumerStates {
     }
 
     /// Runs a mutation on a consumer state, then updates the deadline index, the client index and
-    /// the lite subscription count.
+    /// the lite subscription count. The client index is updated only for `client_id` and for the
+    /// previous owner of the delivery at `offset`.
     fn update<T>(
         &mut self,
         ids: GroupTopic,

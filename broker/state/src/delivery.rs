@@ -1,24 +1,27 @@
 //! State transitions of a single message that a consumer group has not consumed yet.
 //!
-//! Each transition is a pure function of the delivery, the command and the log's timestamp.
-//! `apply` stores the results, and `raftmq-core` replays the log with the same functions to
+//! Each transition is a pure function of the delivery, the command and the log's timestamp. The
+//! `apply` module stores the results, and `raftmq-core` replays the log with the same functions to
 //! reconstruct the history of a message.
 //!
-//! `consumer_state` handles the order within a message group and tracks deadlines.
+//! The `consumer_state` module handles the order within a message group and tracks deadlines.
 
 use std::sync::Arc;
 
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 
-/// The invisible time that each automatic renewal grants to a live owner.
+/// The invisible time that each automatic renewal grants. The leader renews a delivery on behalf of
+/// its owner, the push consumer that received it, while that client is alive.
 pub const RENEWAL_MS: u64 = 30_000;
 
-/// An unconsumed message that the consumer group's cursor has passed.
+/// An unconsumed message before the consumer group's cursor, which is the offset in the queue at
+/// which the group reads new messages.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Delivery {
-    /// The message has not been delivered yet. A queue may have hundreds of thousands of such
-    /// deferred messages.
+    /// The message was skipped for now, because it waits for an earlier message of its message
+    /// group or matches only another consumer's filter. A queue may have hundreds of thousands of
+    /// such messages.
     Deferred {
         /// The hash of the message's message group, or 0 if it has none.
         message_group_hash: u64,
@@ -56,7 +59,8 @@ pub struct Inflight {
     /// The time of the latest delivery, as Unix time in milliseconds.
     pub delivered_ms: u64,
     pub(crate) message_group_hash: u64,
-    /// The hash of the receive request's attempt ID, or 0 if it had none.
+    /// The hash of the receive request's attempt ID, which a client repeats when it retries the
+    /// request, or 0 if it had none.
     pub attempt_hash: u64,
     pub(crate) previous_nonce: u64,
     pub(crate) filter_hash: u64,
@@ -144,8 +148,8 @@ impl Inflight {
         matches!(self.state, InflightState::Owned(_))
     }
 
-    /// Returns whether an owned delivery has been renewed, which implies that a leader knew that
-    /// the client had received it.
+    /// Returns whether an owned delivery has been renewed. The first renewal happens only after the
+    /// message was sent to the client, so this tells a new leader that it was sent.
     pub fn is_renewed(&self) -> bool {
         self.visible_at_ms > self.delivered_ms + RENEWAL_MS
     }
@@ -158,8 +162,9 @@ impl Inflight {
 
     /// Returns whether the invisible time has ended and the message should be redelivered.
     pub(super) fn is_redeliverable(&self, time_ms: u64, max_attempts: u32) -> bool {
-        // Only the redelivery task can determine that an owner is dead. An owned delivery may have
-        // expired merely because this node was stalled or down and could not renew it.
+        // An owned delivery may have expired merely because this node was stalled or down and could
+        // not renew it. It is redelivered only after the leader has marked it as `Abandoned` or
+        // released it.
         self.visible_at_ms <= time_ms && self.counted_attempts() < max_attempts && !self.is_owned()
     }
 }
@@ -202,7 +207,7 @@ impl Delivery {
 
     /// Returns whether the message is protected from retention: it is in flight and its invisible
     /// time ends at or after `since_ms`. A message that became visible earlier and was not received
-    /// again counts as abandoned.
+    /// again is not protected.
     pub fn is_pinned(&self, since_ms: u64) -> bool {
         self.inflight().is_some_and(|inflight| inflight.visible_at_ms >= since_ms)
     }
@@ -219,7 +224,9 @@ impl Delivery {
         })
     }
 
-    /// Returns whether `command` moves this message to the dead-letter topic.
+    /// Returns whether `command` moves this message to the dead-letter topic. A client's request
+    /// needs a valid receipt. When the leader finds all attempts exhausted, the receipt may have
+    /// expired.
     pub fn should_dead_letter(&self, command: &wire::DeadLetter, time_ms: u64) -> bool {
         let nonce = command.receipt.unwrap_or_default().nonce;
         if command.exhausted {
@@ -271,8 +278,9 @@ impl Delivery {
         })
     }
 
-    /// Releases the delivery because its client has disconnected. Returns `None` if the delivery
-    /// does not belong to that client.
+    /// Stops the automatic renewal because the client has disconnected, and makes the message
+    /// visible at the time in `command`. Returns `None` if the delivery does not belong to that
+    /// client.
     pub fn release(&self, command: &wire::ReleaseClient) -> Option<Inflight> {
         let (inflight, client_id) = (self.inflight()?, self.client_id()?);
         let released = Inflight {

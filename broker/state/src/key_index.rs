@@ -18,13 +18,15 @@ use crate::{DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, command, decode, keys, table
 /// A row of the message ID table, which serves both deduplication and lookups by ID.
 #[derive(Clone, Copy, Debug)]
 pub struct DedupEntry {
-    /// The queue ID and offset, or `None` if the message was not enqueued when the row was written.
+    /// The queue ID and offset, or `None` if the message was delayed or in a pending transaction,
+    /// and so not yet in a queue, when the row was written.
     pub position: Option<(QueueId, QueueOffset)>,
     /// The queue ID that was returned to the producer, even if the message was not enqueued.
     pub(super) queue_id: QueueId,
     /// The time at which the row was written, as Unix time in milliseconds.
     pub time_ms: u64,
-    /// The message's timer, if it was delayed when the row was written.
+    /// The timer that enqueues the message when it is due, if the message was delayed when the row
+    /// was written.
     pub timer: Option<wire::Timer>,
 }
 
@@ -72,8 +74,9 @@ fn decode_dedup_entry(value: &[u8]) -> DedupEntry {
     }
 }
 
-/// Calls `visit` once per hour bucket, newest first, with the positions of the messages that have
-/// this key hash, until it breaks. Each bucket is truncated to `positions_max` positions.
+/// Calls `visit` with the (queue ID, offset) of the messages that have this key hash, once per hour
+/// bucket that has any, newest first, until `visit` breaks. Each call gets at most `positions_max`
+/// positions.
 pub fn by_key(
     store: &StateStore,
     topic_id: TopicId,
@@ -106,8 +109,8 @@ pub fn latest_by_key(
     Some((record.queue_id(), record.newest?.queue_offset()))
 }
 
-/// Returns the (topic ID, queue ID, offset) of each message whose record is in the log entry at
-/// `log_index` but that a later entry enqueued.
+/// Returns the (topic ID, queue ID, offset) of each message that is stored in the log entry at
+/// `log_index` but was added to a queue by a later entry, such as a delayed message.
 pub fn requeued_from(
     store: &StateStore,
     log_index: LogIndex,
@@ -158,7 +161,8 @@ pub fn transaction_outcome(
         .map(|value| decode(&value))
 }
 
-/// Returns whether a delayed message was recalled, if that record is still retained.
+/// Returns whether the delayed message with this timer was recalled. Returns `false` once retention
+/// has deleted the record of the recall.
 pub fn is_recalled(store: &StateStore, timer: &wire::Timer) -> bool {
     store.get(&keys::recalled_key(timer)).is_some()
 }

@@ -2,11 +2,13 @@
 //! Integers are big-endian, so range scans return keys in numeric order. Sizes are in bytes. A
 //! group ID identifies a consumer group.
 //!
-//! A queue has *holes* if messages were removed from its middle. An index entry is *requeued* if it
-//! points to the record of an earlier log entry. A *deferred* message was passed by the cursor but
-//! not delivered, and later ones of its message group are *blocked*. A *draining* broker group is
-//! being emptied for removal. Accepting a *loss* drops the messages of log entries that have no
-//! copy.
+//! A queue has *holes* if messages were removed from its middle. An index entry is *requeued* if
+//! its message was enqueued by a later log entry than the one that contains its record. A *cursor*
+//! is a consumer group's position in a queue. A *deferred* message was passed by the cursor but not
+//! delivered, and later ones of its message group are *blocked*. A *timer* schedules a delayed
+//! delivery or a transaction check, or tracks the latest message of a key in a compacted topic. A
+//! *draining* broker group is being emptied for removal. An operator accepts a *loss* to drop the
+//! messages of log entries of which no copy is left.
 //!
 //! | table byte | key | value |
 //! |---|---|---|
@@ -38,12 +40,18 @@
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed.
 //!
+//! In table 8, the key without a selector holds the next IDs, the revision (the log index of the
+//! last change to a topic or consumer group) and the trim index (below which retention has deleted
+//! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2 to 6 hold the
+//! remaining values in the order listed, where the backup is the last complete one.
+//!
 //! Tables 5, 6, 14 and 18 to 20 may temporarily contain keys of deleted topics and consumer groups;
 //! `apply::deleted` removes them incrementally.
 //!
-//! The log index and offset in a timer give the location of its record when the timer was set, and
-//! do not change when the record is relocated (copied to the tail of the log). In table 7, a queue
-//! offset of `u64::MAX` means that the message is not enqueued yet.
+//! A 20-byte timer consists of the three key fields of table 9. Its log index and offset give the
+//! location of the message record when the timer was set, and do not change when the record is
+//! relocated (copied to the tail of the log). In table 7, a queue offset of `u64::MAX` means that
+//! the message is not enqueued yet.
 
 use bytes::Buf;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
@@ -107,7 +115,8 @@ pub struct IndexEntry {
     /// Whether the message is a dead letter, in which case its record names the original topic.
     pub dead_letter: bool,
     /// The index of the log entry that enqueued the message, if it was enqueued separately from its
-    /// record because it was delayed, transactional or dead-lettered. Retention uses this index.
+    /// record because it was delayed, transactional or dead-lettered. Retention judges the age of
+    /// the message by this index instead of `log_index`.
     pub requeued_index: Option<LogIndex>,
 }
 

@@ -4,7 +4,9 @@
 //! The leader makes every decision that depends on a clock or on clients, and proposes it as a
 //! [`command::Command`]. On each replica, [`Applier`] applies the committed commands in log order
 //! and returns a [`CommandReply`] for each. Message bodies stay in the commit log; a queue is a
-//! sequence of [`IndexEntry`] values that point into the log.
+//! sequence of [`IndexEntry`] values that point into the log. A *trim* is the command with which
+//! retention removes old messages from the front of queues. A *lite topic* is a named queue of a
+//! parent topic that is created on first use.
 //!
 //! The state store (RocksDB) persists the state. [`State`] caches the small parts that every
 //! request needs, and is loaded from the store at startup. Queue indexes, message IDs, timers and
@@ -92,8 +94,7 @@ pub const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
 /// The offset reported for a delayed message or half message that is not enqueued yet.
 pub const NO_OFFSET: QueueOffset = QueueOffset::MAX;
 
-/// The maximum number of requeued index entries (see [`RequeuedEntry`]) to scan while holding the
-/// state lock.
+/// The maximum number of [`RequeuedEntry`] values to scan while holding the state lock.
 const REQUEUED_SCAN_MAX: usize = 1000;
 /// The number of index entries to read sequentially before seeking instead. Reading this many costs
 /// about as much as one seek.
@@ -105,14 +106,15 @@ pub struct State {
     /// The topics by ID, excluding deleted ones.
     pub topics: BTreeMap<TopicId, Topic>,
     topic_ids: BTreeMap<String, TopicId>,
-    /// Deleted topics that can still be restored, by ID. Their keys stay in the state store.
+    /// Deleted topics that can still be restored, by ID. Their data stays in the state store.
     /// Retention skips them, so their queues may start with messages that are no longer in the log;
     /// restoring a topic trims those messages.
     pub deleted_topics: BTreeMap<TopicId, Topic>,
     /// Queues of topics with per-topic retention, ordered by a lower bound on the expiry of their
     /// first message: (Unix time in milliseconds, topic ID, queue ID). May differ between replicas.
     expiring: BTreeSet<(u64, TopicId, QueueId)>,
-    /// Queues that were due in `expiring` at the last trim, in the order in which trims visit them.
+    /// Queues that a trim has moved out of `expiring` because their expiry had passed, and that
+    /// remain to be trimmed. They are ordered by ID, so that all replicas trim in the same order.
     overdue: BTreeSet<TopicQueue>,
     /// The IDs of compacted topics, which keep only the latest message for each key.
     pub compacted: BTreeSet<TopicId>,
@@ -121,7 +123,8 @@ pub struct State {
     group_ids: BTreeMap<String, GroupId>,
     /// Users and their policies. Copied on write, so that readers can keep a snapshot.
     pub acl: Arc<AccessControl>,
-    /// The versions with which broker groups reconcile their topics, consumer groups and users.
+    /// The creation, modification and deletion timestamps of topics, consumer groups and users.
+    /// Broker groups compare them to find the changes that they have missed.
     pub catalog: MetadataCatalog,
     /// The ID of the cluster that this broker group has joined, or 0 if it has not joined one.
     pub cluster_id: u64,
@@ -153,10 +156,11 @@ pub struct State {
     pub next_due_ms: u64,
     /// The most recently recorded complete backup.
     pub backup: wire::RecordBackup,
-    /// The number of messages removed by `AcceptLoss` commands since the broker group was created.
+    /// The number of messages removed since the broker group was created because an operator
+    /// accepted the loss of their log entries.
     pub lost_messages: u64,
-    /// Purged topics whose lite topics are still listed in `queues_by_age`, each with the first
-    /// queue ID that remains to be removed.
+    /// Purged topics whose lite topics are still listed in `queues_by_age`. These are removed in
+    /// batches, so each topic is paired with the queue ID at which its next batch starts.
     purged_lite_parents: Vec<(Topic, QueueId)>,
     /// Deleted values that are expensive to drop. The applier drops them after it releases the
     /// lock.
@@ -348,7 +352,8 @@ impl State {
         [self.messages_in, self.messages_out].map(|total| total.advanced(self.time_ms, now_ms))
     }
 
-    /// Returns the delivery that `receipt` refers to, without checking that its nonce is current.
+    /// Returns the delivery at the queue and offset in `receipt`, without checking whether the
+    /// receipt belongs to an earlier delivery of the message.
     pub fn delivery(&self, receipt: &wire::Receipt) -> Option<&Delivery> {
         self.cursor(receipt.ids(), receipt.queue_id())?.inflight.get(&receipt.offset())
     }
@@ -479,8 +484,8 @@ impl State {
     }
 
     /// Moves the queues that have expired by `time_ms` to `overdue`, so that
-    /// [`Self::expired_queues`] yields them in ID order. Very many queues may stay expired, so each
-    /// is sorted only once.
+    /// [`Self::expired_queues`] yields them in ID order. They stay there until they are trimmed,
+    /// which avoids sorting a large backlog of expired queues again for every trim.
     fn mark_overdue(&mut self, time_ms: u64) {
         while let Some((expires_ms, topic_id, queue_id)) = self.expiring.first().copied()
             && expires_ms < time_ms
@@ -601,8 +606,10 @@ impl State {
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 
-    /// Loads the bounds of all queues. Lite topics can create very many short queues, so the index
-    /// entries between two queues that have a queue record are read in one sequential scan.
+    /// Loads the bounds of all queues. Only a queue from which messages were removed has a record
+    /// in the queue table; the bounds of the others follow from their index entries. These may be
+    /// very many short lite topics, so all queues between two recorded ones are scanned
+    /// sequentially.
     fn load_queues(&mut self, store: &StateStore) {
         let mut recorded = Vec::new();
         scan(store, table::QUEUE, |key, value| {
@@ -667,7 +674,8 @@ impl State {
         let Some(queue) = queue else { return };
         queue.max = queue.max.max(recorded.max);
         if !has_first && queue.min < queue.max {
-            // All messages were removed, but `min < max`, so the next append will not set the head.
+            // All messages were removed individually, so `min < max`. An append sets the head only
+            // if `min == max`, so set it here, or retention would never visit the queue.
             self.set_queue_head(ids.topic, ids.queue, Some(QueueHead::default()));
         }
     }
@@ -716,8 +724,8 @@ impl State {
         let (mut needed, mut scanned) = (self.trimmed_before, 0);
         requeued_before(store, needed, |_, requeued| {
             scanned += 1;
-            // The next trim deletes stale entries. If there are too many to scan, keep their
-            // records in the log until then.
+            // Skip entries that are already trimmed; the next trim deletes them. If there are too
+            // many to scan, keep their records in the log until then.
             let is_needed =
                 scanned >= REQUEUED_SCAN_MAX || !self.is_trimmed(&requeued, self.trimmed_before);
             if is_needed {
@@ -780,8 +788,8 @@ pub fn index_entries(
 
 /// Returns up to `count` offsets, starting at `from`, of the blocked messages of a message group.
 ///
-/// To preserve FIFO order, a consumer group's cursor may skip messages and deliver them later. In
-/// each message group, all skipped messages after the first are *blocked*.
+/// To preserve FIFO order, a consumer group's cursor may skip messages and deliver them later. Of
+/// the skipped messages of one message group, all but the first are *blocked*.
 pub fn blocked_offsets(
     store: &StateStore,
     ids: GroupTopic,
@@ -888,8 +896,8 @@ pub fn timer(store: &StateStore, timer: &wire::Timer) -> Option<(wire::TimerReco
 }
 
 /// Calls `visit`, in due time order, for each timer that is due at or after `from_ms`, until it
-/// returns `false`. Skips timers that never fire, which exist only to protect the messages of
-/// compacted topics from retention.
+/// returns `false`. Skips timers that never fire. Each live message of a compacted topic has a
+/// timer, because retention copies messages with timers to the log's tail instead of deleting them.
 pub fn timers_from(
     store: &StateStore,
     from_ms: u64,
@@ -931,7 +939,7 @@ pub(crate) struct RequeuedEntry {
 }
 
 /// Calls `visit` for each requeued index entry whose record precedes `log_index`, until it returns
-/// `false`. Some entries may be stale; see [`State::is_trimmed`].
+/// `false`. The entries may include ones that were already trimmed or whose queue no longer exists.
 pub(crate) fn requeued_before(
     store: &StateStore,
     log_index: LogIndex,

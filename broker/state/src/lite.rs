@@ -2,13 +2,13 @@
 //! hundreds of thousands, and clients subscribe to them by name.
 //!
 //! A lite topic is a queue whose ID is at least [`FIRST_LITE_QUEUE_ID`], so index entries, cursors,
-//! deliveries and receipts work as for any other queue. Each lite topic costs about 200 bytes in
-//! the maps of this module, and only its name on disk.
+//! deliveries and receipt handles work as for any other queue. Each lite topic costs about 200
+//! bytes in the maps of this module, and only its name on disk.
 //!
 //! The ID of an existing lite topic is never assigned to another lite topic of the same parent.
 //!
-//! `apply` persists lite topics and enforces quotas. The leader's dispatchers choose which
-//! subscriber receives which message.
+//! This module holds only the in-memory maps. The `apply` module persists lite topics and enforces
+//! the limits, and the leader chooses which subscriber receives which message.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -66,7 +66,7 @@ pub struct LiteTopic {
     pub name: Arc<str>,
     /// The offset range of the lite topic's messages.
     pub queue: Queue,
-    /// The leader's timestamp at its creation or last message.
+    /// The time of the lite topic's creation or last message, by the leader's clock.
     pub touched_ms: u64,
 }
 

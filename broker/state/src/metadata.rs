@@ -8,8 +8,9 @@
 //!
 //! - Broker groups with the same versions have the same hash.
 //! - A broker group that missed a deletion cannot resurrect the object, as long as the deletion is
-//!   among the last `TOMBSTONES_MAX`.
-//! - A deletion targets a unique ID and leaves other objects with the same name intact.
+//!   retained (see `TOMBSTONES_MAX` and `DELETIONS_PER_NAME_MAX`).
+//! - Each object has a random unique ID. A deletion targets that ID and leaves other objects with
+//!   the same name intact.
 //!
 //! Two broker groups that concurrently create the same name choose different random IDs. Both adopt
 //! the smaller ID when they synchronize.
@@ -58,13 +59,14 @@ pub struct MetadataCatalog {
 }
 
 impl MetadataCatalog {
-    /// Returns the version of a name. All timestamps are 0 if the name never existed.
+    /// Returns the version of a name. All timestamps are 0 if the name never existed or its
+    /// tombstone was evicted.
     pub fn get(&self, kind: Kind, name: &str) -> wire::MetadataVersion {
         self.versions.get(&(kind, name.to_owned())).cloned().unwrap_or_default()
     }
 
-    /// Returns the version of the whole catalog. Broker groups with identical metadata have the
-    /// same hash.
+    /// Returns the version of the whole catalog: a hash of all versions, and the time of the newest
+    /// change or deletion.
     pub fn version(&self) -> wire::DefinitionsVersion {
         self.version
     }
@@ -86,8 +88,9 @@ impl MetadataCatalog {
     ) -> Option<MetadataKey> {
         self.remove(&key);
         self.version.hash ^= hash(&key, &version);
-        // Ignore the creation time, which is not propagated. It would keep this broker group
-        // permanently ahead, so that it would never fetch changes from the others.
+        // A broker group fetches changes only from groups that are at least as recent as its own
+        // `newest_ms`. The creation time may differ between groups, so including it could keep this
+        // group ahead of all others and stop it from fetching.
         let changed_ms = version.changed_ms.max(version.deleted_ms);
         self.version.newest_ms = self.version.newest_ms.max(changed_ms);
         if version.created_ms == 0 {
@@ -160,7 +163,8 @@ impl State {
     }
 
     /// Returns whether the object is replicated to all broker groups of the cluster. Internal
-    /// topics, such as dead-letter topics, and ordered topics belong to a single broker group.
+    /// topics, such as dead-letter topics, and ordered (FIFO-only or compacted) topics belong to a
+    /// single broker group.
     pub fn is_shared(&self, kind: Kind, name: &str) -> bool {
         let is_ordered = || self.topic(name).is_some_and(Topic::is_ordered);
         kind != Kind::Topic || names::validate_new_topic(name).is_ok() && !is_ordered()

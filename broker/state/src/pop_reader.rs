@@ -1,8 +1,13 @@
 //! Copies small parts of a consumer group's state, so that the leader's dispatcher can select
 //! messages for a receive request without holding the state lock.
 //!
-//! Each copy takes the lock separately, so two copies may reflect different states. A *position* is
-//! a (queue ID, offset) pair, and a [`Candidate`] describes the message at a position.
+//! Each copy takes the lock separately, so two copies may reflect different states.
+//!
+//! A *position* is a (queue ID, offset) pair, and a [`Candidate`] describes the message at a
+//! position. The group's *cursor* in a queue marks where its new messages start. A message that the
+//! cursor has passed without delivering it is *deferred*. A *delivery* is the group's record of an
+//! in-flight or deferred message. In a FIFO group, the messages that wait behind the first deferred
+//! message of their message group are *blocked*, and have no delivery.
 
 use std::iter;
 
@@ -32,17 +37,16 @@ pub struct PopReader<'a> {
     pub fifo: bool,
 }
 
-/// A snapshot of the consumer group's position in the topic.
+/// A snapshot of the consumer group's progress in the topic.
 #[derive(Default)]
 pub struct CursorSnapshot {
     /// The available messages of each queue, indexed by queue ID.
     pub queues: Vec<AvailableRange>,
-    /// The log index of the last cursor reset; see [`ConsumerState::last_reset_index`].
+    /// The log index of the last offset reset. Messages that were selected before it are stale.
     pub last_reset_index: LogIndex,
-    /// The number of filters that members of the group use; see [`ConsumerState::subscriptions`].
+    /// The number of filters that members of the group use.
     pub subscription_count: usize,
-    /// The log index of the last subscription change; see
-    /// [`ConsumerState::subscriptions_revision`].
+    /// The log index of the last change to the set of those filters.
     pub subscriptions_revision: u64,
 }
 
@@ -67,7 +71,7 @@ pub struct Candidate {
     /// The message group hash recorded in the delivery, or 0 if there is no delivery.
     pub message_group_hash: u64,
     /// The offset of the nearest earlier message in the same message group that is in flight or
-    /// deferred (passed by the cursor but not delivered yet).
+    /// deferred.
     pub previous: Option<QueueOffset>,
     /// The index entry, if it is cached or was already read. On `None`, the caller must consult the
     /// state store.
@@ -77,7 +81,7 @@ pub struct Candidate {
 /// The delivery status of a message, which determines whether it can be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeliveryStatus {
-    /// The message has no delivery: it is new, waiting behind a deferred message, or consumed.
+    /// The message has no delivery: it is new, blocked, or consumed.
     None,
     /// The cursor has passed the message, but it has not been delivered yet.
     Deferred,
@@ -145,7 +149,9 @@ impl PopReader<'_> {
         self.read(|state| state.cursor(queue_id).map(read))
     }
 
-    /// Returns the positions of the messages that were delivered to a request with this attempt ID.
+    /// Returns the positions of the messages that were delivered to a receive request whose attempt
+    /// ID has this hash. A client repeats the ID when it retries a request. A hash of 0 means that
+    /// the request has no ID.
     pub fn positions_for_attempt(self, attempt_hash: u64) -> Vec<(QueueId, QueueOffset)> {
         if attempt_hash == 0 {
             return Vec::new();
@@ -155,8 +161,9 @@ impl PopReader<'_> {
         })
     }
 
-    /// Returns up to `count` messages whose invisible time has ended, as (deadline, queue ID,
-    /// offset). The scan starts at `start` and wraps around.
+    /// Returns up to `count` messages that are due for redelivery, as (end of invisible time, queue
+    /// ID, offset). Omits messages that have no attempts left or that the leader auto-renews for a
+    /// client. The scan starts at `start` and wraps around.
     pub fn due(
         self,
         start: (u64, QueueId, QueueOffset),
@@ -193,14 +200,15 @@ impl PopReader<'_> {
     }
 
     /// Returns up to `count` deferred messages that can now be delivered, as (sequence number,
-    /// position), starting at sequence number `start`.
+    /// position), starting at sequence number `start`. Messages are numbered in the order in which
+    /// they became deliverable.
     pub fn ready(self, start: u64, count: usize) -> Vec<(u64, (QueueId, QueueOffset))> {
         self.read(|state| state.ready.since(start).take(count).collect())
     }
 
-    /// Returns the offsets of the in-flight or deferred messages that follow a message in its
-    /// message group, and whether the queue has blocked messages. Returns `None` if the message
-    /// group has no in-flight or deferred message.
+    /// Returns the offsets of up to `self.count` in-flight or deferred messages that follow a
+    /// message in its message group, and whether any message group in the queue has blocked
+    /// messages. Returns `None` if the message group has no in-flight or deferred message.
     pub fn successors(
         self,
         (queue_id, offset): (QueueId, QueueOffset),

@@ -1,8 +1,10 @@
-//! The read-write lock around the state, with monitoring of its hold times.
+//! The read-write lock around the state machine's in-memory state, with monitoring of its hold
+//! times.
 //!
-//! The applier needs the write lock, so a slow reader stalls the whole broker group. Readers
-//! therefore iterate over large collections in short steps (`StateGuard::step`), release the lock
-//! between steps, and read the state store without the lock.
+//! The applier (the task that applies committed log entries) needs the write lock, so a slow reader
+//! delays every write. Readers therefore iterate over large collections in short steps
+//! (`StateGuard::step`), release the lock between steps, and read the on-disk state store without
+//! the lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Deref, DerefMut};
@@ -38,8 +40,9 @@ pub static LONG_READS: raftmq_env::sync::Mutex<BTreeSet<String>> =
 #[derive(Debug, Default)]
 pub struct SharedState {
     lock: RwLock<State>,
-    /// The number of times that a writer held the lock for too long, in debug builds. It is counted
-    /// per instance, because some tests build their state with huge entries.
+    /// The number of times that a writer held the lock for too long, in debug builds. It is not
+    /// global, because some tests apply huge log entries and would fail the other tests in the same
+    /// process.
     pub long_lock_hold_count: Arc<AtomicU64>,
 }
 
@@ -107,7 +110,8 @@ impl SharedState {
         }
     }
 
-    /// Returns the group and topic of every consumer state. The lock is released periodically.
+    /// Returns every pair of consumer group and topic for which consumption progress is stored. The
+    /// lock is released periodically.
     #[track_caller]
     pub fn consumer_state_ids(&self) -> Vec<GroupTopic> {
         let topic_ids = self.filter_map_topics(|topic| Some(topic.id()));

@@ -1,9 +1,9 @@
 //! Adds queues to a FIFO or compacted topic while preserving the order within each message group.
 //!
 //! In a *split*, each new queue takes over half of the message groups of one older queue, its
-//! parent (linear hashing). The topic records the parent's end offset at the time of the split. An
-//! ordered consumer group reads the new queue only after it has consumed the parent up to that
-//! offset.
+//! parent (linear hashing). The topic records the parent's end offset at the time of the split. A
+//! consumer group that is FIFO or that locks queues reads the new queue only after it has consumed
+//! the parent up to that offset.
 
 use std::iter;
 

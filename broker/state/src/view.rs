@@ -30,7 +30,7 @@ pub struct QueueView {
     pub messages: Vec<(QueueOffset, IndexEntry)>,
 }
 
-/// A lite topic and its messages.
+/// A lite topic (a small named queue within a parent topic) and its messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiteView {
     /// The ID of the queue that backs the lite topic.
@@ -65,7 +65,7 @@ pub struct ConsumerStateView {
     /// The deferred messages that can now be delivered, as (queue ID, offset).
     pub ready: Vec<(QueueId, QueueOffset)>,
     /// The messages that a retried receive request can read again, as (attempt ID hash, queue ID,
-    /// offset).
+    /// offset). A client repeats the attempt ID when it retries a request.
     pub attempts: Vec<(u64, QueueId, QueueOffset)>,
     /// The filters that members of the group use.
     pub subscriptions: Vec<wire::Subscription>,
@@ -102,7 +102,7 @@ impl View<'_> {
     }
 
     /// Returns a lower bound on the due time of the next timer, or `u64::MAX` if there are no
-    /// timers.
+    /// timers. Timers schedule work such as enqueuing a delayed message.
     pub fn next_due_ms(&self) -> u64 {
         self.state.next_due_ms
     }

@@ -25,8 +25,8 @@ use tonic::transport::Channel;
 /// machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Prints a latency. Tests never assert on it: `benchmarks/limits.sh` compares it with its row in
-/// `benchmarks/limits.txt`.
+/// Prints a latency. Tests do not assert on it. Instead, `benchmarks/limits.sh` compares the
+/// printed value with the limit for `name` in `benchmarks/limits.txt`.
 pub fn report_latency(name: &str, latency: Duration) {
     println!("measured {name}_ms {}", latency.as_millis());
 }
@@ -307,9 +307,9 @@ async fn connect(address: String) -> Channel {
     tonic::transport::Endpoint::from_shared(address).unwrap().connect().await.unwrap()
 }
 
-/// Returns a separate address in 127.0.0.0/8 for a node, so that its ports are free even after a
-/// restart. The address combines the low 13 bits of the process ID with a counter that wraps after
-/// 512 nodes, which makes a collision unlikely.
+/// Returns a separate address in 127.0.0.0/8 for a node, so that no other node takes its fixed
+/// ports, even while it is stopped. The address combines the low 13 bits of the process ID with a
+/// counter that wraps after 512 nodes, which makes a collision unlikely.
 fn new_host() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let host_bits =

@@ -174,14 +174,14 @@ async fn assert_recovers_from_peers(corrupt: fn(&Path)) {
     .await;
     cluster.wait_for_convergence().await;
     assert_serves_all_messages(&cluster, victim, "reader").await;
-    // The recovered node has the same segment boundaries as the leader.
+    // The recovered node keeps the log split into segments of about the configured size.
     let files = segments(cluster.data_dir(victim));
     let sizes: Vec<_> = files.iter().filter_map(|path| Some(path.metadata().ok()?.len())).collect();
     assert!(sizes.iter().all(|bytes| *bytes < 128 << 10), "{sizes:?}");
 }
 
-/// Simulates a wrong mount or copy. The foreign state is ahead of the log, which the node must not
-/// mistake for lost log entries.
+/// Simulates a wrong mount or copy. The other group's state has a higher term than the node's log,
+/// which the node must not mistake for lost log entries. It would then take a new volume ID.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_ignores_the_state_store_and_snapshots_of_another_group() {
     let mut cluster = start_trimming(3).await;
@@ -221,8 +221,8 @@ async fn a_node_ignores_the_state_store_and_snapshots_of_another_group() {
     }
 }
 
-/// Snapshots share files with the state store, so the leader could offer the same corrupt snapshot
-/// forever.
+/// Snapshots hard-link the files of the state store, so a new snapshot is corrupt too. The leader
+/// must not keep offering corrupt snapshots forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_node_rejoins_although_the_leaders_state_store_is_corrupt() {
     let mut cluster = start_trimming(3).await;
@@ -274,7 +274,8 @@ async fn a_single_node_rebuilds_a_corrupt_state_store() {
     assert_serves_all_messages(&cluster, 0, "g-0").await;
 }
 
-/// The state store is the only description of the contents of the correct log.
+/// The start of the log is deleted, so a discarded state store could not be rebuilt once the
+/// correct log is back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_keeps_its_state_store_when_given_a_foreign_log() {
     let (mut cluster, mut other) = (start_trimming(1).await, Cluster::start(1).await);
@@ -348,7 +349,8 @@ async fn assert_single_node_continues(corrupt: fn(&Path)) {
         ids.len() > 140
     })
     .await;
-    // The admin API also returns the remaining messages, even if the first requested ones are lost.
+    // The admin API also works after the recovery: a peek with `count` 1 returns one message for
+    // each queue that has any, and a search by time finds a message.
     let mut admin = cluster.admin(0).await;
     let mut peek = wire::PeekMessagesRequest {
         topic: "t".into(),
@@ -390,8 +392,8 @@ async fn a_single_node_continues_after_accepting_the_loss_of_a_segment() {
     .await;
 }
 
-/// Waits until node 0 lists unavailable entries, and accepts their loss, which drops their
-/// messages. Returns the number of lost messages.
+/// Waits until node 0 lists log entries of which it finds no intact copy, and accepts their loss,
+/// which drops their messages. Returns the number of lost messages.
 pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
     let (mut admin, mut ranges) = (cluster.admin(0).await, Vec::new());
     wait_for("the entries are listed as unavailable", async || {
@@ -403,7 +405,8 @@ pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
     admin.accept_loss(wire::AcceptLossRequest { ranges }).await.unwrap().into_inner().lost_messages
 }
 
-/// Raft reads an entry from the oldest segment on startup.
+/// Raft reads an entry from the oldest segment on startup, which must not prevent the start if that
+/// entry is missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_starts_although_its_oldest_segment_is_empty() {
     let mut cluster = start_trimming(1).await;
@@ -498,8 +501,8 @@ async fn a_group_that_lost_every_state_store_keeps_its_messages() {
     assert_serves_all_messages(&cluster, 1, "g-all").await;
 }
 
-/// Without a state store, Raft reads all entries on startup, so each node needs an entry from the
-/// other.
+/// Without a state store, Raft reads all entries on startup. The two nodes have different corrupt
+/// entries, so each must serve an entry to the other while it is still starting.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_repair_each_other_on_startup_without_the_third() {
     let mut cluster = Cluster::start_with(3, |config| config.segment_bytes = 64 << 10).await;
@@ -523,7 +526,7 @@ async fn two_nodes_repair_each_other_on_startup_without_the_third() {
     cluster.wait_for_convergence().await;
 }
 
-/// One node cannot elect a leader or commit anything.
+/// The only node with data has no quorum, so the wiped nodes can never rejoin on their own.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_with_one_disk_left_reports_the_recovery_command() {
     for nodes in [2, 3] {
@@ -592,9 +595,10 @@ async fn corruption_found_by_a_backup_is_repaired() {
         .await;
 }
 
-/// No client reads the corrupt entries, and no node restarts. One segment has the same corruption
-/// on all replicas, which must not delay the repair of the others. The first segment is also
-/// corrupt on all replicas, but at a different position on each.
+/// No client reads the corrupt entries and no node restarts, so only scrubbing (a background check
+/// of all segments) can find them. One segment has the same corruption on all replicas, which must
+/// not delay the repair of the others. The first segment is also corrupt on all replicas, but at a
+/// different position on each.
 #[tokio::test(flavor = "multi_thread")]
 async fn scrubbing_finds_and_repairs_corruption_before_it_is_read() {
     let cluster = start_with_cold_cache(Duration::from_secs(1)).await;

@@ -35,7 +35,8 @@ fn new_message(id: &str, keys: &[&str], release: Visibility) -> NewMessage {
     }
 }
 
-/// Returns the key index row for `key` at `offset` in queue 0 of topic 1.
+/// Returns the key index row for `key` at `offset` in queue 0 of topic 1. `hour` is the time at
+/// which the message was enqueued, in hours since the epoch.
 fn row(hour: u32, key: &str, offset: u64) -> Vec<u8> {
     let mut row = hour.to_be_bytes().to_vec();
     row.extend_from_slice(&1_u32.to_be_bytes());
@@ -70,8 +71,8 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
     let first = vec![row(0, "a", 0), row(0, "b", 0)];
     assert_eq!(replica.keys(KEY_TABLE), sorted(first.clone()));
 
-    // Delayed and half messages keep their keys across a restart and a relocation (a copy to the
-    // tail of the log).
+    // Delayed and half messages are indexed only when they become visible. Their keys must survive
+    // a restart and, for the delayed message, a relocation (a copy to the tail of the log).
     replica.reload();
     let timer = replica.keys(9)[0].clone();
     let read_u64 = |at: usize| u64::from_be_bytes(timer[at..at + 8].try_into().unwrap());

@@ -252,8 +252,8 @@ async fn adding_queues_to_a_fifo_topic_preserves_message_group_order() {
     let queues = admin.describe_topic(describe).await.unwrap().into_inner().queues;
     assert!(queues.len() == 8 && queues.iter().all(|queue| queue.max_offset > 0), "{queues:?}");
 
-    // The consumer receives everything that is available. Its next receive then blocks, and only
-    // acknowledgements can wake it.
+    // In each round, the consumer receives everything that is available. The remaining messages
+    // wait behind unacknowledged ones, so its next receive blocks until acknowledgements wake it.
     let (mut received, mut inflight) = (vec![Vec::new(); MESSAGE_GROUPS + 1], Vec::new());
     let mut consumer = cluster.client(0).await;
     while received.iter().map(Vec::len).sum::<usize>() < MESSAGE_GROUPS * MESSAGES_PER_GROUP + 6 {
@@ -386,7 +386,7 @@ async fn auto_create_makes_valid_topics_and_groups_on_first_use() {
     assert_eq!(code(&response.status), Code::Ok, "{response:?}");
     assert_eq!(response.message_queues.len(), 8 + 2);
     assert!(response.message_queues.iter().all(|queue| queue.accept_message_types == [1]));
-    // Many concurrent sends create a topic.
+    // Concurrent sends to an unknown topic create it, and all of them succeed.
     let mut sends = tokio::task::JoinSet::new();
     for number in 0..20 {
         let mut client = cluster.client(number % 3).await;
@@ -423,8 +423,8 @@ async fn auto_create_makes_valid_topics_and_groups_on_first_use() {
         listed.groups.iter().map(|group| (&*group.name, group.max_attempts)).collect();
     assert_eq!(groups, [("by-heartbeat", 17), ("by-receive", 17), ("by-settings", 17)]);
 
-    // The dead-letter topic of an existing group is created. The system topics of an unknown group
-    // and topics with invalid names are not.
+    // The dead-letter topic of an existing group is created. The dead-letter and retry topics of
+    // the unknown group `g` are not, and neither is a topic with an invalid name.
     assert_eq!(code(&route(&mut follower, "%DLQ%by-receive").await.status), Code::Ok);
     assert_eq!(code(&route(&mut follower, "%DLQ%g").await.status), Code::TopicNotFound);
     let response = cluster::send(&mut follower, vec![message("%RETRY%g", "id", "b")]).await;

@@ -141,7 +141,8 @@ async fn a_node_that_lags_behind_the_purged_log_installs_a_snapshot() {
     .await;
     cluster.start_node(victim).await;
     cluster.wait_for_convergence().await;
-    // The node installs the state store shortly before it purges its log up to the snapshot.
+    // Convergence shows only that the snapshot's state is installed. The node purges its log up to
+    // the snapshot shortly afterwards.
     wait_for(async || cluster.status(victim).await[victim].raft_first_index > 50).await;
     // The node can lead with the snapshot, and serves every retained message.
     let mut admin = cluster.admin(leader).await;
@@ -160,7 +161,9 @@ async fn a_node_that_lags_behind_the_purged_log_installs_a_snapshot() {
     );
 }
 
-/// At every possible trim point, some message was stored before the point and enqueued after it.
+/// A delayed message is written to the log when it is sent, and added to its queue by a later
+/// entry. With a constant stream of them, any index at which retention could cut the log falls
+/// between the two entries of some message. That must not stop retention.
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_advances_under_a_constant_stream_of_delayed_messages() {
     let cluster = Cluster::start_with(1, |config| {
@@ -210,7 +213,8 @@ async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
         wait_for(async || feature_level(&cluster, index).await == old).await;
     }
 
-    // Node 3 is stopped for a downgrade while node 2 is upgraded.
+    // Node 3 is stopped while node 2 is upgraded, which raises the group's level. Node 3 then
+    // returns downgraded, and must be rejected.
     for index in [2, 1] {
         cluster.nodes[index].take().unwrap().stop().await;
     }
@@ -238,8 +242,8 @@ async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
     assert!(reason.starts_with("node 2 runs raftmq ") && reason.contains(&levels), "{reason}");
 }
 
-/// The backup would count as the newest one, but lack the entries that the other nodes have stored
-/// since.
+/// A node that is cut off from the quorum may be stale. Its backup would be the newest by time, but
+/// lack the entries that the other nodes have committed in the meantime.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_quorum_rejects_backups() {
     let mut cluster = Cluster::start(3).await;
@@ -290,7 +294,7 @@ async fn wait_for(mut condition: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Floods every port of the running nodes with idle connections.
+/// Floods the client, peer, admin and HTTP ports of the running nodes with idle connections.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_do_not_lock_out_peers_clients_or_admins() {
     let mut cluster = Cluster::start_with(3, |config| config.descriptors = 150).await;

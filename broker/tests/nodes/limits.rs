@@ -123,11 +123,12 @@ async fn sends_waiting_for_a_leader_are_bounded_by_a_memory_budget() {
     };
     let mut sends: JoinSet<Code> = (0..80).map(|number| send(number, TEST_TIMEOUT)).collect();
     assert_eq!(sends.join_next().await.unwrap().unwrap(), Code::TooManyRequests);
-    // The budget still admits small requests.
+    // The budget still admits small requests: the handler, not the budget, rejects this empty one.
     let heartbeat = request(v2::HeartbeatRequest::default(), TEST_TIMEOUT);
     let response = cluster.client(follower).await.heartbeat(heartbeat).await.unwrap();
     assert_eq!(code(&response.get_ref().status), Code::UnrecognizedClientType);
-    // The budget admits large requests again once the pending ones are cancelled.
+    // The budget admits large requests again once the pending ones are cancelled. An admitted send
+    // fails with `HaNotAvailable`, because there is no leader.
     drop(sends);
     let admitted =
         async { while send(80, Duration::from_secs(1)).await != Code::HaNotAvailable {} };
@@ -299,7 +300,8 @@ async fn malformed_frames_are_rejected_or_close_the_connection() {
     for bytes in fatal_frames {
         assert_eq!(send_raw(&cluster, &bytes).await, None, "{bytes:?}");
     }
-    // Requests include the broker name, because one port serves all broker names.
+    // A broker group appears to clients as several brokers that share the same ports, so requests
+    // include the broker name (`bname`, or `n` in `SEND_MESSAGE_V2`).
     let request = |code| Frame::request(code).with("bname", "broker-a.0").with("n", "broker-a.0");
     let send = |queue: i64| request(codes::SEND_MESSAGE_V2).with("b", "t").with("e", queue);
     let rejected = [

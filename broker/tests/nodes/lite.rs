@@ -1,5 +1,5 @@
-//! Tests of lite topics over gRPC: error codes, quotas, ordering, failover, the admin API and
-//! scale.
+//! Tests of lite topics (named, ordered queues that a parent topic creates on first use) over gRPC:
+//! error codes, quotas, ordering, failover, the admin API and scale.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -81,7 +81,8 @@ async fn receive(client: &mut Client, client_id: &str, wait: Duration) -> (Code,
     receive_as(client, client_id, wait, "JAVA").await
 }
 
-/// Sends one receive request as the push consumer for `language` does.
+/// Sends one receive request from a client in `language`. For `GO`, it sets `auto_renew`, as a push
+/// consumer does.
 async fn receive_as(
     client: &mut Client,
     client_id: &str,
@@ -259,7 +260,8 @@ async fn only_simple_consumers_get_several_lite_topics_in_one_response() {
     assert_eq!(received(client, "push").await.len(), 1);
     assert_eq!(received(client, "push").await.len(), 1);
     assert_eq!(ids(&received(client, "simple").await), ["x", "y"]);
-    // The official Go client continues after a failed message, so it gets one message at a time.
+    // The official Go push consumer continues with the rest of a response after a message fails,
+    // which would break the order. It therefore gets one message at a time.
     subscribe(client, "go", &["z"]).await;
     assert_eq!(send(client, "z", &["z1", "z2"]).await, Code::Ok);
     assert_eq!(ids(&receive_as(client, "go", WAIT, "GO").await.1), ["z1"]);
@@ -449,8 +451,8 @@ fn count_files(directory: &std::path::Path) -> usize {
     entries.map(|entry| if entry.path().is_dir() { count_files(&entry.path()) } else { 1 }).sum()
 }
 
-/// Creates `RAFTMQ_LITE_TOPICS` lite topics. The shard `large` of `make extended` sets it to
-/// 100,000.
+/// The environment variable `RAFTMQ_LITE_TOPICS` sets the number of lite topics. The `large` part
+/// of `make extended` sets it to 100,000.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_lite_topics_need_no_file_or_thread_each() {
     let count: usize =
@@ -501,7 +503,7 @@ async fn many_lite_topics_need_no_file_or_thread_each() {
     }
     println!("received from 2000 lite topics in {:.1?}", began.elapsed());
     assert!(subscribed.iter().all(|name| seen.contains_key(*name)));
-    // A new message is delivered immediately, regardless of the number of lite topics.
+    // Measure the delivery latency of a new message while all these lite topics exist.
     let began = Instant::now();
     assert_eq!(send(client, subscribed[1234], &["one more"]).await, Code::Ok);
     assert_eq!(ids(&received(client, "c").await), ["one more"]);

@@ -1,8 +1,8 @@
 //! Integration tests that run broker groups of real nodes inside the test process.
 //!
 //! The modules share one test binary, because each binary takes long to build. The `tls` test has a
-//! separate binary, because a node's certificate is process-wide. Timing comparisons are in
-//! `benches/complexity.rs`.
+//! separate binary, because a node's certificate is process-wide. Tests that compare running times
+//! are in `benches/complexity.rs`.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(missing_docs)]

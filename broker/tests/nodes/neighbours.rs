@@ -98,7 +98,7 @@ fn no_wait(request: &mut tonic::Request<v2::ReceiveMessageRequest>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_consumer_at_the_inflight_limit_does_not_block_other_filters() {
     let (_cluster, mut client) = start(MessageType::Normal).await;
-    // Register the filter `a` before the messages for `b` arrive.
+    // A receive subscribes the group to its filter, so the group now keeps messages with tag `a`.
     assert!(receive(&mut client, "a", no_wait).await.is_empty());
     send(&mut client, (0..BACKLOG_SIZE).map(|id| tagged(&format!("b-{id}"), "b")).collect()).await;
     let mut delivered = 0;
@@ -126,14 +126,16 @@ async fn a_backlog_for_one_filter_does_not_delay_other_filters() {
     }
     send(&mut client, (0..BACKLOG_SIZE).map(|id| tagged(&format!("b-{id}"), "b")).collect()).await;
     send(&mut client, vec![tagged("a", "a")]).await;
-    // A receive with a third filter moves the cursor past all messages.
+    // A receive with a third filter matches nothing, but moves the group's read position past all
+    // messages. The broker must then find `a` among the messages that it skipped.
     assert!(receive(&mut client, "c", |_| ()).await.is_empty());
     let begin = Instant::now();
     assert_eq!(receive(&mut client, "a", |_| ()).await, ["a"]);
     cluster::report_latency("receive_beside_backlog", begin.elapsed());
 }
 
-/// A receive that misses its wake-up still gets the message, but up to a second later.
+/// A long poll also checks for messages once a second, so a missed wake-up shows only in the
+/// reported latency.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_wakes_the_receive_whose_filter_matches() {
     const TAGS: [&str; 3] = ["a", "b", "c"];
@@ -186,8 +188,8 @@ async fn a_stuck_message_group_does_not_block_other_message_groups() {
     assert_eq!(ids[..3], ["stuck", "k-0", "k-1"]);
 }
 
-/// The Go push consumer continues with the next message of a response when one fails, which would
-/// break the order.
+/// When a message fails, the Go push consumer continues with the next message of the response. Two
+/// messages of one message group in a response could therefore be consumed out of order.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_go_push_consumer_gets_one_message_per_message_group() {
     let (_cluster, mut client) = start(MessageType::Fifo).await;

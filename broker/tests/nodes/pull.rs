@@ -257,8 +257,8 @@ async fn pulling_a_large_batch_does_not_reread_its_entry_for_each_message() {
         assert_eq!(pulled.code, Code::Ok);
         (offset, count) = (pulled.next_offset.unwrap(), count + pulled.bodies.len());
     }
-    // The messages form one log entry of 1 MB. The limit is generous because concurrent tests also
-    // read.
+    // The messages form one log entry of 1 MB, so rereading it for each message would take 1 GB.
+    // The limit is generous because the count includes other tests in this process.
     let read = read_bytes() - before;
     assert!(read < 500_000_000, "{read} bytes were read for 1000 messages of 1000 bytes");
 }

@@ -189,8 +189,9 @@ impl Client {
         }
     }
 
-    /// Waits for a route that uses two of the three nodes: it omits `dead` if given, and otherwise
-    /// the leader. Returns the route and the node index of each broker name.
+    /// Waits for a route that maps the three broker names of the broker group to two of its three
+    /// nodes. The route must omit `dead` if given, and otherwise the leader. Returns the route and
+    /// the node index of each broker name.
     async fn wait_for_route(
         &mut self,
         cluster: &Cluster,
@@ -412,7 +413,8 @@ async fn every_message_that_is_sent_back_is_redelivered() {
     // Admin tools query a retry by the original message ID, which is the ID that they display.
     assert_eq!(client.find("%RETRY%g", "one").await[0].queue_offset, 3);
 
-    // A restart makes the node forget when the group rewound.
+    // The broker uses the log index of the last rewind to tell a new send-back from a duplicate. A
+    // restart loses that index, which must not make the next send-back look like a duplicate.
     client.commit(2).await;
     client.commit(0).await;
     cluster.stop_node(0).await;
@@ -440,14 +442,15 @@ async fn delayed_and_half_messages_are_found_by_id() {
 async fn properties_are_limited_to_the_length_that_clients_can_decode() {
     const MAX: usize = i16::MAX as usize;
     let (_cluster, mut client) = start().await;
-    // The spaces stand for the separators.
+    // This value makes the encoded properties exactly `MAX` bytes long. Each space in the literal
+    // stands for a one-byte separator.
     let value = "v".repeat(MAX - "UNIQ_KEY one k  ".len());
     let longer = format!("{value}v");
     for (value, code) in [(&longer, codes::MESSAGE_ILLEGAL), (&value, codes::SUCCESS)] {
         let sent = client.send("t", &[("UNIQ_KEY", "one"), ("k", value.as_str())], "x").await;
         assert_eq!(sent.code, code, "{}", sent.remark);
     }
-    // The broker adds system properties, mostly to retries.
+    // The broker adds system properties, especially to retries, and the result must still fit.
     let (_, records) = client.pull("t", 0, FLAG_SUBSCRIPTION).await;
     assert_eq!(client.send_back(&records[0]).await, codes::SUCCESS);
     let retry = client.wait_for_retry(0).await;
@@ -465,7 +468,7 @@ async fn a_body_that_does_not_match_its_compression_flag_is_rejected() {
     assert_eq!(sent.code, codes::MESSAGE_ILLEGAL, "{}", sent.remark);
 }
 
-/// `raftmq migrate` creates this topic to copy dead letters into it.
+/// `raftmq migrate` creates dead-letter topics in order to copy dead letters into them.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dead_letter_topic_of_an_existing_group_can_be_created() {
     let (_cluster, mut client) = start().await;
@@ -495,7 +498,7 @@ async fn a_long_polling_pull_respects_a_changed_filter() {
     assert_eq!(records.len(), 1, "{response:?}");
 }
 
-/// No other member takes over the queues until the dead member has left.
+/// As long as a disconnected member is listed, the other members do not take over its queues.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_disconnects_during_long_polling_leaves_immediately() {
     let (cluster, mut member) = start().await;
@@ -532,7 +535,8 @@ async fn a_member_that_disconnects_during_long_polling_leaves_immediately() {
     }
 }
 
-/// The leader trusts a follower's report of a connected client for more than a minute.
+/// The follower must tell the leader that the old ID is gone. Otherwise the leader would list it as
+/// a member for more than a minute.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_changes_its_id_counts_as_one_member() {
     let cluster = Cluster::start(3).await;
@@ -616,7 +620,7 @@ async fn a_remoting_consumer_in_a_grpc_group_gets_an_explanatory_error() {
     let mut first = cluster.client(0).await;
     let response = first.heartbeat(cluster::request(heartbeat, TEST_TIMEOUT)).await.unwrap();
     assert_eq!(cluster::code(&response.into_inner().status), v2::Code::Ok);
-    // The broker compares join times with millisecond resolution.
+    // The group uses the protocol of its earliest member, and join times are in milliseconds.
     tokio::time::sleep(Duration::from_millis(5)).await;
     late.heartbeat("late", "*", 1).await;
     let group = [("consumerGroup", "g".to_owned())];
@@ -732,7 +736,7 @@ async fn admin_tools_get_accurate_responses_about_groups() {
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_tools_list_a_broadcast_group_as_a_consumer_of_its_topic() {
     let (cluster, mut tool) = start().await;
-    // A broadcast consumer never commits offsets.
+    // Like a broadcast consumer, this member sends a heartbeat but never commits an offset.
     tool.heartbeat("c", "*", 1).await;
     let groups = tool.invoke(codes::QUERY_TOPIC_CONSUME_BY_WHO, &[("topic", "t".into())], "").await;
     assert_eq!(&groups.body[..], br#"{"groupList":["g"]}"#, "{groups:?}");
@@ -814,7 +818,8 @@ async fn responses_contain_every_field_that_admin_tools_require() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn statistics_of_all_broker_names_sum_to_the_number_of_sends() {
-    // The count is not divisible by the three broker names.
+    // The broker appears as three broker names, each of which reports a share of the total. This
+    // count does not divide evenly among them.
     const SENT: u64 = 7;
     let (_cluster, mut tool) = start().await;
     let broker_name = |number: u64| ("bname", format!("broker-a.{}", number % 3));
@@ -852,8 +857,8 @@ async fn a_recreated_topic_is_read_from_the_start() {
     client.send("t", &[], "new").await;
     let (response, _) = client.pull("t", 3, FLAG_SUBSCRIPTION).await;
     assert_eq!((response.code, response.field("nextBeginOffset")), (codes::PULL_OFFSET_MOVED, "0"));
-    // The offset now belongs to another message. On this error, the client sends its message to the
-    // retry topic itself.
+    // The offset of the old message now belongs to another message, so sending it back must fail. A
+    // real client then sends its own copy to the retry topic.
     assert_ne!(client.send_back(&records[0]).await, codes::SUCCESS);
 }
 
@@ -873,6 +878,7 @@ async fn only_the_lock_holder_among_members_commits_a_locked_queue() {
     assert_eq!(former_owner.commit(1).await, "2", "a late commit rewound the group");
     assert_eq!(tool.commit(1).await, "1");
     // Java clients before 5.0 pull from offset -1 if they failed to query the committed offset.
+    // Such a pull must start at the committed offset.
     let (response, records) = owner.pull("t", -1, FLAG_SUBSCRIPTION).await;
     assert_eq!(records.first().map(|record| record.queue_offset), Some(1), "{response:?}");
 }
@@ -953,8 +959,9 @@ async fn a_connection_to_a_follower_survives_a_leader_failure() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_lists_the_consumers_connected_to_followers() {
-    /// A leader stops waiting for the consumer list of a node that has been unreachable for this
-    /// long.
+    /// A new leader lists members only after the other nodes have reported their consumers, but
+    /// does not wait for a node that has been unreachable for this long. Any later list may be
+    /// incomplete.
     const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
@@ -969,8 +976,8 @@ async fn a_new_leader_lists_the_consumers_connected_to_followers() {
         members.push(member);
     }
     let since = Instant::now();
-    // Do not transfer leadership, so that the next leader has had contact with the other follower
-    // when its term starts.
+    // Stop the leader without transferring leadership. The next leader then needs the vote of the
+    // other follower, and so considers it reachable when its term starts.
     cluster.nodes[leader].take().unwrap().stop().await;
     let polls = members.iter_mut().map(|member| member.wait_for_members(&["a", "b"]));
     for incomplete in futures::future::join_all(polls).await.into_iter().flatten() {
@@ -987,7 +994,8 @@ async fn every_node_finds_a_message_by_its_offset_id() {
     let connect = async |node| Client(TcpStream::connect(cluster.address(node)).await.unwrap());
     let sent = connect(cluster.leader().await).await.send("t", &[], "x").await;
     assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
-    // The offset ID starts with the address of the node.
+    // The first 16 hex digits of the offset ID are the address of the node, and the rest is the
+    // offset.
     let log_offset = i64::from_str_radix(&sent.field("msgId")[16..], 16).unwrap();
     cluster.wait_for_convergence().await;
     for node in 0..3 {
@@ -1027,7 +1035,7 @@ async fn routes_drop_a_dead_follower_and_include_it_again_after_a_restart() {
     let (dead, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.stop_node(dead).await;
     let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
-    // The leader replaces the dead follower in the route.
+    // Routes normally omit the leader, but now it takes the place of the dead follower.
     client.wait_for_route(&cluster, "t", Some(dead)).await;
     cluster.start_node(dead).await;
     cluster.wait_until_ready().await;

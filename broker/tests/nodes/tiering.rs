@@ -130,7 +130,8 @@ async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     .await;
     receive_all(&cluster, "t", "g", MESSAGES).await;
 
-    // Restart the other nodes, which still have the entries cached in memory.
+    // Restart the other nodes to clear their caches, from which they could otherwise serve the old
+    // messages during the outage of the store.
     for other in (0..3).filter(|other| *other != replaced) {
         cluster.stop_node(other).await;
         cluster.start_node(other).await;
@@ -244,8 +245,8 @@ async fn nodes_that_do_not_share_a_store_keep_their_local_segments() {
     receive_all(&cluster, "t", "g", 20).await;
 }
 
-/// Simulates a leader that was deposed after an upload, before the broker group recorded the
-/// object.
+/// The orphan stands for an object that a leader uploaded but did not record in the Raft log before
+/// it was deposed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_deletes_orphaned_objects() {
     let directory = tempfile::tempdir().unwrap();
@@ -271,8 +272,9 @@ async fn a_new_leader_deletes_orphaned_objects() {
     receive_all(&cluster, "t", "g", 20).await;
 }
 
-/// This happens to a broker group that was restored from a backup, if the original group has since
-/// deleted the oldest objects.
+/// An object can go missing if a broker group is restored from a backup and the original group has
+/// since deleted it. Retention cannot copy the compacted topic's message out of the missing object,
+/// so it stalls until an operator accepts the loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_object_that_blocks_retention_is_reported_until_accepted() {
     let directory = tempfile::tempdir().unwrap();

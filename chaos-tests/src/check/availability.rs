@@ -11,7 +11,7 @@ use super::{Checker, Expectations, Finding, latency_recovery};
 
 /// Compares the write gaps with the limits of the drill. Each topic is checked separately, because
 /// one client may stall while another continues. Topics with no acknowledged send before the first
-/// fault are excluded.
+/// fault are excluded. In a benchmark, this also checks that latency recovers after each fault.
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Availability);
     let first_ns = view.windows.first().map_or(0, |window| window.begin.time_ns);
@@ -56,15 +56,16 @@ fn gaps_ms(view: &HistoryView<'_>, include: impl Fn(&SendOp<'_>) -> bool) -> Vec
     let counted = view.sends.iter().filter(|send| include(send));
     let mut ok_ns: Vec<u64> = counted.filter_map(|send| send.operation.ok_ns()).collect();
     ok_ns.sort_unstable();
-    // Prefer the `stop` mark, because external client processes shut down between `stop` and
-    // `drain`.
+    // Sending ends at the history's `stop` mark. The `drain` mark, which starts the wait for the
+    // consumers, comes later, so using it would count the producers' shutdown as a write gap.
     let stop = view.mark("stop").or_else(|| view.mark("drain")).or(view.events.last());
     let stop_ns = stop.map_or(0, |event| event.time_ns);
     view.windows.iter().map(|window| gap_around(view, window, &ok_ns, stop_ns)).collect()
 }
 
-/// Returns the longest gap in milliseconds between the last acknowledged send before a fault and
-/// the next fault or the end of the workload.
+/// Returns the longest time in milliseconds without an acknowledged send around one fault. The
+/// period starts at the last acknowledgement before the fault. It ends when the first fault after
+/// this one's end begins, or at `stop_ns`.
 fn gap_around(view: &HistoryView<'_>, window: &Window<'_>, ok_ns: &[u64], stop_ns: u64) -> u64 {
     let begin_ns = window.begin.time_ns;
     let end_ns = window.end.map_or(stop_ns, |end| end.time_ns).max(begin_ns);

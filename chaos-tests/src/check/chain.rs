@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::operation::{Operation, Outcome};
 use crate::history::Action;
 
-/// The consumer group, topic and message value.
+/// The consumer group, topic and message body. A body is unique within a test run.
 pub(super) type ChainKey<'a> = (&'a str, &'a str, &'a str);
 
 /// The operations of one consumer group on one message. Operations that definitely failed are

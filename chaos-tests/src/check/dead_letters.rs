@@ -1,15 +1,16 @@
 //! Checks that an unacknowledged message is delivered as many times as its group allows before it
 //! is dead-lettered.
 //!
-//! The attempt limits come from the `group` events. A consumer may also dead-letter a message early
-//! with a `dead_letter` operation.
+//! The attempt limits come from the `group` events of the recorded history, in which a message is
+//! identified by its value (a unique body). A consumer may also dead-letter a message early with a
+//! `dead_letter` operation.
 //!
 //! An attempt can be used up without appearing in the history. This happens if the response to a
 //! `receive` is lost on its way to the client, or between brokers, in which case the forwarding
 //! broker retries with the next leader and the receive still succeeds.
 //!
-//! The `lost` checker verifies that unacknowledged messages are dead-lettered, and the `duplicate`
-//! checker that each dead letter is stored once.
+//! The `lost` checker verifies that every message is either acknowledged or dead-lettered, and the
+//! `duplicate` checker that each dead letter is stored once.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -55,11 +56,13 @@ struct Group<'v> {
     max_attempts: u32,
     /// The operations on each message, keyed by topic and value.
     chains: BTreeMap<(&'v str, &'v str), &'v DeliveryChain<'v>>,
-    /// The index of the first `stored` event of each dead letter, keyed by value.
+    /// The history index of the first event that shows each dead letter on a replica, keyed by
+    /// value.
     dead_letters: BTreeMap<&'v str, u64>,
     /// The topic to which each value was sent.
     topics: HashMap<&'v str, &'v str>,
-    /// The intervals of receives that may have used up attempts without returning the messages.
+    /// The start and end times of the receives whose response may have been lost: those with an
+    /// unknown outcome, and those during or shortly after a fault.
     lost_response_intervals: Vec<(u64, u64)>,
 }
 
@@ -195,8 +198,8 @@ mod tests {
         history.at(1_000).receive_begins(8, "g").mark("drained");
         history.stored_in("%DLQ%g", "n1", 0, 0, "a").mark("end");
         assert_eq!(history.violation_texts(DeadLetters), [""; 0]);
-        // The response may also be lost between brokers when a leader dies, but only a fault close
-        // to the last delivery is an excuse.
+        // The response may also be lost between brokers when a leader dies. That explains a missing
+        // attempt only if the fault is close to the last delivery.
         for (at_ms, is_excused) in [(5_000, true), (60_000, false)] {
             let mut history = dead_lettered_after(1);
             let end = history.events.split_off(history.events.len() - 3);

@@ -4,9 +4,9 @@
 //! The broker decides on a delivery before the `receive` completes, so a delivery is early only if
 //! the completion precedes the due time by more than [`Expectations::clock_slack_ms`].
 //!
-//! The lateness of each first delivery is always measured, but its limit applies only in benchmarks
-//! and while no fault is active. If a send took longer than its delay, lateness is measured from
-//! its acknowledgement.
+//! The lateness of a first delivery is reported in every run, but its limit applies only in
+//! benchmark runs and while no fault is active. If a send took longer than its delay, lateness is
+//! measured from its acknowledgement.
 //!
 //! The `lost` checker verifies that every due message is delivered at all.
 
@@ -21,8 +21,8 @@ use super::window::{RECOVERY_GRACE_NS, is_fault_free};
 use super::{Checker, Expectations, Finding};
 
 /// Checks that no message is delivered before it is due, that no message is both delivered and
-/// successfully recalled, and that lateness is at most [`Expectations::late_max_ms`] while no fault
-/// is active.
+/// successfully recalled, and, in benchmark runs, that lateness is at most
+/// [`Expectations::late_max_ms`] while no fault is active.
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Delays);
     let delayed = delayed(view);
@@ -76,7 +76,8 @@ fn delayed<'v>(view: &'v HistoryView<'v>) -> BTreeMap<Key<'v>, Delayed<'v>> {
 struct Observations<'a> {
     /// The deliveries of each message, in completion order.
     delivered: HashMap<Key<'a>, Vec<TimedDelivery<'a>>>,
-    /// The index of a `stored` event of each message.
+    /// For each message that was found in a node's queue, the history index of an event that
+    /// records this.
     stored: HashMap<Key<'a>, u64>,
 }
 
@@ -153,7 +154,7 @@ impl Delayed<'_> {
         let late_ms = ns_to_ms(first.end_ns.saturating_sub(expected_ns));
         // The lateness is not the broker's fault if the receive was invoked after the due time.
         let polled_late = first.invoke_ns > expected_ns;
-        // The deadline for the delivery.
+        // A fault that begins after this deadline does not excuse the lateness.
         let deadline_ns = expected_ns.saturating_add(expect.late_max_ms.saturating_mul(1_000_000));
         let interval = (expected_ns.min(first.end_ns), first.end_ns.min(deadline_ns));
         let limit_applies =

@@ -7,7 +7,8 @@ use crate::history::{Action, Event, MessageKind};
 const NS_PER_MS: u64 = 1_000_000;
 
 impl HistoryView<'_> {
-    /// Returns whether an acknowledged message must have become deliverable by the event `end`.
+    /// Returns whether the message of a successful send must have become deliverable by the time of
+    /// the event `end`.
     pub(super) fn must_be_delivered(&self, send: &SendOp<'_>, end: &Event) -> bool {
         let message = &self.messages[&(send.topic, send.value)];
         let committed = |decision: &Operation<'_>| {
@@ -26,12 +27,14 @@ impl HistoryView<'_> {
     }
 }
 
-/// Returns the due time of a delayed message on the history's clock, or `None` for other messages.
+/// Returns the due time of a delayed message on the history's clock, which counts nanoseconds since
+/// the start of the run. Returns `None` for other messages.
 pub(super) fn due_ns(send: &SendOp<'_>) -> Option<u64> {
     let MessageKind::Delay { due_ms } = send.kind else { return None };
     let begin = send.operation.invoke;
     let begin_ms = begin.time_ns / NS_PER_MS;
-    // The invocation has both timestamps, which gives the offset between the two clocks.
+    // `due_ms` is Unix time. The send's invocation event has a timestamp from each clock, which
+    // gives the offset between them.
     let after_begin_ms = due_ms.saturating_sub(begin.wall_ms);
     let before_begin_ms = begin.wall_ms.saturating_sub(*due_ms);
     Some(

@@ -8,10 +8,11 @@
 //! `receive`, so the checker reports only definite violations:
 //!
 //! - A redelivery is too early if its receive completed before the earliest possible end of the
-//!   previous invisible time. A change of that time counts from the change's invocation at the
-//!   earliest, and a change with an unknown outcome may or may not have taken effect.
-//! - A delivery follows an acknowledgement if its receive was invoked after the acknowledgement
-//!   completed, or if its attempt is higher than every acknowledged attempt.
+//!   previous invisible time. A changed invisible time starts no earlier than the invocation of the
+//!   change, and a change with an unknown outcome may or may not have taken effect.
+//! - A delivery follows a successful acknowledgement if its receive was invoked after that
+//!   acknowledgement completed, or if its attempt is higher than every attempt that was or may have
+//!   been acknowledged.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,8 +22,9 @@ use super::operation::Outcome;
 use super::view::{HistoryView, MessagePosition, dead_letter_group};
 use super::{Checker, Expectations, Finding};
 
-/// Checks that no value or message ID is stored at two positions, that no invisible or acknowledged
-/// message is delivered, and that attempt numbers increase.
+/// Checks that no value (message body) or message ID is stored at two positions, that no invisible
+/// or acknowledged message is delivered, that attempt numbers increase, and that the receipt handle
+/// of an earlier attempt cannot acknowledge a later one.
 ///
 /// The invisible time of a `receive` with an `invisible_ms` of 0 is unknown and is not checked.
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
@@ -56,8 +58,8 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
 }
 
 /// The positions at which each value or message ID was observed, each with an event index. The
-/// first part of the key is the dead-letter group or `""`, because a dead letter is legitimately in
-/// two topics.
+/// first part of the key is the consumer group if the position is in its dead-letter topic, and
+/// otherwise `""`, because a dead letter is legitimately in two topics.
 type PositionsByKey<'a> = HashMap<(&'a str, &'a str), Vec<(MessagePosition<'a>, u64)>>;
 
 /// Reports values and message IDs that are stored at several positions. Returns the number of
@@ -260,7 +262,8 @@ mod tests {
         let text =
             "a of topic t in group g: the receipt handle of attempt 1 was accepted for attempt 2";
         assert_eq!(texts, [text]);
-        // The last attempt has expired, and the message has moved to the dead-letter topic.
+        // The last attempt has expired. The stale acknowledgement may then succeed, but only if the
+        // message has moved to the dead-letter topic.
         let mut history = History::new();
         history.received("g", &[("a", 1)], 1).at(5000).received("g", &[("a", 2)], 1);
         history.at(9000).acked("g", "a", 1).acked("g", "a", 2);

@@ -1,4 +1,5 @@
-//! The list of checkers, and the expectations that a drill (chaos test) has of its history.
+//! The list of checkers, and the expectations that a drill (chaos test) has of its history, which
+//! is the record of its client operations, faults and observations of the nodes.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use crate::history::{Action, MessageKind};
 /// The checkers, in the order in which they are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Checker {
-    /// Every acknowledged message is stored on every replica and consumed by every group.
+    /// Every acknowledged message is stored on every replica and consumed by every consumer group.
     Lost,
     /// Every stored or delivered message was sent.
     Phantom,
@@ -133,13 +134,14 @@ pub struct Expectations {
     pub ok_sends_per_fault_min: u64,
     /// Whether a send by an official client may fail after all of the client's retries.
     pub sends_may_fail: bool,
-    /// Whether a benchmark requires every send to succeed, even if `sends_may_fail` is set.
+    /// Whether every send must succeed when `benchmark` is set, even if `sends_may_fail` is set.
     pub benchmark_requires_all_sends: bool,
-    /// The group must acknowledge sends again within this time, which is shorter than the fault.
-    /// The limit shows that the group failed over instead of waiting, so it always applies.
+    /// The maximum time without an acknowledged send around a fault, in milliseconds. It is shorter
+    /// than the fault, to show that the brokers failed over instead of waiting for the fault to
+    /// end. It applies even if `benchmark` is not set.
     pub failover_max_ms: Option<u64>,
-    /// Whether the latency limits apply: `write_gap_max_ms`, `latency_recovery_max_ms` and
-    /// `late_max_ms`.
+    /// Whether this is a benchmark run on an idle machine. Only then do the latency limits apply:
+    /// `write_gap_max_ms`, `latency_recovery_max_ms` and `late_max_ms`.
     pub benchmark: bool,
     /// The maximum time without an acknowledged send around a fault, in milliseconds. It is ignored
     /// if `failover_max_ms` is set.

@@ -1,5 +1,5 @@
-//! Checks that the messages of a message group are delivered in send order, and that a blocked
-//! message group does not block other message groups.
+//! Checks that the messages of a message group are delivered in send order, and that a message
+//! group that is blocked by one of its in-flight messages does not block other message groups.
 //!
 //! **Order.** A producer sends the messages of a message group sequentially, so the send order is
 //! the order of their first invocations. When a `receive` completes, every earlier message of the
@@ -7,10 +7,11 @@
 //! an acknowledgement or a dead-letter request has at least been invoked. A message that is
 //! redelivered afterwards was not consumed, whatever the outcome of its acknowledgement.
 //!
-//! **Progress.** A message is *eligible* once its send is acknowledged and its predecessors are
-//! consumed. It must then be delivered promptly. Only time with a pending receive counts as
-//! waiting, so busy consumers do not cause violations. A receive that returns as many messages as
-//! it requested does not count either, because it had no room for another message.
+//! **Progress.** A message is *eligible* once its send is acknowledged and its predecessors were
+//! successfully acknowledged or dead-lettered. It must then be delivered promptly. Waiting counts
+//! only while a receive is pending that later succeeds, so busy consumers do not cause violations.
+//! A receive that returns as many messages as it requested does not count, because it had no room
+//! for another message.
 //!
 //! A lite topic is treated as a message group with a dedicated queue. Its messages are not eligible
 //! until a client subscribes, and a blocked lite topic must not block others in the same parent
@@ -34,8 +35,9 @@ const BLOCKED_NS_MIN: u64 = 4_000_000_000;
 const RECEIVE_NS_MAX: u64 = 10_000_000_000;
 /// The time that a consumer needs to retry a receive whose response was lost.
 const RECEIVE_RETRY_NS: u64 = 1_000_000_000;
-/// The maximum time that an eligible message may wait. It is shorter than any invisible time that
-/// the workloads use. A typical wait is 100 ms.
+/// The maximum time that an eligible message may wait. It is shorter than the invisible time of the
+/// workloads' receives, so waiting for an unrelated message to expire exceeds it. A typical wait is
+/// 100 ms.
 const ELIGIBLE_WAIT_MS_MAX: u64 = 6000;
 
 /// Checks that each message group is stored in order in a single queue, and that no message is
@@ -173,7 +175,8 @@ impl<'a> ConsumptionTimes<'a> {
             let received_ns = chain.deliveries.iter().map(|delivery| delivery.invoke_ns).max();
             consumed.received_ns.extend(received_ns.map(|ns| (key, ns)));
         }
-        // The leader dead-lettered these messages at a time that the history does not record.
+        // A message that was found in the dead-letter topic without any request to consume it was
+        // moved there by the broker. The history does not record when, so assume the earliest time.
         let dead_letters = &view.dead_letters;
         for send in view
             .sends
@@ -242,15 +245,16 @@ fn check_delivery_order(
     }
 }
 
-/// Returns the earliest time at which a message may have been consumed. A later redelivery proves
-/// that it was not yet consumed.
+/// Returns the earliest time at which a message may have been consumed, or `u64::MAX` if it never
+/// was. That is not before the last receive that returned the message was invoked.
 fn earliest_consumed_ns(consumed: &ConsumptionTimes<'_>, message: TopicKey<'_>) -> u64 {
     let begun_ns = consumed.begun_ns.get(&message).copied().unwrap_or(u64::MAX);
     begun_ns.max(consumed.received_ns.get(&message).copied().unwrap_or(0))
 }
 
-/// Reports eligible messages that waited too long. Returns the number of messages that became
-/// eligible while another message group was blocked.
+/// Reports eligible messages that waited too long. Returns the number of messages whose wait began
+/// while a message group other than their own, with the same `blocking_key`, was blocked. If there
+/// are none, the run did not test whether message groups block each other.
 fn check_wait_times(
     view: &HistoryView<'_>,
     expect: &Expectations,
@@ -268,7 +272,8 @@ fn check_wait_times(
     let blocked = blocked_intervals(view, group, sequences, positions);
     let subscribed = subscription_times(view, group);
     let max_ns = ELIGIBLE_WAIT_MS_MAX * 1_000_000;
-    // After an overload, the backlog delays deliveries, so extend the grace period.
+    // If the run allows latency some time to recover after a fault, such as an overload that leaves
+    // a backlog, extend the grace period after each fault by that time.
     let overload_grace_ns = expect.latency_recovery_max_ms.unwrap_or(0).saturating_mul(1_000_000);
     let grace_ns = RECOVERY_GRACE_NS.saturating_add(overload_grace_ns);
     for (name, sequence) in sequences {
@@ -403,8 +408,9 @@ fn wait_start(
     }
 }
 
-/// Returns the interval in which a receive with a lost response may have delayed a message that the
-/// retry then returned as attempt 1. Without a retry, the message arrives as attempt 2.
+/// Returns the interval in which a receive with a lost response may have held a message, until a
+/// retry of the receive returned it, still as attempt 1. Such a wait is not the broker's fault.
+/// Without a retry, the message arrives as attempt 2, and its wait is not checked.
 fn lost_response_interval(receive: &ReceiveOp<'_>) -> (u64, u64) {
     let begin_ns = receive.operation.invoke_ns();
     let end_ns = receive.operation.end.map(|end| end.time_ns.saturating_add(RECEIVE_RETRY_NS));
@@ -606,7 +612,7 @@ mod tests {
             history.violation_texts(FifoOrder)
         };
         assert_eq!(violations(Some(4)), [""; 0]);
-        // The batch is short, although it is the largest one in the history.
+        // With five messages requested, the batch of four is not full, so the wait counts.
         let withheld = "message group y, group g: y1 waited 10001 ms after becoming eligible, \
                         limit 6000 ms";
         assert!(violations(Some(5)).iter().any(|text| text == withheld));
@@ -619,7 +625,7 @@ mod tests {
         history.received("g", &[("x1", 1)], 10_000).fault_begins("kill", "n1");
         history.at(20_000).fault_ends("kill", "n1", true).received("g", &[("y1", 1)], 10_000);
         assert_eq!(history.violation_texts(FifoOrder), [""; 0]);
-        // A delivery soon after the fault is not a violation either.
+        // A delivery 12 s after the fault is not a violation either, as no receive was pending.
         let mut history = sent();
         history.received("g", &[("x1", 1)], 10_000).fault_begins("kill", "n1");
         history.at(20_000).fault_ends("kill", "n1", true);

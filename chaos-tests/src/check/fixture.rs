@@ -1,4 +1,5 @@
-//! A builder of handwritten histories for the checker tests.
+//! A builder of handwritten histories for the checker tests. A history is the event log of a chaos
+//! run. As in Jepsen, a process is a client that runs one operation at a time.
 
 use crate::history::{Action, Delivery, Event, FaultStage, MessageKind, Phase};
 
@@ -103,7 +104,7 @@ impl History {
     }
 
     /// Returns a valid history with FIFO, lite topic, delayed, transactional, pulled and
-    /// dead-lettered messages, and one fault after which all clients resume.
+    /// dead-lettered messages, and one fault.
     pub fn valid_with_all_features() -> Self {
         let mut history = Self::new();
         history.mark("warm_up").group("g", 2, true).status("n1", "leader", 1, 1, 1);
@@ -297,6 +298,8 @@ impl History {
         };
         self.push(5, Phase::Invoke, action(None), None).push(5, Phase::Ok, action(offset), None)
     }
+
+    // Receives and acknowledgements.
 
     pub fn receive_begins(&mut self, process: u32, group: &str) -> &mut Self {
         self.push(process, Phase::Invoke, receive(group, Vec::new(), 0), None)

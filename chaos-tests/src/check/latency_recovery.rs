@@ -13,8 +13,9 @@ const SLACK_NS: u64 = 50_000_000;
 /// The minimum number of sends before the first fault for a meaningful baseline.
 const BASELINE_SENDS_MIN: usize = 100;
 
-/// Reports a violation if latency does not recover within the limit of the drill (chaos test), if
-/// it has one.
+/// Reports a violation if latency does not recover within `latency_recovery_max_ms` after the end
+/// of the fault that `window` describes. Does nothing if there is no limit or the fault never
+/// ended.
 pub(super) fn check_recovery(
     view: &HistoryView<'_>,
     window: &Window<'_>,

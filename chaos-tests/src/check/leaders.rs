@@ -14,8 +14,11 @@ use super::{Checker, Finding};
 /// - A node's commit index, which is volatile, never decreases unless the node restarted.
 /// - A node applies only committed entries.
 ///
-/// A status is not an atomic snapshot, and its applied index may be ahead of its commit index. The
-/// applied index is therefore also compared with the commit index of the next status.
+/// A node that was the target of any fault, even a pause, counts as possibly restarted.
+///
+/// A node's status report is not an atomic snapshot, so its applied index may be ahead of its
+/// commit index. That is a violation only if it is also ahead of the commit index in the node's
+/// next report.
 pub fn check(view: &HistoryView<'_>) -> Finding {
     let mut report = FindingBuilder::new(Checker::Leaders);
     let terms = check_one_leader_per_term(view, &mut report);

@@ -174,7 +174,8 @@ fn search(ops: &[ModelOp<'_>], steps_max: usize) -> SearchResult {
         if !visited.insert(state.clone()) {
             continue;
         }
-        // Any operation invoked by that completion may be next. Try the earliest first.
+        // Any remaining operation that was invoked no later than `end_ns` may be next. Try the
+        // earliest first.
         let may_follow = state.remaining(ops).take_while(|number| ops[*number].begin_ns <= end_ns);
         let following = may_follow
             .filter_map(|number| Some(state.linearize(number, ops[number].step(state.exists)?)));
@@ -252,8 +253,8 @@ mod tests {
         assert_eq!(history.check(Linearizable).verdict, Verdict::Fail);
     }
 
-    /// Decides linearizability by brute force, trying every order and every subset of the unknown
-    /// operations.
+    /// Decides linearizability by brute force, trying every order and every subset of the
+    /// operations whose outcome is unknown.
     fn is_linearizable_brute_force(
         ops: &[ModelOp<'_>],
         done: &mut [bool],

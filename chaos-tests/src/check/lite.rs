@@ -1,9 +1,10 @@
 //! Checks that the messages of a lite topic are delivered only to its subscribers.
 //!
 //! Each client is one process that updates its subscriptions sequentially. Its last acknowledged
-//! update is in effect, and any update with an unknown outcome may be as well. A delivery may have
-//! been decided at any time since the first invocation with the same attempt ID, because a retry
-//! repeats a lost response even if the subscription has since ended.
+//! update is in effect, and any update with an unknown outcome may be as well. A client retries a
+//! receive with the same attempt ID, and the broker then repeats the lost response even if the
+//! subscription has since ended. A subscription at any time since the first receive with that ID
+//! therefore justifies a delivery.
 //!
 //! Subscriptions must survive faults: clients resume receiving soon after a fault without
 //! resubscribing.
@@ -134,8 +135,8 @@ impl<'a> Subscriptions<'a> {
     }
 }
 
-/// Reports a violation if deliveries do not resume soon after a fault, provided that a message was
-/// sent.
+/// Reports a violation if deliveries do not resume soon after a fault, provided that a send to a
+/// lite topic was acknowledged shortly after the fault ended.
 fn check_delivery_gap(
     view: &HistoryView<'_>,
     window: &Window<'_>,

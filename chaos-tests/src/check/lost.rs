@@ -24,7 +24,8 @@ use crate::history::Action;
 
 /// Checks that every acknowledged send is on every replica, and was received and acknowledged by
 /// each group that receives from its topic. The *final read* lists the contents of each replica at
-/// the end of the run.
+/// the end of the run, between the `drained` and `end` marks of the history. Messages are
+/// identified by their *value*, a unique body.
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Lost);
     let mut acknowledged = acknowledged(view);
@@ -144,7 +145,7 @@ impl<'v> Consumption<'v> {
 
 /// The offsets that retention has deleted.
 struct Trimmed<'a> {
-    /// The highest observed `min_offset` of each queue. `topics` has the maximum per topic.
+    /// The highest observed `min_offset` of each queue, keyed by topic and queue ID.
     queues: HashMap<(&'a str, u32), u64>,
     topics: HashMap<&'a str, u64>,
     positions: &'a Positions<'a>,
@@ -257,7 +258,7 @@ mod tests {
         let finding = history.check(Lost);
         assert_eq!(finding.violation_count, 1);
         assert!(finding.violations[0].text.starts_with("c of topic t"));
-        // The queue of "b" is known, and it was not trimmed.
+        // "b" was observed in queue 5, which was not trimmed, so it must still be stored.
         let mut history = History::new();
         history.sent_at("b", 1).trimmed(2).stored("n1", 5, 1, "b");
         history.mark("drained").stored("n1", 0, 2, "x").mark("end");

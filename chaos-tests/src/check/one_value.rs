@@ -38,8 +38,8 @@ pub fn check(view: &HistoryView<'_>) -> Finding {
     report.finish(format!("{} positions, {seen_count} observations", first.len()))
 }
 
-/// Returns whether two sightings are of the same message. An empty ID matches any ID, because some
-/// clients do not expose IDs.
+/// Returns whether two observations, on a replica or in a delivery, have the same body (`value`)
+/// and ID. An empty ID matches any ID, because some clients do not expose IDs.
 fn is_same_message(left: &Sighting<'_>, right: &Sighting<'_>) -> bool {
     let ids = [left.message_id, right.message_id];
     left.value == right.value && (ids[0] == ids[1] || ids.contains(&""))

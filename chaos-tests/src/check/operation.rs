@@ -55,7 +55,8 @@ impl<'a> Operation<'a> {
 /// Returns all operations in invocation order, and the indexes of completions that match no
 /// invocation.
 ///
-/// If a process invokes an operation while another is pending, the earlier one remains unknown.
+/// A process is a logical client that runs one operation at a time. If it invokes an operation
+/// while another is pending, the outcome of the earlier one is unknown.
 pub(super) fn pair_events(events: &[Event]) -> (Vec<Operation<'_>>, Vec<u64>) {
     let (mut operations, mut unmatched_ends) = (Vec::<Operation<'_>>::new(), Vec::new());
     let mut pending: HashMap<u32, usize> = HashMap::new();

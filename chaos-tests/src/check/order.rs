@@ -11,8 +11,8 @@ use super::{Checker, Finding};
 use crate::history::MessageKind;
 
 /// Checks that, within each queue, A has a lower offset than B if send A was acknowledged before
-/// send B was invoked. The outcome of B is irrelevant once B is stored. Deleted topics are
-/// excluded.
+/// send B was invoked. This applies to every stored B, even if its send was not acknowledged.
+/// Delayed messages, transactional messages and deleted topics are excluded.
 pub fn check(view: &HistoryView<'_>) -> Finding {
     let mut report = FindingBuilder::new(Checker::Order);
     let queues = queues(view);
@@ -54,7 +54,7 @@ fn queues<'v>(view: &'v HistoryView<'_>) -> BTreeMap<(&'v str, u32), Vec<QueuedS
 }
 
 fn check_queue(queue: &[QueuedSend<'_>], report: &mut FindingBuilder) {
-    // The earliest acknowledged message among the messages at higher offsets.
+    // Among the messages at higher offsets, the one that was acknowledged first, with that time.
     let mut first: Option<(u64, &QueuedSend<'_>)> = None;
     for late in queue.iter().rev() {
         let began_ns = late.send.operation.invoke_ns();

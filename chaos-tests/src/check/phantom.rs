@@ -1,4 +1,5 @@
-//! Checks that every observed message was sent, and that its send did not fail.
+//! Checks that every observed message was sent, and that its send did not definitely fail. A
+//! message is identified by its *value*, which is its unique body.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,8 +8,9 @@ use super::operation::Outcome;
 use super::view::{HistoryView, SendOp, dead_letter_group};
 use super::{Checker, Finding};
 
-/// Checks that every stored or delivered value has a send to that topic that was invoked earlier
-/// and did not fail, and that its message ID matches the send response.
+/// Checks that every stored or delivered value has a send that was invoked earlier and did not
+/// fail. The value must be in the topic of that send or in a dead-letter topic. If it was sent only
+/// once, its message ID must match the send response.
 pub fn check(view: &HistoryView<'_>) -> Finding {
     let mut report = FindingBuilder::new(Checker::Phantom);
     let sent = sends_by_value(view);

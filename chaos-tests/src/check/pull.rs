@@ -121,7 +121,8 @@ impl QueueOperations<'_> {
                 }
                 (Action::UpdateOffset { offset, .. }, Outcome::Unknown) => possible.push(*offset),
                 (Action::GetOffset { offset, .. }, Outcome::Ok) => {
-                    // Once a group has committed an offset in one queue, its other queues report 0.
+                    // A queue without a commit may report 0 instead of no offset. The broker does
+                    // so once the group has committed an offset in another queue of the topic.
                     let at_queue_start = certain.0.is_none() && *offset == Some(0);
                     let is_possible = offset.is_some_and(|offset| possible.contains(&offset));
                     let advanced_by_retention =

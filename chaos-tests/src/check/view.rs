@@ -1,4 +1,6 @@
-//! An index of a history, shared by all checkers.
+//! An index of a history (the Jepsen-style event log of a test run), shared by all checkers.
+//!
+//! A message is identified by its *value*: its body, which is unique within a run.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -15,7 +17,8 @@ pub struct HistoryView<'a> {
     pub(super) events: &'a [Event],
     /// All operations, in invocation order.
     pub(super) operations: Vec<Operation<'a>>,
-    /// The indexes of completions and fault ends that have no matching start event.
+    /// The indexes of events that complete an operation or end a fault, but have no matching start
+    /// event.
     pub(super) unmatched_ends: Vec<u64>,
     pub(crate) sends: Vec<SendOp<'a>>,
     /// The sent messages, keyed by topic and value.
@@ -260,7 +263,7 @@ impl<'a> HistoryView<'a> {
         groups.filter(|(group, ..)| !self.is_group_deleted(group))
     }
 
-    /// Returns the last mark event with this name.
+    /// Returns the last mark with this name. A mark is an event that starts a phase of the run.
     pub(super) fn mark(&self, name: &str) -> Option<&'a Event> {
         let is_match =
             |event: &&Event| matches!(&event.action, Action::Mark { what } if what == name);

@@ -1,7 +1,7 @@
 //! Compiles the C files under `shim/` into Cargo's target directory, cached by content hash.
 //!
-//! Both are written in C because Rust would need unsafe code to intercept libc functions and to
-//! issue ioctls.
+//! These helpers are written in C because Rust would need unsafe code to intercept libc functions
+//! and to issue ioctls.
 
 use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -36,7 +36,7 @@ pub fn newest_segment(data: &Path) -> anyhow::Result<PathBuf> {
     newest.with_context(|| format!("no segment in {}", data.display()))
 }
 
-/// Appends 1 to 8 sectors to the newest segment. A random subset holds garbage and the rest holds
+/// Appends 1 to 8 sectors to the newest segment. At least one holds random bytes and the rest hold
 /// zeros, like an unacknowledged write after a power cut.
 pub fn torn_write(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
     let file = newest_segment(data)?;

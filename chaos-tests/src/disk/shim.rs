@@ -16,9 +16,8 @@
 //!   4096     56  counters, in the field order of `Counters`
 //! ```
 //!
-//! A process that has the shim's environment but cannot attach to the control file exits with
-//! status 97. The monotonic clock never goes backwards under any settings, and the host's clock is
-//! never changed.
+//! A process that preloads the library but cannot map the control file exits with status 97. The
+//! monotonic clock never goes backwards under any settings, and the host's clock is never changed.
 //!
 //! # Limitations
 //!
@@ -155,7 +154,8 @@ impl Shim {
     /// Replaces all settings for running and future processes. The change also applies to calls in
     /// progress: a blocked or delayed call resumes as soon as the new settings allow it.
     ///
-    /// The monotonic clock continues from its current value.
+    /// The monotonic clock continues from its current value. The realtime clock loses the drift
+    /// that it has accumulated.
     ///
     /// # Errors
     /// Fails without changing anything if the drift is out of range or the path exceeds 1024 bytes.

@@ -40,6 +40,7 @@ fn is_stopped(process_id: u32) -> anyhow::Result<bool> {
         states.push(fields.trim_start().chars().next().unwrap_or('?'));
     }
     let is_quiescent = states.iter().all(|state| "TtDZX".contains(*state));
-    // The first thread to handle the signal stops the others, so one must already be stopped.
+    // Blocked threads stop on return only after some thread has handled the signal, so one must
+    // already be stopped. A process with a single thread handles the signal itself on return.
     Ok(is_quiescent && (states.len() == 1 || states.contains(&'T')))
 }

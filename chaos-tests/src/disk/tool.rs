@@ -10,7 +10,7 @@ use anyhow::{Context, bail, ensure};
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs a program to completion and returns its trimmed standard output. The output is read only
-/// after the program exits, so it must not exceed one page.
+/// after the program exits, so it must fit in the pipe buffer, which may be as small as one page.
 ///
 /// # Errors
 /// Fails if the program exits unsuccessfully; the error contains the command line and the standard

@@ -25,9 +25,9 @@
 //!
 //! # Limitations
 //!
-//! The caller kills and restarts the processes. ext4 loses whole pages, so [`super::corruption`]
-//! simulates the loss of individual unsynced sectors. Disks that acknowledge a flush without
-//! performing it are not simulated.
+//! The caller kills and restarts the processes. A power cut loses only whole pages;
+//! [`super::corruption`] simulates torn writes. Disks that acknowledge a flush without performing
+//! it are not simulated.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;

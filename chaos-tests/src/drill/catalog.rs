@@ -1,8 +1,8 @@
 //! Looks up drills (chaos tests) and suites by name.
 //!
-//! A drill is a fault plan under its default load (`kill-leader`) or under another load
-//! (`java-kill-leader`). New plans go in [`super::plans`], and new kinds of fault in
-//! [`crate::fault`].
+//! A drill runs a plan (a sequence of faults) under a load (a set of client workloads). The load is
+//! either the plan's default (`kill-leader`) or a prefix of the name (`java-kill-leader`). New
+//! plans go in [`super::plans`], and new kinds of fault in [`crate::fault`].
 
 use super::Drill;
 use super::loads::{CLIENTS, FEATURES, Load, MESSAGES, loads};
@@ -72,12 +72,13 @@ pub fn suite(name: &str) -> Option<Vec<Drill>> {
     })
 }
 
-/// The drills that cover what the simulation omits: RocksDB, name servers, admin requests and real
-/// file systems. All of them kill the leader.
+/// The drills that cover what the deterministic simulation tests omit: RocksDB, name servers, admin
+/// requests and real file systems. All of them kill the leader.
 const SMOKE: &[&str] = &["features", "administration", "power-cut-all"];
 
-/// The long-running drills of the `ci` suite. They move all message state to another node, or
-/// expose it to faults that no other drill in the suite does.
+/// The long-running drills of the `ci` suite. They make a node rebuild the state of FIFO, delayed
+/// and transactional messages from its peers, or expose that state to faults that no other drill in
+/// the suite combines it with.
 const LONG_CI_DRILLS: &[&str] = &[
     "messages-bad-links",
     "messages-restart-storm",
@@ -93,7 +94,7 @@ const CLIENT_PLANS: &[&str] =
 /// The client loads that the `ci` suite omits to stay within its time budget.
 const CLIENTS_NOT_IN_CI: &[&str] = &["go", "node", "rust"];
 /// The plans that the `ci` suite does not run under their default load. They run under other loads,
-/// only measure distributions, or need an older binary.
+/// repeat a fault many times to measure its impact, or need an older binary.
 const NOT_IN_CI: &[&str] =
     &["kills", "faults", "slow-restart", "leader-kills", "power-cuts", "upgrade"];
 

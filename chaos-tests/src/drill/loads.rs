@@ -1,4 +1,5 @@
-//! Named sets of workloads. Any load can run under any plan: `chaos drill PLAN --load LOAD`.
+//! Loads, which are named sets of workloads. Any load can run under any plan (a schedule of
+//! faults): `chaos drill PLAN --load LOAD`.
 
 use super::Requirement;
 use super::messages::{MESSAGE_CHECKERS, messages};
@@ -18,9 +19,11 @@ pub struct Load {
     pub needs: &'static [Requirement],
     pub(super) broker_options: &'static [&'static str],
     pub(super) workloads: fn() -> Vec<Box<dyn Workload>>,
-    /// The checkers that must find operations to check, in addition to the default ones.
+    /// The history checkers that must find operations to check, in addition to those that every run
+    /// requires.
     pub(super) required_checkers: &'static [Checker],
-    /// Whether some messages are enqueued at send time, so that the queue order can be checked.
+    /// Whether the queue order is checked against the send order. This needs messages that are
+    /// enqueued when they are sent, unlike delayed and transactional messages.
     pub(super) is_ordered: bool,
 }
 
@@ -39,7 +42,7 @@ pub fn loads() -> impl Iterator<Item = &'static Load> {
     FEATURES.iter().chain([&MESSAGES]).chain(CLIENTS)
 }
 
-/// One load per messaging feature, each at its full rate.
+/// One load per messaging feature.
 pub(super) const FEATURES: &[Load] = &[
     Load {
         name: "fifo",

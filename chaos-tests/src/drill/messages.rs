@@ -1,7 +1,8 @@
 //! The `messages` load: FIFO, delayed and transactional messages, pulls and dead letters at once.
 //!
-//! The `messages` suite runs every plan except those in [`EXCLUDED_PLANS`]. A test verifies that
-//! the suite still injects every fault that any plan injects.
+//! A drill (chaos test) runs a plan, which is a sequence of faults, under a load, which is a set of
+//! client workloads. The `messages` suite runs every plan except those in [`EXCLUDED_PLANS`]. A
+//! test verifies that the suite still injects every fault that any plan injects.
 
 use std::time::Duration;
 
@@ -19,8 +20,9 @@ pub(super) const MESSAGE_CHECKERS: &[Checker] = &[
     Checker::DeadLetters,
 ];
 
-/// The duration of the load after the last fault. The FIFO checker needs a fault-free period that
-/// starts five seconds after a fault, in which another message group has been blocked for a while.
+/// The duration of the load after the last fault. The FIFO checker is inconclusive unless it sees a
+/// message become deliverable while a different message group is blocked for at least 4 s. It
+/// ignores faults and the 5 s after each, so the load must continue well beyond that.
 const LOAD_AFTER: Duration = Duration::from_secs(14);
 
 /// The plans that add no new fault, each with the plans that cover its faults.
@@ -38,7 +40,7 @@ pub(super) const EXCLUDED_PLANS: &[(&str, &str)] = &[
     ("power-cuts", "power-cut-all"),
 ];
 
-/// Adapts a drill (chaos test) to the `messages` load.
+/// Adapts a drill to the `messages` load.
 type Adjustment = fn(Drill) -> Drill;
 
 /// Broker options that retain 8 MiB of log. Pull consumers may lag by several seconds, and
@@ -59,8 +61,9 @@ pub(super) const ADJUSTMENTS: &[(&str, Adjustment)] = &[
     ("interrupted-snapshot", with_large_messages),
     ("interrupted-sender", with_large_messages),
     ("interrupted-link", with_large_messages),
-    // The clocks run at half speed for 2 × 5 s, and the time in the log catches up by only 0.5 %.
-    // Delayed messages are late by the lost time, and message timestamps are early.
+    // The leader's clocks run at half speed for 2 × 5 s. Log timestamps fall behind by the lost
+    // time, and then catch up by only 0.5% of the elapsed time. Delayed messages are therefore
+    // late, and message timestamps are early.
     ("slow-timers", |drill| Drill {
         expect: || Expectations { clock_slack_ms: 6000, late_max_ms: 9000, ..available() },
         ..drill
@@ -82,9 +85,10 @@ pub(super) fn messages() -> Vec<Box<dyn Workload>> {
 
 /// Returns the `messages` workloads with enough data for retention to truncate the log.
 ///
-/// The large messages are pulled, because received messages pin the log. Retried, dead-lettered and
-/// delayed messages also pin it for about a minute, so a follower must be down for longer than that
-/// to need a snapshot.
+/// The large messages are consumed with pulls, because retention cannot delete the log segment of a
+/// received message while it is in flight. Retried, dead-lettered and delayed messages also keep
+/// their segments for about a minute, so a follower must be down for longer than that to need a
+/// snapshot.
 fn large_messages() -> Vec<Box<dyn Workload>> {
     let queue = Queue { rate_per_s: 100.0, body_bytes: 4096, ..Pull::default().queue };
     feature_workloads(Pull { queue }, DeadLetters { max_attempts: 2, ..DeadLetters::default() })

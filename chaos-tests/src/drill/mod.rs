@@ -1,8 +1,8 @@
 //! Drills: chaos tests that combine a cluster, workloads, a fault plan and checker expectations.
 //!
 //! A [`Drill`] is a static description. [`PLANS`] lists the fault plans with their default
-//! workloads, and a [`Load`] substitutes other workloads. [`find`] and [`suite`] look up drills by
-//! name.
+//! workloads. A [`Load`] is a named set of workloads that can run with a plan instead. [`find`] and
+//! [`suite`] look up drills by name.
 //!
 //! Running a drill starts the cluster and the workloads, injects one fault at a time, heals the
 //! cluster, waits for the consumers to finish, and reads every replica. The checkers then search
@@ -46,22 +46,24 @@ pub struct Drill {
     pub broker_options: &'static [&'static str],
     /// Creates the workloads that run during the faults.
     pub workloads: fn() -> Vec<Box<dyn Workload>>,
-    /// Whether the faults depend on `workloads`, so that another load is added to them instead of
-    /// replacing them.
+    /// Whether the faults depend on `workloads`. If so, the workloads of a `Load` run in addition
+    /// to `workloads` instead of replacing them.
     pub keeps_load: bool,
-    /// Creates the workloads of the added load, if `keeps_load` is set.
+    /// Creates the workloads that a `Load` adds if `keeps_load` is set.
     pub extra_workloads: fn() -> Vec<Box<dyn Workload>>,
     /// Generates the sequence of faults, using only the given random generator.
     pub plan: fn(&mut ChaCha8Rng) -> Vec<Step>,
     /// The time for which the workloads continue after the cluster is healed.
     pub load_after_heal: Duration,
-    /// The checkers that must find operations to check, in addition to the default ones.
+    /// The checkers that must find operations to check in the history, in addition to those that
+    /// `expect` requires.
     pub required_checkers: &'static [Checker],
-    /// Returns the remaining checker expectations, such as availability limits.
+    /// Returns the checker expectations that no other field covers, such as availability limits.
     pub expect: fn() -> Expectations,
-    /// Whether the queue order is checked.
+    /// Whether to check that the offsets in each queue follow the order of the sends.
     pub is_ordered: bool,
-    /// Whether the latency limits apply. They need an idle machine, so tests leave this off.
+    /// Whether the checkers enforce their latency limits. These need an idle machine, so tests
+    /// leave this off.
     pub benchmark: bool,
 }
 

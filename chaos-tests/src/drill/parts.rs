@@ -8,8 +8,8 @@ use crate::fault::{Fault, Step};
 use crate::load::{Admin, Queue, Workload};
 
 /// Broker options that keep the log so short that a follower needs a snapshot after several seconds
-/// of downtime. The downtime must exceed the invisible duration, because in-flight messages keep
-/// the log from being trimmed.
+/// of downtime. Retention does not trim a message that is in flight, so the downtime must exceed
+/// the invisible duration that consumers request.
 pub(super) const SHORT_LOG: &[&str] =
     &["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=500"];
 
@@ -32,8 +32,8 @@ pub(super) fn step_with_catch_up(fault: Fault, duration_s: f64, cooldown_s: f64)
     Step { wait_for_catch_up: true, ..step(fault, duration_s, cooldown_s) }
 }
 
-/// Returns a workload that acknowledges every delivery, because an abandoned message pins the log
-/// until it is redelivered.
+/// Returns a workload that acknowledges every delivery, because retention cannot trim an
+/// unacknowledged message while it is invisible.
 pub(super) fn consumed_queue() -> Vec<Box<dyn Workload>> {
     vec![Box::new(Queue { body_bytes: 4096, abandon_probability: 0.0, ..Queue::default() })]
 }
@@ -53,7 +53,7 @@ pub(super) fn available() -> Expectations {
     Expectations {
         faults_min: 1,
         ok_sends_per_fault_min: 5,
-        // The gap is usually 200 ms, but is longer on a busy machine.
+        // The gap between acknowledged sends is usually 200 ms, but is longer on a busy machine.
         write_gap_max_ms: Some(5000),
         ..Expectations::default()
     }
@@ -72,12 +72,13 @@ pub(super) fn silent_failure() -> Expectations {
 }
 
 /// Extends [`silent_failure`]: no send of a remoting client fails. A node without a leader rejects
-/// a send after 2.5 s, which leaves 0.5 s for the retry, so this applies only to benchmarks.
+/// a send after 2.5 s, which leaves only 0.5 s of the client's 3 s timeout for the retry. The
+/// requirement therefore applies only to benchmark runs, which have an idle machine.
 pub(super) fn no_failed_remoting_sends() -> Expectations {
     Expectations { benchmark_requires_all_sends: true, ..silent_failure() }
 }
 
-/// Returns the expectations for faults that may prevent all sends from being acknowledged.
+/// Returns the expectations for faults during which possibly no send is acknowledged.
 pub(super) fn outage_allowed() -> Expectations {
     Expectations { faults_min: 1, ok_sends_per_fault_min: 0, ..Expectations::default() }
 }

@@ -1,4 +1,7 @@
 //! The fault plans and their default workloads. Most plans use the `Queue` workload.
+//!
+//! The two numbers in each `step` are the duration of the fault and of the fault-free period after
+//! it, in seconds.
 
 use std::time::Duration;
 
@@ -40,8 +43,8 @@ const BASELINE: Drill = Drill {
     benchmark: false,
 };
 
-/// The drill (chaos test) that the `upgrade` shard of `make extended` runs. It is in no suite,
-/// because it needs an older binary.
+/// The drill (chaos test) that the `upgrade` shard of `make extended` runs. It is not part of any
+/// suite of drills, because it needs an older binary.
 const UPGRADE: Drill = Drill {
     name: "upgrade",
     description: "Downgrades each server to RAFTMQ_OLD, upgrades it again, then raises the feature \
@@ -211,8 +214,9 @@ pub const PLANS: &[Drill] = &[
                 PartitionKind::LeaderOneWayIn,
                 PartitionKind::NameServers,
             ];
-            // Followers still receive the leader's messages until the keep-alive of its connections
-            // times out after five seconds.
+            // `LeaderOneWayIn` cuts only the traffic towards the leader. It lasts longer, because
+            // followers keep hearing from the leader until the keep-alive of its connections times
+            // out after five seconds.
             let duration_s = |kind| if kind == PartitionKind::LeaderOneWayIn { 9.0 } else { 6.0 };
             partitions.map(|kind| step(Fault::Partition(kind), duration_s(kind), 4.0)).into()
         },
@@ -318,8 +322,9 @@ pub const PLANS: &[Drill] = &[
         broker_options: SHORT_LOG,
         workloads: || vec![Box::new(Queue { body_bytes: 2048, ..Queue::default() })],
         keeps_load: true,
-        // The node leads for longer than the invisible duration, so it must redeliver in-flight
-        // messages, which requires their bodies.
+        // The former follower leads for longer than the invisible duration, so it must redeliver
+        // in-flight messages. That needs their bodies, which are in the log and not in the
+        // snapshot.
         plan: |_| vec![step(Fault::Lag, 14.0, 12.0)],
         expect: available,
         ..BASELINE
@@ -427,8 +432,8 @@ pub const PLANS: &[Drill] = &[
         needs: &[Requirement::Shim],
         workloads: queue_and_admin,
         plan: |_| vec![step(Fault::ClockSkew(ClockFault::SlowTimers), 5.0, 3.0); 2],
-        // When the fault ends, the wall clock jumps forward to the real time, which a monotonic
-        // clock never does. In-flight messages can be redelivered early by the size of the jump.
+        // When the fault ends, the wall clock jumps forward by the 2.5 seconds that it has lost, so
+        // in-flight messages can be redelivered that much too early.
         expect: || Expectations { clock_slack_ms: 3000, ..available() },
         ..BASELINE
     },
@@ -563,8 +568,8 @@ pub const PLANS: &[Drill] = &[
     Drill {
         name: "kills",
         description: "Kills the leader, then all brokers, then the leader again.",
-        // The long pause after the first fault lets the checkers verify that no delivery is
-        // blocked.
+        // If the plan runs with a FIFO workload, its checker needs the long fault-free period after
+        // the first fault to verify that one blocked message group does not delay the others.
         plan: |_| {
             vec![
                 step(Fault::Kill(Target::Leader), 1.5, 15.0),

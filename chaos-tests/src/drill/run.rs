@@ -47,7 +47,7 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     let runner = Runner { drill, recorder: &recorder, options, failures: &failures };
     let outcome = runner.run(&mut testbed).await;
     if let Err(error) = &outcome {
-        // The history shows what went wrong in the cluster. This marks where the run was aborted.
+        // Mark the point at which the run was aborted. The history up to it is still checked.
         recorder.mark("given_up");
         let logs = options.directory.display();
         eprintln!("{}: {error:#}\n  the servers' logs are in {logs}", drill.name);
@@ -153,7 +153,8 @@ impl Runner<'_> {
         drained?;
         testbed.cluster.wait_for_convergence().await?;
         let (peers, admins) = (testbed.cluster.peer_addresses(), testbed.cluster.admin_addresses());
-        // Sample twice, because the leader may append an internal entry between two responses.
+        // State hashes can be compared only at equal applied indexes. Sample twice, because the
+        // leader may append an entry of its own between the responses of two nodes.
         for _ in 0..2 {
             for (name, peer) in names.iter().zip(&peers) {
                 self.recorder.observe(load::status(peer).await?, Some(name.clone()));
@@ -254,7 +255,7 @@ fn finding(checker: &str, verdict: Verdict, texts: Vec<String>, note: &str) -> F
 }
 
 /// Builds the client drivers (wrappers of the official clients) that a drill's workloads need. This
-/// can take minutes, so call it before the run's clock starts.
+/// can take minutes, so call it before `run`.
 ///
 /// # Errors
 /// Fails if a driver cannot be built on this machine, in which case the drill has no verdict.

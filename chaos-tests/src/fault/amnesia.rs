@@ -1,5 +1,5 @@
-//! The amnesia fault: the only scenario in which a node that lost its disk could decide an
-//! election.
+//! The amnesia fault, which checks that a broker that has lost its disk does not help to elect a
+//! leader that lacks committed entries.
 
 use std::time::Duration;
 
@@ -13,12 +13,13 @@ use crate::must;
 
 /// The time during which two of the three brokers accept writes that the third one misses.
 const LAG_DURATION: Duration = Duration::from_secs(2);
-/// The time allowed for the wiped broker to start, so that an incorrect vote would be observed.
+/// The time for the wiped broker to start before the leader is killed, so that it is running during
+/// the election.
 const STARTUP_DELAY: Duration = Duration::from_secs(1);
 
-/// Lets one of three brokers fall behind, wipes the second, and kills the leader, which then has
-/// the only complete log. The other two form a majority, but neither may become leader until the
-/// old leader restarts.
+/// Lets one follower fall behind, wipes the disk of the other, and kills the leader for `duration`.
+/// The two followers form a majority, but neither may become leader, because the wiped one has
+/// forgotten the entries that it acknowledged and the other never received them.
 pub(super) async fn amnesia(testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
     let size = testbed.cluster.size();
     ensure!(size == 3, "the amnesia fault requires 3 brokers, not {size}");

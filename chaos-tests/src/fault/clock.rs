@@ -18,8 +18,8 @@ pub enum ClockFault {
     Fast,
     /// The wall clock runs at half speed.
     Slow,
-    /// The wall clock and all timers run at half speed, so a lease expires later on the leader than
-    /// on the followers.
+    /// The wall clock and all timers run at half speed, so the leader's Raft lease expires later on
+    /// the leader than on the followers.
     SlowTimers,
 }
 

@@ -45,7 +45,7 @@ pub enum DiskFault {
     Hung,
     /// Flushes fail. The process must exit, because the state of the disk is unknown.
     FlushError,
-    /// Writes fail with `ENOSPC`. The process must wait without storing or acknowledging anything.
+    /// Writes fail with `ENOSPC`. The process must keep running.
     Full,
 }
 
@@ -117,8 +117,8 @@ pub(super) async fn inject(
 const FLUSH_DELAY_MS: u64 = 150;
 const SLOW_FLUSH_DURATION: Duration = Duration::from_millis(1500);
 
-/// Kills all brokers while their flushes are slow. Acknowledged writes must be in the brokers'
-/// files, so writes that wait for the next flush must not have been acknowledged.
+/// Kills all brokers while their flushes are slow. This loses the writes that wait in memory for
+/// the next flush, and so exposes a broker that has already acknowledged them.
 pub(super) async fn kill_while_flushing(
     testbed: &mut Testbed,
     duration: Duration,
@@ -152,7 +152,8 @@ fn slow_flushes(testbed: &Testbed) -> anyhow::Result<u64> {
 /// A corruption of the files of a stopped follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Corruption {
-    /// Garbage follows the last frame, as after an interrupted write. The node resumes normally.
+    /// Random bytes and zeros follow the last log entry, as after an interrupted write. The node
+    /// resumes normally.
     TornWrite,
     /// The data directory is empty, as after a disk replacement.
     Wiped,
@@ -181,7 +182,8 @@ pub(super) async fn corrupt_files(
 ) -> anyhow::Result<Effect> {
     let broker = Target::Follower.choose(testbed).await?[0];
     let name = testbed.cluster.name(broker).to_owned();
-    // A node that lost part of its log rejoins the broker group as if its disk were empty.
+    // Record the node as wiped even if it loses only part of its log, because it then rejoins the
+    // broker group as if its disk were empty.
     let wiped: Vec<&String> =
         Some(&name).filter(|_| kind != Corruption::TornWrite).into_iter().collect();
     testbed.record_start_with(vec![name.clone()], json!({ "emptied": wiped }));

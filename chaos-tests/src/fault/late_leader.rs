@@ -27,17 +27,19 @@ use crate::net::Link;
 use crate::{ClusterFailure, must};
 
 /// The successor's added flush latency while the topic is created. It leaves time to cut the link
-/// between the write of the entry and the response.
+/// from the leader after the successor has written the entry and before it acknowledges it.
 const SUCCESSOR_FLUSH_DELAY_MS: u64 = 600;
 /// The third broker's added flush latency after its restart. The successor learns the commit index
-/// only after one of these flushes. Below the threshold for a hung disk.
+/// only when the third broker has flushed the first entry of the new term. The latency is too short
+/// for a broker to consider its disk stalled.
 const OTHER_FLUSH_DELAY_MS: u64 = 1200;
 /// The time for which the third broker's flushes stay slow after the successor is elected.
 const SLOW_FLUSH_AFTER_ELECTION: Duration = Duration::from_millis(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum number of attempts. Electing the successor before it applies the entry is a race.
+/// The maximum number of attempts. An attempt is repeated if the successor already had the topic
+/// when it was first seen as leader.
 const ATTEMPTS_MAX: usize = 4;
 
 /// The broker numbers of the leader, its successor and the third broker.
@@ -114,8 +116,8 @@ impl Roles {
             other.reset().map(|()| had_topic)
         };
         let (had_topic, error_code) = tokio::join!(leading, send(&address, &topic));
-        // Restoring the link earlier would deliver the old leader's last request, which contains
-        // the commit index.
+        // A cut link holds its data back. Restoring it earlier would deliver the old leader's last
+        // request, which contains the commit index.
         network_links(testbed)?.restore(&to_successor)?;
         let (had_topic, error_code) = (had_topic?, error_code?);
         let name = testbed.cluster.name(self.successor);

@@ -61,8 +61,8 @@ pub enum Fault {
     /// Restarts each broker, then each name server, with the binary of the current version.
     Upgrade,
     /// Restarts each broker with the highest feature level (format version) that its binary
-    /// accepts. The broker group must reach that level, which is the test-only level in a debug
-    /// build.
+    /// accepts, and waits until the broker group reaches that level. A debug build accepts an extra
+    /// level that exists only for tests.
     RaiseLevel,
     /// Kills and immediately restarts a random broker every 0.5 to 3 seconds.
     RestartStorm,
@@ -86,7 +86,7 @@ pub enum Fault {
     CorruptFiles(Corruption),
     /// Fills the disks of all brokers until sends are rejected, and later frees the space.
     FullDisks,
-    /// Nearly fills the disks of all brokers, which must free space automatically.
+    /// Nearly fills the disks of all brokers. The brokers must then free space on their own.
     TightDisks,
     /// Lets one broker lag, wipes another, and kills the leader, which has the only complete log.
     Amnesia,
@@ -111,7 +111,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Returns the kebab-case name that is used in histories and reports.
+    /// Returns the kebab-case name under which the fault is recorded and reported. All kinds of
+    /// rolling restart share one name.
     pub fn name(self) -> String {
         let name = match self {
             Self::Kill(target) => return format!("kill-{}", target.name()),

@@ -8,8 +8,8 @@ use serde_json::json;
 use super::{Effect, Testbed};
 use crate::eventually;
 
-/// The timeout for a resumed name server to learn the new leader, which sends a heartbeat every 2
-/// s.
+/// The timeout for a resumed name server to learn the new leader, which registers its route every 2
+/// seconds.
 const ROUTE_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn names(testbed: &Testbed) -> Vec<String> {
@@ -30,7 +30,7 @@ pub(super) async fn kill(testbed: &mut Testbed, duration: Duration) -> anyhow::R
     Ok(Effect { observed: true, evidence: format!("{count} name servers were killed") })
 }
 
-/// Returns the highest term among the routes of each name server.
+/// Returns, for each name server, the highest Raft term among its routes, or 0 if it has none.
 async fn terms(testbed: &Testbed) -> anyhow::Result<Vec<u64>> {
     let routes = testbed.cluster.routes().await?;
     let newest = |server_routes: &Vec<raftmq_proto::raftmq::GroupRoute>| {
@@ -39,8 +39,8 @@ async fn terms(testbed: &Testbed) -> anyhow::Result<Vec<u64>> {
     Ok(routes.iter().map(|server_routes| newest(server_routes).unwrap_or(0)).collect())
 }
 
-/// Pauses all name servers during a leader change. Afterwards the route with the highest term must
-/// win, and clients that fetched a stale route must recover.
+/// Pauses all name servers during a leader change, so that their routes become stale. After they
+/// resume, each must learn a route from the new leader's term or a later one.
 pub(super) async fn stale(testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
     let (leader, servers) = (testbed.cluster.wait_for_leader().await?, names(testbed));
     let count = servers.len();
@@ -58,7 +58,8 @@ pub(super) async fn stale(testbed: &mut Testbed, duration: Duration) -> anyhow::
     for number in 0..count {
         testbed.cluster.signal_name_server(number, "CONT")?;
     }
-    // Any first response is acceptable, because routes also expire during the pause.
+    // These terms are only reported, not checked: a name server that has just resumed may have the
+    // old route, the new one, or none if the old one has expired.
     let first = terms(testbed).await?;
     testbed.cluster.wait_for_leader().await?;
     let term = testbed.cluster.term().await?;

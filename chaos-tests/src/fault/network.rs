@@ -25,7 +25,8 @@ pub enum PartitionKind {
     LeaderOneWayIn,
     /// The brokers are split into two sides, and one follower still reaches both.
     Bridge,
-    /// Each of five brokers reaches only its two neighbours.
+    /// Each broker reaches only its two neighbours in a ring. With five brokers, each sees a
+    /// different majority.
     Ring,
     /// Clients cannot reach any name server.
     NameServers,
@@ -92,7 +93,8 @@ pub(super) async fn partition(
     links.cut(&cut)?;
     tokio::time::sleep(duration).await;
     links.restore(&cut)?;
-    // Only the first chunk of each stream is counted, because later chunks queue behind it.
+    // This counts streams, not writes: a stream blocks once on a cut link, and its later data
+    // queues up.
     let blocked = links.counts(&cut)?.blocked - before;
     Ok(Effect {
         observed: blocked > 0,

@@ -8,11 +8,12 @@ use crate::must;
 
 /// The maximum allowed memory growth of a server.
 const GROWTH_BYTES_MAX: u64 = 300 << 20;
-/// The send rate of the other workloads.
+/// The assumed send rate without the overload. The fault counts as observed if it adds more than
+/// twice this rate.
 const BASELINE_RATE_PER_S: f64 = 150.0;
 
-/// Turns on the [`crate::load::Flood`] workload. Servers must apply backpressure or reject sends,
-/// and their memory must stay bounded.
+/// Floods the servers with sends for `duration`. Fails if the memory of a server grows by
+/// `GROWTH_BYTES_MAX` or more.
 pub(super) async fn overload(testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
     testbed.record_start(0..testbed.cluster.size());
     let memory = MemoryWatch::start(testbed.cluster.pids());

@@ -36,7 +36,7 @@ impl Target {
         }
     }
 
-    /// Returns the numbers of the selected brokers.
+    /// Returns the zero-based indexes of the selected brokers.
     pub(super) async fn choose(self, testbed: &mut Testbed) -> anyhow::Result<Vec<usize>> {
         let size = testbed.cluster.size();
         if self == Self::All {
@@ -105,8 +105,8 @@ pub(super) async fn rolling_restart(
 ) -> anyhow::Result<Effect> {
     let total = testbed.cluster.size();
     testbed.record_start(0..total);
-    // gRPC's reconnect backoff grows to at most the broker's downtime, so pause for that long. In
-    // production, operators wait 35 s.
+    // Clients must reconnect to a restarted broker before the next one stops. Their gRPC reconnect
+    // backoff grows to at most the broker's downtime, so pause for that long.
     let restarted = restart_brokers(testbed, downtime, downtime).await?;
     tokio::time::sleep(duration).await;
     let evidence = format!("{restarted} of {total} brokers were restarted");
@@ -147,7 +147,7 @@ pub(super) async fn restart_storm(testbed: &mut Testbed) -> anyhow::Result<Effec
     Ok(Effect { observed: true, evidence: format!("{STORM_KILLS} processes were killed") })
 }
 
-/// Kills a broker and returns its last applied index.
+/// Kills a broker and returns the applied index that it reported just before.
 pub(super) async fn kill_at_applied_index(
     testbed: &mut Testbed,
     broker: usize,

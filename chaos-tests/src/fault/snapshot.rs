@@ -35,14 +35,14 @@ impl Interruption {
 
 /// The maximum number of interruptions per fault.
 const INTERRUPTIONS_MAX: usize = 3;
-/// The link bandwidth. It stretches the transfer to seconds, so that interruptions hit different
-/// stages.
+/// The bandwidth of the throttled links. It prolongs the transfer, so that interruptions hit
+/// different stages.
 const BYTES_PER_S: u64 = 768 << 10;
 /// The maximum delay from the start of a transfer to its interruption.
 const DELAY_MS_MAX: u64 = 1200;
 /// The probability that an interruption waits for the whole snapshot and hits its installation.
 const DURING_INSTALL_PROBABILITY: f64 = 0.4;
-/// The timeout for a transfer to start after the previous interruption ends.
+/// The timeout for a transfer to start, and for its snapshot to arrive.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Keeps a follower down until it needs a snapshot, then interrupts the transfer several times at
@@ -81,8 +81,8 @@ pub(super) async fn interrupted(
         }
         let delay = Duration::from_millis(testbed.random.random_range(0..DELAY_MS_MAX));
         let during_install = testbed.random.random_bool(DURING_INSTALL_PROBABILITY);
-        // The first transfer is interrupted at once, because a small snapshot arrives within a
-        // second.
+        // Until one interruption has hit a transfer, interrupt at once, because a small snapshot
+        // could arrive completely during the delay.
         let waits = !hits.is_empty();
         if waits && during_install {
             transfer.wait_for_arrival().await;
@@ -120,8 +120,8 @@ impl Transfer {
     }
 
     /// Waits for a transfer to start. Returns `false` if the node catches up or the wait times out.
-    /// Both mean that it needs no further snapshot; the throttled link may prevent it from catching
-    /// up.
+    /// A timeout is not an error: the node may need no further snapshot and still lag, because its
+    /// links are throttled.
     async fn wait_for_start(&self, testbed: &Testbed) -> bool {
         let start = Instant::now();
         while start.elapsed() < START_TIMEOUT {
@@ -136,7 +136,7 @@ impl Transfer {
         false
     }
 
-    /// Waits until the snapshot has fully arrived or the transfer is aborted.
+    /// Waits until the snapshot has fully arrived, the transfer is aborted or the wait times out.
     async fn wait_for_arrival(&self) {
         let start = Instant::now();
         while self.incoming.join("ID").exists()
@@ -162,7 +162,8 @@ impl Transfer {
         Some(format!("after {} KiB", bytes >> 10))
     }
 
-    /// Interrupts the transfer and returns its progress at that moment.
+    /// Interrupts the transfer and returns its progress at that moment, or `None` if it had already
+    /// ended.
     async fn interrupt(
         &self,
         testbed: &mut Testbed,

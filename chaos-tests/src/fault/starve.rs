@@ -67,13 +67,15 @@ fn total_cpu_time(testbed: &Testbed) -> anyhow::Result<Duration> {
 
 /// The address space that the leader may allocate beyond its current size.
 const SPARE_BYTES: u64 = 16 << 20;
-/// The declared length of each request. It is below the send size limit, because larger requests
-/// are rejected immediately.
+/// The length that each incomplete send request declares. It is below the broker's size limit,
+/// because larger requests are rejected before any memory is allocated for them.
 const REQUEST_BYTES: u32 = 16 << 20;
 const REQUESTS: u32 = 64;
 /// The timeout for a process to exit after it runs out of memory.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Limits the leader's address space, and opens large send requests that never complete, so that
+/// the leader runs out of memory.
 pub(super) async fn memory(testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
     let leader = testbed.cluster.wait_for_leader().await?;
     testbed.record_start([leader]);
@@ -112,11 +114,12 @@ pub(super) async fn memory(testbed: &mut Testbed, duration: Duration) -> anyhow:
 
 /// The number of connections opened to each port while the broker has no descriptors left.
 const CONNECTIONS_PER_PORT: usize = 20;
-/// The rate of failed accepts that indicates a busy loop. Three accept loops with a backoff from 10
-/// ms stay below it. A busy loop fails thousands of times per second, even on a loaded machine.
+/// The rate of failed accepts that indicates a busy loop. The accept loops of the three ports stay
+/// below it, because they back off exponentially. A busy loop fails thousands of times per second,
+/// even on a loaded machine.
 const FAILURES_PER_S_MAX: f64 = 200.0;
 const ACCEPT_ERRORS_METRIC: &str = "raftmq_accept_errors_total";
-/// The documented exit code of a broker that cannot continue.
+/// The exit code of a broker whose storage fails, for example because it cannot open a log file.
 const STORAGE_FAILED: i32 = 70;
 
 pub(super) async fn descriptors(
@@ -161,7 +164,7 @@ pub(super) async fn descriptors(
     let rate = failures / elapsed.as_secs_f64();
     must!(rate < FAILURES_PER_S_MAX, "{name} is busy-looping: {rate:.0} failed accepts/s");
     drop(connections);
-    // All ports must respond again, also to new connections.
+    // The broker must catch up with the leader and report that it is ready again.
     testbed.cluster.wait_for_catch_up(leader).await?;
     let evidence =
         format!("{logged_failures} accept failures were logged; {rate:.1} accepts/s failed");

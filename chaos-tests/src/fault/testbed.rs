@@ -34,7 +34,7 @@ pub struct Options {
     pub environment: Vec<(String, String)>,
 }
 
-/// One fault in a plan.
+/// One step in the sequence of faults that a drill injects.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
     /// The fault to inject.
@@ -80,13 +80,14 @@ pub struct Testbed {
     // The field order is the drop order: processes stop before their disks and network go away.
     /// The server processes.
     pub cluster: Cluster,
-    /// The shim of each broker. Empty unless the drill requires shims.
+    /// The shim (preloaded fault injection library) of each broker. Empty unless the drill requires
+    /// shims.
     pub shims: Vec<Shim>,
     /// The volume of each broker. Empty unless the drill requires volumes.
     pub volumes: Vec<Volume>,
     /// The proxied network, if the drill requires it. Each host has the name of its server.
     pub network: Option<Proxy>,
-    /// The switch that turns the [`crate::load::Flood`] workload on and off.
+    /// The switch for the workload that floods the brokers with sends.
     pub surge: Arc<Surge>,
     /// The only source of randomness for faults.
     pub random: ChaCha8Rng,
@@ -95,7 +96,7 @@ pub struct Testbed {
     current_fault: FaultRecord,
 }
 
-/// The description of a fault that is recorded in the history.
+/// The description of a fault in the history, which is the run's log of operations and faults.
 #[derive(Default)]
 struct FaultRecord {
     name: String,

@@ -25,12 +25,12 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Kills all brokers but one, and requests the survivor's vote. The voter must reject a candidate
 /// with a shorter log. It then votes for an up-to-date candidate and immediately loses power. After
-/// the restart, it must remember the vote.
+/// the restart, its term must be at least the term of that vote.
 pub(super) async fn false_candidates(
     testbed: &mut Testbed,
     duration: Duration,
 ) -> anyhow::Result<Effect> {
-    // More brokers could elect a leader without the voter.
+    // Only two brokers are killed, so in a larger group the survivors could elect a leader.
     ensure!(testbed.cluster.size() == 3, "the false-candidates fault requires 3 brokers");
     let voter = Target::Follower.choose(testbed).await?[0];
     let candidates = [(voter + 1) % 3, (voter + 2) % 3];

@@ -1,20 +1,20 @@
-//! Operations of the official clients, which run in separate processes. They are timed with the
-//! machine's monotonic clock and merged into the history later.
+//! Operations of the official RocketMQ clients, which run in separate OS processes. They are timed
+//! with the machine's monotonic clock and merged into the history (the test's event log) later.
 
 use std::collections::BTreeSet;
 
 use super::{Action, Event, Phase};
 
-/// A completed operation that was timed outside the recorder.
+/// A completed operation with its own timestamps, which is not in the history yet.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExternalOperation {
     /// The invocation time, in nanoseconds on the machine's monotonic clock.
     pub begin_ns: u64,
     /// The completion time, in nanoseconds on the machine's monotonic clock.
     pub end_ns: u64,
-    /// The action at invocation.
+    /// The description of the request, without the fields from the response.
     pub invocation: Action,
-    /// The action at completion, including the fields from the response.
+    /// The description of the request, including the fields from the response.
     pub completion: Action,
     /// The outcome: `ok`, `fail` or `unknown`.
     pub phase: Phase,
@@ -24,8 +24,8 @@ pub struct ExternalOperation {
 
 /// Converts each operation into an invocation event and a completion event, keeping the timestamps.
 ///
-/// A process runs one operation at a time, so each operation reuses an idle process or allocates a
-/// new one from `next_process`.
+/// A process in the history is a logical client, as in Jepsen. It runs one operation at a time, so
+/// each operation reuses an idle process or allocates a new one from `next_process`.
 pub(super) fn to_events(
     mut operations: Vec<ExternalOperation>,
     next_process: &mut u32,
@@ -95,8 +95,7 @@ mod tests {
             .filter(|event| event.phase == Phase::Invoke)
             .map(|event| (event.time_ns, event.process))
             .collect();
-        // The third operation starts exactly when the second ends, so it reuses the process of the
-        // first.
+        // At time 30, process 8 is only just completing its operation, so process 7 is reused.
         assert_eq!(invocations, [(0, 7), (10, 8), (30, 7)]);
         assert_eq!(next_process, 9);
     }

@@ -110,7 +110,7 @@ pub enum Action {
         /// The complete new set of subscribed lite topics.
         lite_topics: Vec<String>,
     },
-    /// A consumer acknowledges a delivery, which completes the message for its group.
+    /// A consumer acknowledges a delivery, so that its group does not receive the message again.
     Ack {
         group: String,
         topic: String,
@@ -145,7 +145,7 @@ pub enum Action {
         commit: bool,
         /// Whether the decision is the response to a transaction check.
         checked: bool,
-        /// Whether a broker rejected the request, as opposed to no broker being reachable.
+        /// Whether a broker responded and rejected the request without executing it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         refused: bool,
     },
@@ -281,7 +281,7 @@ pub struct Delivery {
 }
 
 impl From<&Message> for Delivery {
-    /// Uses the body without its trailing padding as the value.
+    /// Uses the body as the value, without the trailing whitespace that pads it to a given size.
     fn from(message: &Message) -> Self {
         let system = message.system_properties.clone().unwrap_or_default();
         Self {

@@ -1,4 +1,5 @@
-//! Records the history of a run in memory and in a file.
+//! Records the Jepsen-style history of a test run in memory and in a file: the invocation and
+//! completion of each client operation, and other events such as faults.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -68,18 +69,18 @@ impl Recorder {
         PendingOperation { recorder: self.clone(), process }
     }
 
-    /// Records an observation, optionally of a specific `node`.
+    /// Records an event that is not a client operation, optionally about a specific `node`.
     pub fn observe(&self, action: Action, node: Option<String>) {
         self.write(0, Phase::Info, action, node, None);
     }
 
-    /// Records the start of a phase of the run.
+    /// Records a named marker for the start of a stage of the run, such as the warm-up.
     pub fn mark(&self, name: &str) {
         self.observe(Action::Mark { what: name.to_owned() }, None);
     }
 
-    /// Merges operations that were timed outside the recorder into the history, in time order, and
-    /// rewrites the file.
+    /// Merges operations that were timed outside the recorder, with `CLOCK_MONOTONIC`, into the
+    /// history in time order, and rewrites the file.
     ///
     /// # Errors
     /// Returns an error if the new file cannot be written. The existing file is left intact.

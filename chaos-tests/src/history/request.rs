@@ -1,5 +1,5 @@
-//! Records a messaging request as an operation, and decides whether it is `ok`, `fail` or
-//! `unknown`.
+//! Records a messaging request as an operation in a Jepsen-style history, and decides whether it is
+//! `ok`, `fail` (definitely had no effect) or `unknown`.
 
 use parking_lot::Mutex;
 use raftmq_client::{Outcome, RpcError, SendError};
@@ -11,8 +11,8 @@ use super::{Action, Phase};
 
 /// Awaits `request` and records it in `sink`.
 ///
-/// `action` builds the invocation from `None`, and the completion from the result. `node` names the
-/// node that sent a successful response, if it is known.
+/// `action` describes the operation. It is called with `None` before the request is sent, and with
+/// the result afterwards. `node` names the node that sent a successful response, if it is known.
 pub(crate) async fn record<T, E: Into<RequestError>>(
     sink: &impl Sink,
     request: impl Future<Output = Result<T, E>>,
@@ -41,7 +41,8 @@ pub(crate) trait Sink {
     fn completed(&self, operation: ExternalOperation, node: Option<String>);
 }
 
-/// Writes each event to the history immediately, as an event of the process with this ID.
+/// Writes each event to the history immediately, for the process (logical client) whose ID is the
+/// `u32`.
 impl Sink for (&Recorder, u32) {
     fn invoked(&self, invocation: &Action) {
         self.0.write(self.1, Phase::Invoke, invocation.clone(), None, None);
@@ -78,8 +79,8 @@ impl RequestError {
     }
 
     /// Converts the error of a request that invalidates its own receipt handle, for which
-    /// `InvalidReceiptHandle` is an unknown outcome. A follower that loses the leader's response
-    /// retries with the old handle, so the first attempt may have succeeded.
+    /// `InvalidReceiptHandle` is an unknown outcome. A follower that forwards the request and loses
+    /// the leader's response retries with the old handle, so the first attempt may have succeeded.
     pub(crate) fn unknown_if_handle_invalid(error: RpcError) -> Self {
         let mut error = Self::from(error);
         error.had_no_effect &= error.code != Some(Code::InvalidReceiptHandle);
@@ -101,7 +102,8 @@ impl From<SendError> for RequestError {
     }
 }
 
-/// The error of an official client never proves that the request had no effect.
+/// An `anyhow::Error` comes from an official RocketMQ client, and never proves that the request had
+/// no effect.
 impl From<anyhow::Error> for RequestError {
     fn from(error: anyhow::Error) -> Self {
         Self { had_no_effect: false, code: None, text: format!("{error:#}") }

@@ -17,7 +17,8 @@ use crate::history::Action;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 const NAMES: usize = 4;
-/// Limits the concurrent operations per name, which determine the checker's running time.
+/// The pause between a client's operations. It limits the concurrent operations per name, which
+/// determine the running time of the linearizability checker.
 const PAUSE: Duration = Duration::from_millis(40);
 
 /// The number of concurrent admin clients.
@@ -73,8 +74,8 @@ async fn run_client(context: Context, mut random: ChaCha8Rng) {
                 (_, "read") => operation.fail(action(None), status.to_string()),
                 _ => {
                     operation.unknown(action(None), status.to_string());
-                    // The operation may still be pending, and a history process runs only one at a
-                    // time.
+                    // The operation may still be pending, and a process (a logical client in the
+                    // recorded history) runs only one at a time.
                     process = context.recorder.new_process();
                 }
             },

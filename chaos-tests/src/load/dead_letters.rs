@@ -4,7 +4,8 @@
 //! them for a retry. The others are acknowledged, though not always on the first attempt. A second
 //! group consumes the dead-letter topic like any other topic.
 //!
-//! The `dead_letters` checker verifies the history.
+//! The workload only records its operations. The `dead_letters` checker later verifies that each
+//! message got the allowed number of attempts before it was dead-lettered.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use super::member::Member;
 use super::queue::send_all;
 use super::{Context, Queue, Workload};
 
-/// The delay before a returned message is redelivered.
+/// The delay before a returned message is redelivered, and between empty polls of the dead-letter
+/// topic.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The number of consumers in the group.
@@ -93,7 +95,7 @@ impl Workload for DeadLetters {
     }
 }
 
-/// The consumer's treatment of a message, derived from its value.
+/// The consumer's treatment of a message, derived from the number at the end of its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Treatment {
     /// The consumer acknowledges the message.
@@ -119,8 +121,8 @@ async fn consume(mut member: Member, max_attempts: u32, mut random: ChaCha8Rng) 
             match treatment(&delivery.recorded.value) {
                 Treatment::Abandon => (),
                 Treatment::Retry => _ = member.change_invisible(&mut delivery, RETRY_DELAY).await,
-                // Keep one attempt in reserve, so that a lost response cannot dead-letter the
-                // message.
+                // Occasionally skip the acknowledgement, but only while two more attempts remain,
+                // so that one lost receive response cannot dead-letter the message.
                 Treatment::Acknowledge
                     if delivery.recorded.attempt + 1 < max_attempts && random.random_bool(0.03) => {
                 }

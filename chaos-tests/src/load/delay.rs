@@ -3,7 +3,7 @@
 //! Most messages are due within 20 seconds. A few are due in an hour, to detect early delivery
 //! after a clock jump. Some are recalled before, around or after their due time.
 //!
-//! The `delays` checker verifies the history.
+//! The workload only records its operations. The `delays` checker verifies them after the run.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -73,7 +73,8 @@ impl Workload for Delay {
     }
 }
 
-/// The messages that were sent but are not delivered yet.
+/// The messages whose delivery the workload still waits for. This excludes messages with the long
+/// delay and those that will be recalled.
 #[derive(Clone, Default)]
 struct PendingMessages(Arc<Mutex<PendingState>>);
 
@@ -112,7 +113,8 @@ async fn send_all(rate_per_s: f64, context: Context, pending: PendingMessages) {
         senders.spawn(send(sender, pace.clone(), random, pending.clone()));
     }
     while senders.join_next().await.is_some() {}
-    // Wait for all due messages, so that none is pending when the chaos test checks the backlog.
+    // Wait for the outstanding deliveries. Otherwise a message could become due after the chaos
+    // test has found the backlog empty and stopped the consumers.
     let timeout = Duration::from_millis(DELAY_MS_MAX) + DELIVERY_TIMEOUT;
     let all_delivered = async {
         while !pending.is_empty() {

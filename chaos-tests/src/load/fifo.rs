@@ -1,13 +1,14 @@
 //! The FIFO workload.
 //!
 //! Each message group has one producer, which sends one message at a time and retries it with the
-//! same id until it is acknowledged. Consumers process the messages in order, but sometimes abandon
-//! or return a delivery, or crash with messages in flight.
+//! same id until it is acknowledged. Consumers process the messages in order, but sometimes leave
+//! one unacknowledged, return it for a retry after one second, or crash with messages in flight.
 //!
-//! A poison message blocks its message group for 20 seconds, which must not affect other message
-//! groups in the same queue. The consumer finally acknowledges or dead-letters it.
+//! A poison message is left unacknowledged twice, for an invisible time of 10 seconds each. This
+//! blocks its message group, but must not affect other message groups in the same queue. On the
+//! third attempt, the consumer acknowledges or dead-letters it.
 //!
-//! The `fifo_order` checker verifies the history.
+//! The `fifo_order` checker verifies the order in the recorded sends and deliveries.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -123,7 +124,8 @@ pub(super) async fn produce(
             () = context.stop.cancelled() => return,
             _ = ticks.tick() => (),
         }
-        // No message may follow a send whose outcome is unknown.
+        // Stop after a send whose outcome is unknown, because it could still be stored after the
+        // next message.
         if sender.send(&format!("{topic}-{ordering_key}-{position}"), &kind).await.is_none() {
             return;
         }

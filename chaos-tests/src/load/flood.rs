@@ -1,7 +1,8 @@
-//! The flood workload: sends far above the normal rate during a surge.
+//! The flood workload: sends far above the normal rate during a surge, which is the period in which
+//! the overload fault is active.
 //!
-//! The load is open-loop, so it does not slow down with the server. The messages are not consumed,
-//! but every acknowledged message must be stored.
+//! The load is open-loop, so it does not slow down with the server until `SENDERS` sends are in
+//! flight. The messages are not consumed, but every acknowledged message must be stored.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

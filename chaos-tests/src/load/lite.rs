@@ -1,11 +1,12 @@
-//! The lite topic workload.
+//! The workload for lite topics, which are lightweight ordered subtopics of a parent topic.
 //!
 //! Each lite topic has one sequential producer, and new lite topics appear during the run. The
 //! consumers of one group subscribe to overlapping sets of lite topics. They change their
-//! subscriptions, abandon or return deliveries, and crash and are replaced. Some messages are
-//! poison, as in the FIFO workload.
+//! subscriptions, leave messages unacknowledged or request their redelivery, and crash and are
+//! replaced. Some messages are poison: they fail repeatedly, which blocks their lite topic.
 //!
-//! A consumer sends its subscription only when it changes, so a new leader must already have it.
+//! A consumer sends its subscription only when it changes, which tests that subscriptions survive a
+//! leader change.
 //!
 //! The `lite` and `fifo_order` checkers verify the history. The latter treats a lite topic as a
 //! message group.
@@ -29,7 +30,7 @@ use crate::history::MessageKind;
 
 /// The interval at which new lite topics appear.
 const CREATION_INTERVAL: Duration = Duration::from_secs(4);
-/// Every consumer subscribes to the lite topics whose number is a multiple of this value.
+/// A lite topic is shared by all consumers if its number is a multiple of this value.
 const SHARED_EVERY: usize = 4;
 
 /// The name of both the parent topic and the consumer group.

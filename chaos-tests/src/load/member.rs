@@ -28,7 +28,8 @@ pub(super) struct Delivery {
     properties: SystemProperties,
 }
 
-/// A member of a consumer group. It is one history process, so it runs one operation at a time.
+/// A member of a consumer group. The history records it as one logical process, as in Jepsen, so it
+/// must run one operation at a time.
 #[derive(Clone)]
 pub(super) struct Member {
     pub(super) group: String,
@@ -37,7 +38,8 @@ pub(super) struct Member {
     client: Arc<DirectConsumer>,
     client_type: ClientType,
     process: u32,
-    /// The sequence number in the attempt id of the current receive. Retries reuse it.
+    /// The sequence number in the attempt id of the current receive. A retry reuses the id, so that
+    /// the broker can return the messages of a lost response again.
     attempt: u64,
 }
 
@@ -67,7 +69,8 @@ impl Member {
         })
     }
 
-    /// Returns a new history process that shares this member's client.
+    /// Returns a member that shares this member's client, but is a separate process in the history
+    /// and can therefore run operations concurrently.
     pub(super) fn fork(&self) -> Self {
         Self { process: self.context.recorder.new_process(), attempt: 0, ..self.clone() }
     }
@@ -116,8 +119,8 @@ impl Member {
         deliveries
     }
 
-    /// Repeats the last successful receive with the same attempt id, as if its response had been
-    /// lost.
+    /// Repeats the last receive that returned messages, with the same attempt id, as if its
+    /// response had been lost.
     pub(super) async fn repeat_receive(&mut self, count_max: u32) -> Vec<Delivery> {
         self.attempt -= 1;
         let deliveries = self.receive_once(count_max).await;

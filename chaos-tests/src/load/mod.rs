@@ -93,7 +93,8 @@ pub struct Context {
 }
 
 impl Context {
-    /// Awaits `request` and records it as an operation of `process`; see [`history::record`].
+    /// Awaits `request` and records it in the history as an operation of the logical client
+    /// `process`. `action` builds the invocation from `None`, and the completion from the result.
     async fn record<T, E: Into<RequestError>>(
         &self,
         process: u32,
@@ -170,7 +171,8 @@ pub trait Workload: Send + Sync {
     fn start(&self, context: &Context) -> JoinSet<()>;
 }
 
-/// Schedules operations at a fixed rate. It is open-loop, so it does not slow down with the server.
+/// Schedules operations at a fixed rate. The schedule does not shift when the server is slow, so
+/// callers that have fallen behind continue without waiting until they catch up.
 struct Pacer {
     start: Instant,
     rate_per_s: f64,

@@ -68,8 +68,8 @@ impl Workload for Official {
     fn start(&self, context: &Context) -> JoinSet<()> {
         let (official, context) = (*self, context.clone());
         let mut tasks = JoinSet::new();
-        // Take the tokens before spawning, so that the drill (chaos test) cannot see the workload
-        // as ready or finished too early.
+        // The test treats the workload as still starting, or still sending, while the respective
+        // token exists. Take both before spawning, so that it cannot proceed too early.
         let (starting, sending) = (context.starting.token(), context.sending.token());
         tasks.spawn(async move {
             let mut drivers = Drivers::new(official);
@@ -110,8 +110,8 @@ impl Drivers {
             Client::Java | Client::RemotingJava | Client::RemotingJava4 => {
                 context.endpoints.join(";")
             }
-            // The other clients accept a list too, but the Python client uses all of it as the
-            // HTTP/2 authority (`a:1,b:2`), which the servers reject as invalid.
+            // The remaining clients get one endpoint. Given a list, the Python client would use all
+            // of it as the HTTP/2 authority (`a:1,b:2`), which the servers reject as invalid.
             _ => context.endpoints.first().context("no endpoint")?.clone(),
         };
         for kind in client.consumer_kinds() {

@@ -25,11 +25,11 @@ use super::sender::RETRY_BACKOFF;
 use super::{Context, Queue, Workload};
 use crate::history::{Action, Delivery};
 
-/// The time after which a timed-out request can no longer take effect. Longer than any broker
-/// pause.
+/// The time after which a timed-out commit is assumed to no longer take effect. It is longer than
+/// any fault pauses a broker.
 const PENDING_COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
-/// The probability of committing the offset after a pull. It is lower than the probability of
-/// fetching it, or new commits would hide that a new leader has lost the earlier ones.
+/// The probability of committing the offset after a pull. It is lower than `REFETCH_PROBABILITY`,
+/// so that a commit that a new leader has lost is usually noticed before the next one replaces it.
 const COMMIT_PROBABILITY: f64 = 0.1;
 /// The probability of discarding the offset after a pull and fetching the committed one.
 const REFETCH_PROBABILITY: f64 = 0.2;
@@ -121,7 +121,8 @@ impl Puller {
             };
             let was_all_sent = all_sent.is_cancelled();
             let Some((count, next)) = self.pull(from).await else {
-                // Retention may have deleted the offset, so fetch it again.
+                // The pull may have failed because retention deleted the message at this offset, so
+                // restart from the committed offset.
                 position = None;
                 continue;
             };
@@ -145,7 +146,9 @@ impl Puller {
         let request = async {
             let offset = self.client.get_offset(self.queue_id).await?;
             let min_offset = self.client.min_offset(self.queue_id).await?;
-            // Retention advances a committed offset that falls below the minimum offset.
+            // Retention advances a committed offset that falls below the minimum offset. Record the
+            // minimum, so that the checker accepts such an offset although no consumer committed
+            // it.
             if min_offset > 0 {
                 let (topic, queue_id) = (self.topic.clone(), self.queue_id);
                 let trimmed = Action::Trimmed { topic, queue_id, min_offset };

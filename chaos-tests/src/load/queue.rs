@@ -1,7 +1,7 @@
 //! The basic queue workload: sends unique values at a fixed rate, receives and acknowledges them.
 //!
-//! Some deliveries are abandoned and must be redelivered. Some messages are sent twice with the
-//! same id and must be stored once.
+//! Some deliveries are abandoned (never acknowledged) and must be redelivered. Some messages are
+//! sent twice with the same id and must be stored once.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::{Context, Pacer, Workload};
 
 /// The maximum number of receives in flight.
 pub(super) const RECEIVERS: u64 = 16;
-/// The probability that an acknowledged message is sent again.
+/// The probability that a successful send is repeated with the same message id.
 const RESEND_PROBABILITY: f64 = 0.02;
 
 /// A workload that sends and consumes normal messages.
@@ -30,7 +30,7 @@ pub struct Queue {
     pub senders: usize,
     /// The probability, from 0 to 1, that a first delivery is not acknowledged.
     pub abandon_probability: f64,
-    /// The size to which bodies are padded. A longer value is not truncated.
+    /// The minimum size of a body. The unique value that forms the body is padded to this size.
     pub body_bytes: usize,
 }
 

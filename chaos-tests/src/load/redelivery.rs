@@ -17,16 +17,18 @@ use super::member::{Delivery, Member};
 use super::queue::{RECEIVERS, send_all};
 use super::{Context, Queue, Workload};
 
-/// Below the number of attempts after which a message is dead-lettered.
+/// The delivery attempt from which consumers always acknowledge. It is low enough that no message
+/// is dead-lettered.
 const ATTEMPTS_MAX: u32 = 4;
 /// The delay before a returned message is redelivered.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Longer than the normal invisible duration, so that a lost extension is detected.
+/// The invisible duration of an extended delivery. Other deliveries expire after 10 s.
 const EXTENDED_INVISIBLE_DURATION: Duration = Duration::from_secs(20);
-/// The delay before an extended delivery is acknowledged.
+/// The delay before an extended delivery is acknowledged. If the broker loses the extension, it
+/// redelivers the message before then, which the checker detects.
 const EXTENDED_ACK_DELAY: Duration = Duration::from_secs(12);
-/// The delay before acknowledging with an expired receipt handle. By then the message was
-/// redelivered to another consumer, where it may still be in flight.
+/// The delay before acknowledging with an expired receipt handle. By then the message has usually
+/// been redelivered, and that delivery may still be unacknowledged.
 const EXPIRED_ACK_DELAY: Duration = Duration::from_secs(13);
 
 /// A workload whose consumers abandon, return and extend deliveries.
@@ -96,8 +98,8 @@ impl Consumer {
         }
     }
 
-    /// Acknowledges after `delay` from a separate history process, so that the next receive does
-    /// not wait.
+    /// Acknowledges after `delay` in the background. The recorded history allows each client only
+    /// one operation at a time, so the task records its acknowledgement as a new client.
     fn ack_later(&mut self, delivery: Delivery, delay: Duration) {
         let member = self.member.fork();
         self.delayed_acks.spawn(async move {

@@ -1,11 +1,11 @@
 //! The idempotent send workload: deliberately resends messages with the same id.
 //!
-//! A duplicate is sent right after the acknowledgement, seconds later under another leader,
-//! concurrently by another client, or after cancelling the first attempt. Each message must be
-//! stored once, and every duplicate must return the position of the original.
+//! A duplicate is sent right after the acknowledgement, seconds later (possibly under another
+//! leader), concurrently by another client, or after cancelling the first attempt. Each message
+//! must be stored once, and every duplicate must return the queue and offset of the original.
 //!
-//! The general checkers cover this: `duplicate` verifies that a value is stored at one position,
-//! and `one_value` that every producer received that position.
+//! The checkers that run on every recorded history cover this: `duplicate` verifies that a message
+//! is stored at one position, and `one_value` that every producer received that position.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,14 +22,14 @@ use super::{Context, Pacer, Queue, Workload};
 
 /// The number of clients that send the same message concurrently.
 const CONCURRENT_DUPLICATES: usize = 3;
-/// The number of acknowledged messages that a sender keeps for resending: several seconds' worth.
+/// The number of acknowledged messages that a sender keeps for resending: about 16 seconds' worth.
 const RESEND_WINDOW: usize = 40;
 /// The maximum delay before a send is cancelled, roughly the latency of a send.
 const CANCEL_AFTER_MS_MAX: u64 = 20;
 
 /// The name of both the topic and the consumer group.
 const TOPIC: &str = "chaos-retried";
-/// The number of distinct messages per second. Each is sent about twice.
+/// The number of distinct messages per second. Each is sent about three times.
 const RATE_PER_S: f64 = 60.0;
 /// The maximum number of distinct messages in flight.
 const SENDERS: u64 = 24;
@@ -107,7 +107,8 @@ impl Sender {
         let timeout = Duration::from_millis(self.random.random_range(0..CANCEL_AFTER_MS_MAX));
         let first_attempt = tokio::time::timeout(timeout, self.send(0, message)).await;
         if first_attempt.is_err() {
-            // The cancelled operation stays open in the history, so continue as a new process.
+            // The cancelled send never completes in the recorded history. A logical process may
+            // have only one operation in progress, so continue under a new process ID.
             self.producers[0].process = self.producers[0].context.recorder.new_process();
         }
         self.send(1, message).await

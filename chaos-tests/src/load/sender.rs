@@ -1,4 +1,5 @@
-//! Producers that send one request at a time and record each request in the history.
+//! Producers that send one request at a time and record each request in the history, the log of
+//! operations that is checked after the test. As in Jepsen, each sequence of requests is a process.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -41,7 +42,7 @@ impl Sender {
         Some((Self { client, topic, context: context.clone(), process }, checks))
     }
 
-    /// Returns a new history process that shares this sender's client.
+    /// Returns a sender that shares this one's client but records as a new process.
     pub(super) fn fork(&self) -> Self {
         Self { process: self.context.recorder.new_process(), ..self.clone() }
     }
@@ -55,7 +56,8 @@ impl Sender {
     ) -> Option<(String, SendResultEntry)> {
         let mut message = OutgoingMessage::new(value.to_owned());
         let id = message.id.to_string();
-        // Delayed and half messages are enqueued later, so their responses have no queue offset.
+        // Record the queue offset only for ordered messages. Delayed and half messages are enqueued
+        // later, so their responses have none.
         let has_offset = matches!(kind, MessageKind::Fifo { .. } | MessageKind::Lite { .. });
         let mut stopped_at = None;
         loop {
@@ -130,12 +132,13 @@ impl LibrarySender {
         Some(Self { producer: Arc::new(producer), topic, context: context.clone(), process })
     }
 
-    /// Returns a new history process that shares this producer's client.
+    /// Returns a sender that shares this one's producer but records as a new process.
     pub(super) fn fork(&self) -> Self {
         Self { process: self.context.recorder.new_process(), ..self.clone() }
     }
 
-    /// Sends and records a message. Its value in the history is the body without trailing padding.
+    /// Sends and records a message. The history identifies it by its body without trailing
+    /// whitespace.
     pub(super) async fn send(&self, message: &OutgoingMessage) -> Result<(), RequestError> {
         let body = String::from_utf8_lossy(&message.body);
         let action = |result: Option<&Result<SendReceipt, RequestError>>| {

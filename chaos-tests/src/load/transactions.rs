@@ -2,7 +2,8 @@
 //!
 //! Half messages are committed, rolled back, resolved on the broker's transaction check, or never
 //! resolved. Producers also repeat and contradict decisions, which must not change the outcome.
-//! Each value ends with its planned outcome, so that any producer can respond to a check.
+//! Each message body (its value) ends with the planned outcome, so that any producer can respond to
+//! a check.
 //!
 //! The `transactions` checker verifies the history.
 
@@ -26,8 +27,8 @@ use crate::history::{Action, Delivery, MessageKind};
 
 /// The maximum number of attempts to end a transaction.
 const END_ATTEMPTS: u32 = 4;
-/// The timeout for all transactions to be resolved after sending stops. Longer than the broker's
-/// full series of checks.
+/// The timeout for all transactions to be resolved after sending stops. It exceeds the time after
+/// which the broker gives up on a transaction whose checks go unanswered.
 const RESOLUTION_TIMEOUT: Duration = Duration::from_secs(45);
 const RESOLUTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before the first transaction check, which some messages request.
@@ -178,7 +179,8 @@ async fn send(sender: Sender, mut random: ChaCha8Rng, pace: Arc<Pacer>) {
     while let Some(number) = pace.tick(&sender.context.stop).await {
         let plan = Plan::from_number(number);
         let value = format!("{}-{number}-{}", sender.topic, plan.as_str());
-        // A transaction that is resolved immediately should be checked only if that request fails.
+        // Only transactions that wait for a check request a custom check delay. Zero selects the
+        // broker's default.
         let recovery_ms =
             if plan.immediate_decision().is_none() && number % 2 == 0 { RECOVERY_MS } else { 0 };
         let sent = sender.send(&value, &MessageKind::Half { recovery_ms }).await;
@@ -215,7 +217,7 @@ async fn respond_to_checks(sender: Sender, mut checks: mpsc::Receiver<Transactio
 }
 
 impl Sender {
-    /// Ends a transaction, retrying up to `END_ATTEMPTS` times until a broker accepts or rejects
+    /// Ends a transaction, making up to `END_ATTEMPTS` attempts until a broker accepts or rejects
     /// the request.
     async fn end(&self, value: &str, transaction: &Transaction, commit: bool, checked: bool) {
         for _ in 0..END_ATTEMPTS {

@@ -12,7 +12,8 @@ use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use tokio::sync::watch;
 
-/// The initial delay of lost data, which is Linux's minimum TCP retransmission timeout.
+/// The delay before the first retransmission of a lost chunk. It equals Linux's minimum TCP
+/// retransmission timeout.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum number of retransmissions of one chunk. Each one doubles the timeout.
 const RETRANSMITS_MAX: u32 = 6;

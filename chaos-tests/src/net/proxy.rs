@@ -1,7 +1,8 @@
-//! TCP proxies on the loopback interface that apply the faults of a link to its traffic.
+//! TCP proxies on the loopback interface that inject network faults. Faults are set per link, which
+//! is one direction of the traffic between two hosts.
 //!
-//! Hosts advertise their addresses to each other, so all peers must share one proxy address per
-//! port. The proxy identifies the source host by the process that opened the connection.
+//! A host advertises the same address to all its peers, so they all connect through the same proxy
+//! port. The proxy therefore identifies the source host by the process that opened the connection.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdTcpListener};
@@ -75,7 +76,8 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Blocking is not allowed in async tests. The sockets close shortly afterwards.
+            // A normal drop of a runtime blocks, which panics in an async test. The sockets close
+            // shortly after this call.
             runtime.shutdown_background();
         }
     }
@@ -113,8 +115,8 @@ impl HostProxy {
         let (proxy, target) = (self.clone(), SocketAddr::from((address, port)));
         self.runtime.spawn(async move {
             loop {
-                // An accept error affects only one connection, or means that too many files are
-                // open.
+                // Keep listening after an error: it affects only one connection, or means that too
+                // many files are open at the moment.
                 match listener.accept().await {
                     Ok((stream, _)) => drop(tokio::spawn(proxy.clone().serve(stream, target))),
                     Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,

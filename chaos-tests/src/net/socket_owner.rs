@@ -1,5 +1,5 @@
-//! Identifies the source host of a connection by the process that owns its socket. All hosts
-//! connect from the same address, so the address cannot identify them.
+//! Identifies the source host of a connection by the process that owns its socket. The hosts of a
+//! test cluster are processes on one machine, so they all connect from the same IP address.
 //!
 //! `sock_diag(7)` maps an address pair to a socket inode, and `/proc/<pid>/fd` maps the inode to a
 //! process. Neither requires root for processes of the same user.

@@ -39,7 +39,7 @@ pub struct Run {
     pub verdict: Verdict,
     /// The injected faults.
     pub faults: Vec<FaultSummary>,
-    /// The finding of each checker.
+    /// The result of each checker, which verifies one guarantee against the recorded history.
     pub findings: Vec<Finding>,
     /// The command line that repeats this run.
     pub command: String,
@@ -62,7 +62,8 @@ pub struct FaultSummary {
     pub bit: bool,
     /// The evidence that the fault did or did not have an effect.
     pub evidence: String,
-    /// The longest gap between acknowledged sends from this fault to the next, in milliseconds.
+    /// The longest time without an acknowledged send, in milliseconds, from the last
+    /// acknowledgement before this fault until the next fault or the end of the workload.
     pub write_gap_ms: u64,
 }
 

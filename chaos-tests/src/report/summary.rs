@@ -6,7 +6,7 @@ use super::Run;
 use crate::check::{Finding, Violation};
 use crate::history::Event;
 
-/// The maximum number of violations shown per finding.
+/// The maximum number of violations shown per checker.
 const VIOLATIONS_SHOWN: usize = 5;
 
 /// Returns the contents of `summary.md`, escaped so that they can be embedded in HTML.

@@ -30,6 +30,8 @@ impl Kind {
         }
     }
 
+    /// Returns the JVM heap options. Apache's start scripts request 8 GiB per broker, which is too
+    /// much when one machine runs all servers.
     fn heap(self) -> [&'static str; 2] {
         match self {
             Self::NameServer => ["-Xms128m", "-Xmx256m"],
@@ -46,8 +48,7 @@ impl Kind {
     }
 }
 
-/// The JVM options of every server, except for the heap size. Apache's start scripts request 8 GiB
-/// of heap per broker, which is too much when one machine runs all servers.
+/// The JVM options of every server, except for the heap size.
 const JAVA_OPTIONS: [&str; 5] = [
     "-XX:+UseSerialGC",
     "-XX:MaxDirectMemorySize=1g",
@@ -89,8 +90,8 @@ impl Servers {
         self.start(kind, name, directory)
     }
 
-    /// Starts a server whose configuration file already exists. Its data goes to
-    /// `<directory>/<name>`, and its output to files in `directory`.
+    /// Starts a server whose configuration file already exists. Its home directory is
+    /// `<directory>/<name>/home`, and its output goes to files in `directory`.
     pub fn start(&self, kind: Kind, name: &str, directory: &Path) -> anyhow::Result<Process> {
         let home = directory.join(name).join("home");
         std::fs::create_dir_all(&home)?;

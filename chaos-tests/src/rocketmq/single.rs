@@ -1,4 +1,4 @@
-//! Runs a single Apache RocketMQ broker without replicas or tuning.
+//! Runs a single Apache RocketMQ broker without replicas and with mostly default settings.
 
 use std::path::Path;
 

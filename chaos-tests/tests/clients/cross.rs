@@ -57,7 +57,7 @@ pub async fn messages_cross_protocols(ctx: &TestContext<'_>) -> anyhow::Result<(
     );
     ensure!(received["properties"] == json!({ "size": "7" }), "{}", received["properties"]);
     ensure!(received["attempt"] == 1, "attempt {}", received["attempt"]);
-    // The born, store and receive times are in this order, and none precedes the start of the send.
+    // Neither interval is negative, and their sum is at most the time since the send began.
     let steps_us =
         ["born_to_stored_us", "stored_to_received_us"].map(|step| received[step].as_u64());
     let age_us: Option<u64> = steps_us.into_iter().sum();

@@ -13,8 +13,8 @@ use tokio::sync::Mutex;
 use crate::reject::ensure_rejected;
 use crate::{TestContext, merged_events, receive};
 
-/// The invisible duration of a receive: the 10 s that brokers must accept, plus time for a busy
-/// machine to acknowledge.
+/// The invisible duration of a receive: the broker's minimum of 10 s, plus time for a busy machine
+/// to acknowledge.
 const INVISIBLE_DURATION: Duration = Duration::from_secs(15);
 const SHORT_INVISIBLE_DURATION: Duration = Duration::from_secs(10);
 
@@ -62,7 +62,8 @@ pub async fn failed_messages_are_retried_then_dead_lettered(
 ) -> anyhow::Result<()> {
     let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
-    // Remoting consumers configure their retry count on the client.
+    // Remoting consumers take their retry count from the client option `retries_max` below, not
+    // from the group's settings.
     let mut backoff_ms = vec![0];
     if !ctx.client.is_remoting() {
         backoff_ms = vec![1_000, 2_000];
@@ -110,7 +111,8 @@ pub async fn unacked_messages_are_redelivered_then_dead_lettered(
     ctx.send_each(&topic, &sent).await?;
     let started = Instant::now();
     let mut first = receive(driver, &consumer, COUNT, INVISIBLE_DURATION).await?;
-    // Leave the last message unacknowledged, so that any wrong redelivery would arrive before it.
+    // Leave only the last message unacknowledged. Its invisible duration ends last, so a wrong
+    // redelivery of an acknowledged message would arrive before it.
     let unacked = first.pop().context("no message was received")?;
     for message in &first {
         driver.request("ack", &consumer, json!({ "handle": message["handle"] })).await?;
@@ -145,7 +147,7 @@ pub async fn the_invisible_time_can_be_changed(ctx: &TestContext<'_>) -> anyhow:
     ensure!(new != old, "the receipt handle did not change");
     // The change is idempotent, so a client can retry it after a lost response.
     ensure!(change(&old).await? == new, "a retried change returned a different handle");
-    // The Go client ignores the response to an acknowledgement.
+    // The Go client ignores the response to an acknowledgement, so it cannot report a rejection.
     if ctx.client != Client::Go {
         let stale = driver.request("ack", &consumer, json!({ "handle": old })).await;
         ensure_rejected(stale, Code::InvalidReceiptHandle, &[])?;
@@ -206,8 +208,8 @@ pub async fn bulk_messages_are_delivered_exactly_once(ctx: &TestContext<'_>) -> 
     // Send the first message alone: the Go remoting client can fail sends that start while it
     // caches its first route.
     driver.send(&producer, &topic, &["first"], json!({})).await?;
-    // Remoting clients retry only synchronous sends when a busy broker rejects them. Their drivers
-    // (wrapper processes) use one thread per send.
+    // Remoting clients retry only synchronous sends when a busy broker rejects them. These sends
+    // still run concurrently, because the process that wraps the client uses one thread for each.
     let send_mode = if ctx.client.is_remoting() { "sync" } else { "async" };
     let begin = Instant::now();
     let sends = futures::stream::iter(1..COUNT).map(async |number| {
@@ -245,7 +247,8 @@ pub async fn higher_priorities_are_delivered_first(ctx: &TestContext<'_>) -> any
     }
     driver.consumer(&consumer, &ctx.name("group"), &topic, json!({ "kind": "simple" })).await?;
     while driver.events(&consumer).len() < COUNT {
-        // Receive fewer messages per batch than there are of each priority.
+        // Each batch is smaller than the 4 messages of one priority, so the order must also hold
+        // across batches.
         driver.receive_and_ack(&consumer, 3).await?;
     }
     let events = driver.events(&consumer);

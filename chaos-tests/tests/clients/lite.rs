@@ -19,7 +19,8 @@ use crate::{TestContext, merged_events};
 
 const SCOPE: OrderingScope = OrderingScope::LiteTopic;
 const NAME_LENGTH_MAX: usize = 64;
-/// A wait that covers one full subscription sync, which clients send every 30 s.
+/// A wait that covers one subscription sync, in which a client sends its full list of lite topics.
+/// Clients sync every 30 s.
 const SYNC_WAIT: Duration = Duration::from_secs(33);
 const SUSPENDED_MS: u64 = 5_000;
 
@@ -121,8 +122,9 @@ pub async fn dead_lettering_unblocks_a_lite_topic(ctx: &TestContext<'_>) -> anyh
     check_dead_lettering_unblocks_the_scope(ctx, SCOPE).await
 }
 
-/// Checks that a suspended lite topic does not block others, and that suspending does not count as
-/// an attempt.
+/// Checks that a lite topic that the listener has suspended (paused for a given time, after which
+/// the message is redelivered) does not block others, and that suspending does not count as a
+/// delivery attempt.
 pub async fn suspended_lite_topic_does_not_block_others(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
@@ -172,7 +174,8 @@ pub async fn lite_topics_have_quotas(ctx: &TestContext<'_>) -> anyhow::Result<()
     SCOPE.send(ctx, &small, &["r-1", "g-1"]).await
 }
 
-/// Checks that the latest subscriber takes over an exclusive lite topic.
+/// Checks that in an exclusive group, where a lite topic has only one subscriber at a time, the
+/// latest subscriber takes it over.
 pub async fn latest_subscriber_owns_an_exclusive_lite_topic(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
@@ -180,8 +183,8 @@ pub async fn latest_subscriber_owns_an_exclusive_lite_topic(
     let (driver, (topic, group)) = (ctx.driver, SCOPE.prepare(ctx, exclusive).await?);
     let one = ctx.lite_consumer("one", &group, &topic).await?;
     let two = ctx.lite_consumer("two", &group, &topic).await?;
-    // Use one-character names, because the Python client cannot take a longer name over from
-    // another member.
+    // Use one-character names, because the Python client subscribes to each character of a name
+    // separately.
     for lite_topic in ["r", "g"] {
         subscribe(ctx, &one, lite_topic).await?;
     }
@@ -215,7 +218,8 @@ pub async fn invalid_lite_topic_names_are_rejected(ctx: &TestContext<'_>) -> any
     let consumer = ctx.lite_consumer("consumer", &group, &topic).await?;
     subscribe(ctx, &consumer, &longest).await?;
     driver.wait_for_events(&consumer, 1).await?;
-    // Error fragments from the clients that validate names locally.
+    // Some clients validate names locally and return no status code. Their error text must contain
+    // one of these fragments.
     let fragments = ["liteTopic", "lite_topic"];
     let too_long = format!("{longest}x");
     for name in [too_long.as_str(), " "] {

@@ -47,8 +47,8 @@ const BROKER_OPTIONS: [&str; 3] = [
 
 /// The default number of concurrent scenarios. Most scenarios spend most of their time waiting.
 const CONCURRENT_SCENARIOS: usize = 8;
-/// The time after which a scenario counts as hung. The longest one takes a minute, plus the time
-/// that it waits for others.
+/// The time after which a scenario counts as hung. The longest one takes a minute, but a scenario
+/// that runs for one client at a time also waits for the runs of the other clients.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.
@@ -174,7 +174,7 @@ fn main() -> anyhow::Result<()> {
         lite::suspended_lite_topic_does_not_block_others,
         lite::lite_topics_have_quotas,
         lite::invalid_lite_topic_names_are_rejected,
-        // See `MEASURED`.
+        // The remaining entries measure delays, and are ignored by default.
         failover::fifo_sends_survive_a_leader_kill,
     ];
     let common_scenarios = scenarios![all =>
@@ -203,7 +203,7 @@ fn main() -> anyhow::Result<()> {
         tools::mqadmin_manages_topics_and_groups,
         cross::messages_cross_protocols,
         cross::group_rejects_members_of_a_second_protocol,
-        // See `MEASURED`.
+        // The remaining entries measure delays, and are ignored by default.
         members::queues_are_rebalanced_within_a_second,
         failover::sends_and_consumers_survive_leader_kills,
         failover::dead_followers_queues_recover_after_a_route_refresh,
@@ -308,8 +308,8 @@ impl Fixture {
 /// Starts a driver process for `client`, which must already be built.
 fn start_driver(client: Client, cluster: &Cluster, directory: &Path) -> anyhow::Result<Driver> {
     let endpoint = match client {
-        // The Rust client closes its connection to any broker other than its endpoint after each
-        // request, so such a broker could not send it transaction checks.
+        // The Rust client keeps a connection open only to its endpoint, and a broker needs an open
+        // connection to send it transaction checks. Its endpoint must therefore be a broker.
         Client::Rust => cluster.client_addresses().swap_remove(0),
         _ => cluster.endpoint(),
     };
@@ -435,7 +435,8 @@ impl TestContext<'_> {
         if self.client.is_remoting() {
             return Ok(());
         }
-        // Clients do not expose the origin of a dead letter, so read it from the broker.
+        // Clients do not expose the original topic and message ID of a dead letter, so read them
+        // from the broker.
         let stored = self.cluster.messages(&dead_letter_topic).await?;
         let origins: Vec<_> = stored
             .into_iter()
@@ -449,7 +450,8 @@ impl TestContext<'_> {
     }
 }
 
-/// Returns the events of several clients of one driver in chronological order.
+/// Returns the events of several producers or consumers of one driver, given by their IDs in
+/// `clients`, in chronological order.
 fn merged_events(driver: &Driver, clients: &[&str]) -> Vec<Value> {
     let mut events: Vec<Value> = clients.iter().flat_map(|id| driver.events(id)).collect();
     events.sort_by_key(|event| event["order"].as_u64());

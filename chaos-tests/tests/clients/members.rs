@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::TestContext;
 
-/// Clients that get no notification rebalance every 20 s. Queues that move within half of that
-/// show that the broker sent one.
+/// Clients rebalance every 20 s unless the broker notifies them of a membership change. Queues that
+/// consistently move within half of that time show that it does.
 const REBALANCE_TIMEOUT_MS: u64 = 10_000;
 /// The time for both members to settle on their assigned queues.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -34,14 +34,16 @@ async fn ms_until_first_message(
     .await
 }
 
-/// Measures the rebalance time when a member joins, stops and is killed.
+/// Measures the rebalance time when a member joins, stops and is killed. It reports the times, and
+/// fails only if one reaches `REBALANCE_TIMEOUT_MS`.
 pub async fn queues_are_rebalanced_within_a_second(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
     let (producer, survivor) = (ctx.name("producer"), ctx.name("stays"));
     driver.consumer(&survivor, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     let another = ctx.another_driver("another")?;
-    // Warm up the second process, so that class loading is not measured.
+    // `another` is a second client process. Warm it up, so that startup costs such as Java class
+    // loading are not measured.
     let warm = ctx.name("warm");
     another.consumer(&warm, &format!("{warm}-group"), &topic, json!({})).await?;
     let sending = async {

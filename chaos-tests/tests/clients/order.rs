@@ -1,5 +1,5 @@
-//! Ordering scenarios. Messages are ordered within a message group, within a lite topic or, for
-//! remoting clients, within a queue.
+//! Ordering scenarios. Messages are ordered within a message group, within a lite topic (a named
+//! queue in a parent topic) or, for remoting clients, within a queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -212,8 +212,8 @@ pub async fn check_dead_lettering_unblocks_the_scope(
     }
     let consumer = scope.consumer(ctx, &topic, &group, &["red", "green"], failing).await?;
     if !send_red_first {
-        // Send the failing message alone, because some clients block all messages that arrived with
-        // it.
+        // Send the failing message alone, because while some clients retry a message, they hold
+        // back all other messages of the same receive response.
         scope.send(ctx, &topic, &["red-0"]).await?;
     }
     driver.wait_for_events(&consumer, 1).await?;
@@ -268,8 +268,8 @@ pub async fn orderly_consumers_keep_queue_order(ctx: &TestContext<'_>) -> anyhow
     ensure_order_of_queues(&events)
 }
 
-/// Checks that no queue rewinds or skips an offset, across all consumers. Two consumers that read
-/// one queue concurrently would repeat each other's offsets.
+/// Checks that, across all consumers, each delivery from a queue repeats the previous offset (a
+/// retry) or has the next one, and that two consumers do not read one queue concurrently.
 pub fn ensure_order_of_queues(events: &[Value]) -> anyhow::Result<()> {
     let mut by_queue: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
     for event in events {

@@ -114,7 +114,7 @@ pub async fn message_fields_arrive_unchanged(ctx: &TestContext<'_>) -> anyhow::R
 }
 
 /// Returns the due time of a delay, as Unix time in milliseconds, and the send options that request
-/// it. Some clients support only whole seconds.
+/// it. An absolute due time is rounded up to a whole second, because some clients require that.
 fn delay_options(ctx: &TestContext<'_>, seconds: u64) -> (u64, Value) {
     // The first two delay levels are 1 s and 5 s.
     if ctx.client.is_remoting() && [1, 5].contains(&seconds) {
@@ -209,7 +209,8 @@ pub async fn transactions_commit_or_roll_back_as_requested(
     }
     let events = driver.wait_for_events(&consumer, 3).await?;
     ensure!(sorted_bodies(&events) == ["at once", "when asked", "when asked again"], "{events:?}");
-    // Any check of the first two transactions would have arrived before the last check.
+    // The last three transactions need four checks. The first two were sent earlier, so a wrong
+    // check of either would have arrived by the time of the fourth check.
     let checks = driver.wait_for_events(&producer, 4).await?;
     let check_count = |body: &str| checks.iter().filter(|event| event["body"] == body).count();
     ensure!(
@@ -244,7 +245,7 @@ pub async fn send_produces_a_message_trace(ctx: &TestContext<'_>) -> anyhow::Res
         // Send in every round, because the client drops a trace that it cannot send in time.
         let response = driver.send(&producer, &topic, &["traced"], json!({})).await?;
         sent.push(response["message_id"].as_str().context("no message id")?.to_owned());
-        // Tools find a trace by its keys.
+        // The keys of a trace message include the IDs of the messages that it traces.
         let traces = ctx.cluster.messages(names::TRACE_TOPIC).await?;
         let mut keys =
             traces.into_iter().filter_map(|item| item.system_properties).flat_map(|item| item.keys);
@@ -261,7 +262,8 @@ pub async fn send_produces_a_message_trace(ctx: &TestContext<'_>) -> anyhow::Res
 pub async fn messages_are_sent_and_received_over_tls(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
-    // The first handshake loads many classes, which counts against the request timeout.
+    // The Java client loads many classes during its first handshake, which counts against the
+    // request timeout.
     let tls = json!({ "tls": true, "timeout_ms": 30_000 });
     driver.producer(&producer, &topic, tls.clone()).await?;
     // The body exceeds one TLS record, even when it is compressed.

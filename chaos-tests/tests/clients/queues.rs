@@ -48,7 +48,8 @@ pub async fn lite_pull_consumer_polls_and_commits(ctx: &TestContext<'_>) -> anyh
     Ok(())
 }
 
-/// Checks that consumers can read manually assigned queues, and seek back in them.
+/// Checks that consumers can read manually assigned queues, and that an `assign` consumer can seek
+/// back in them.
 pub async fn consumers_read_manually_assigned_queues(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(4).await?);
     let sent = ["a", "b", "c", "d", "e"];
@@ -95,7 +96,8 @@ pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Res
     }
     let sent: Vec<String> = (0..COUNT).map(|number| format!("{number:02}")).collect();
     ctx.send_each(&topic, &sent).await?;
-    // One message fails, possibly once at each consumer.
+    // Each consumer fails message 07 the first time that it receives it, so 07 is redelivered once
+    // or twice.
     let redeliveries =
         |events: &[Value]| events.iter().filter(|event| event["attempt"] != 1).count();
     let events = eventually("all messages", EVENT_TIMEOUT, async || {
@@ -109,8 +111,8 @@ pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Res
     .await?;
     let retried = events.iter().filter(|event| event["attempt"] != 1);
     ensure!(retried.clone().all(|event| event["body"] == "07"), "{events:?}");
-    // A client first polls one second after it starts, so the other one may have received all
-    // earlier messages.
+    // A client first polls one second after it starts, so the first consumer may have received all
+    // messages so far. Send more until both have received one.
     eventually("a message for each consumer", EVENT_TIMEOUT, async || {
         driver.send(&ctx.name("producer"), &topic, &["more"], json!({})).await?;
         ensure!(
@@ -130,7 +132,8 @@ pub async fn new_group_starts_at_the_requested_position(
     let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
     let (producer, first, last) = (ctx.name("producer"), ctx.name("first"), ctx.name("last"));
     let timed = ctx.name("timed");
-    // Create the groups after the topic, because a group reads a newer topic from the start.
+    // Create the groups after the topic, because a group that is older than a topic reads it from
+    // the first offset.
     let groups = [&first, &last, &timed].map(|consumer| format!("{consumer}-group"));
     ctx.cluster.create_topics_and_groups(&[], &groups).await?;
     driver.producer(&producer, &topic, json!({})).await?;
@@ -140,7 +143,8 @@ pub async fn new_group_starts_at_the_requested_position(
         driver.consumer(consumer, &format!("{consumer}-group"), &topic, start).await?;
     }
     driver.wait_for_events(&first, 1).await?;
-    // The `LAST` consumer skips everything that is sent before it has queried the end offsets.
+    // The `LAST` consumer skips everything that is sent before it has queried the end offsets, so
+    // send until a message arrives.
     let events = eventually("a new message", EVENT_TIMEOUT, async || {
         driver.send(&producer, &topic, &["young"], json!({})).await?;
         let events = driver.events(&last);

@@ -57,7 +57,7 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
     ensure!(found.contains(&key), "{found}");
     let offset_id = sent["offset_id"].as_str().context("no offset id")?;
     let mut by_id = vec!["queryMsgById", "-i", offset_id];
-    // Version 5 needs the topic, and version 4 has no such option.
+    // The `mqadmin` of RocketMQ 5 needs the topic, and that of RocketMQ 4 has no such option.
     if ctx.client == Client::RemotingJava {
         by_id.extend(["-t", topic.as_str()]);
     }
@@ -168,7 +168,8 @@ async fn mqadmin_shows_settings(
     Ok(())
 }
 
-/// Sends one more message, which the group skips while it has no members.
+/// Sends one more message while the group has no members, and checks that `skipAccumulatedMessage`
+/// moves the group's offsets past it.
 async fn mqadmin_moves_offsets(
     ctx: &TestContext<'_>,
     topic: &str,

@@ -13,7 +13,8 @@ const FORMAT: u32 = 1;
 /// Placeholder for the checksum while it is computed.
 const NO_MD5: &str = "00000000000000000000000000000000";
 
-/// One backup: a snapshot of a broker group, and log entries that extend to the end of the backup.
+/// One backup: a snapshot of a broker group, and a range of its log that ends at or after the
+/// snapshot's last entry.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Manifest {
     pub format: u32,
@@ -52,7 +53,7 @@ pub struct LogPart {
     pub first_index: u64,
     pub last_index: u64,
     pub last_term: u64,
-    /// The leader's time of the part's last command, as Unix time in milliseconds.
+    /// The timestamp that the leader gave to the part's last command, as Unix time in milliseconds.
     pub last_written_ms: u64,
 }
 
@@ -93,8 +94,8 @@ impl Manifest {
         self.snapshot_id.rsplit('-').next()?.parse().ok()
     }
 
-    /// Describes the entries missing between the snapshot and the log, if any. A node deletes them
-    /// if a backup stalls for too long.
+    /// Describes the entries missing between the snapshot and the log, if any. The source node may
+    /// delete those entries if the backup stalls for too long before it reads them.
     pub fn gap(&self) -> Option<String> {
         let (needed, first) = (self.snapshot_index()? + 1, self.log.first()?.first_index);
         (first > needed).then(|| {
@@ -106,8 +107,8 @@ impl Manifest {
     ///
     /// # Errors
     /// Fails if the manifest cannot be written, a file of the backup is missing, or the log and the
-    /// snapshot do not connect. The log can end before the snapshot if the source address led to
-    /// different nodes.
+    /// snapshot do not connect. The log can end before the snapshot if they were read from
+    /// different nodes, for example through a load balancer.
     pub async fn write(&self, store: &BackupStore) -> Result<(), Failure> {
         if let Some(text) = self.gap() {
             return Err(aborted(text));
@@ -222,7 +223,7 @@ pub async fn list_for_restore(
     Ok(all)
 }
 
-/// Returns the leader's time of an entry, or `None` for an entry without commands.
+/// Returns the timestamp that the leader gave to an entry, or `None` for an entry without commands.
 pub fn written_ms(frame: &Frame) -> Option<u64> {
     if frame.kind != FrameKind::Normal {
         return None;

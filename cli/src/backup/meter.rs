@@ -8,7 +8,7 @@ use crate::output;
 use crate::output::OutputArgs;
 use crate::progress::Progress;
 
-/// The maximum backlog, in time, that a throttled copy may make up for by exceeding its rate limit.
+/// After a pause, a copy may exceed its rate limit to make up for at most this much lost time.
 const MAX_CATCH_UP: Duration = Duration::from_secs(1);
 /// The interval at which the rate of a long transfer is refreshed.
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +63,8 @@ impl TransferMeter {
         loop {
             let done = tokio::time::timeout(RATE_INTERVAL, &mut transfer).await;
             let moved = store.moved_bytes() - before;
-            // Deduplicated content is not transferred, so it must not affect the rate.
+            // Content that the store already has is not uploaded again. Keep the previous rate in
+            // that case, instead of showing 0.
             if moved > 0 {
                 self.rate = (moved as f64 / started_at.elapsed().as_secs_f64()) as u64;
             }

@@ -23,7 +23,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of ranges in text output. JSON output lists all of them.
 const RANGES_SHOWN_MAX: usize = 10;
 
-/// Merges the sources of `recovery`, which hold about `total_bytes`, into `target`.
+/// Builds the new broker group in `target` and shows a progress bar. `total_bytes` is the estimated
+/// size of the backup or node data that `recovery` reads.
 pub async fn run(
     recovery: Recovery,
     target: &Target,
@@ -44,8 +45,8 @@ pub async fn run(
     }
 }
 
-/// Runs `work` until it completes, or until SIGTERM or Ctrl-C. A signal drops the future, so that
-/// it can delete its temporary files.
+/// Runs `work` until it completes, or until SIGTERM or Ctrl-C. A signal drops `work`, so that its
+/// destructors delete its temporary files.
 pub async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
@@ -64,12 +65,12 @@ impl ScratchDir {
     pub fn new(parent: Option<PathBuf>) -> Result<Self, Failure> {
         let name = format!("raftmq-verify-{}", std::process::id());
         let directory = parent.unwrap_or_else(std::env::temp_dir).join(name);
-        // Other users can read the temporary directory, and the state includes secret keys.
+        // Other users can read the parent directory, and the recovered data includes secret keys.
         DirBuilder::new().mode(0o700).create(&directory).map_err(|error| {
             let failure =
                 Failure::failed(format!("failed to create {}: {error}", directory.display()));
             match error.kind() {
-                // Process ids are reused across containers.
+                // An earlier command had the same process id, which is common in containers.
                 ErrorKind::AlreadyExists => {
                     failure.hint("a killed command left this directory behind; delete it")
                 }
@@ -115,7 +116,7 @@ pub fn entries_text(ranges: &[EntriesView]) -> String {
     shown.chain(more).collect::<Vec<_>>().join(", ")
 }
 
-/// Lost messages of one queue.
+/// Lost messages of one queue that have consecutive offsets or no offset.
 #[derive(Serialize)]
 pub struct LossView {
     topic: String,
@@ -146,11 +147,12 @@ pub fn losses_table(losses: &[LossView]) -> Table<'_, LossView> {
         .column(">LOST MESSAGES", |loss| loss.count)
 }
 
-/// The data that is missing from every source of a recovery.
+/// The data of which a recovery found no intact copy.
 #[derive(Default, Serialize)]
 pub struct MissingView {
     missing_entries: Vec<EntriesView>,
-    /// Missing entries that no surviving state store had applied, so their content is unknown.
+    /// Missing entries that no surviving copy of the state machine had applied, so that it is
+    /// unknown which messages they held.
     unknown_entries: Vec<EntriesView>,
     lost_messages: Vec<LossView>,
 }

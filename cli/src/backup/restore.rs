@@ -1,10 +1,11 @@
 //! Rebuilds a data directory from a backup, to restore or to verify the backup.
 //!
-//! A restore to a time between two backups combines the earlier backup's snapshot with the later
+//! A backup consists of a snapshot and of log parts, which are files of consecutive log entries. A
+//! restore to a time between two backups combines the earlier backup's snapshot with the later
 //! backup's log entries.
 //!
-//! The offline recovery in `raft-store`, which builds a new broker group from existing data,
-//! performs the merge, as it does for `raftmq cluster recover`.
+//! The offline recovery in `raft-store` replays the log entries onto the snapshot and builds a new
+//! broker group from the result, as it does for `raftmq cluster recover`.
 
 use std::path::Path;
 
@@ -22,8 +23,8 @@ use crate::{output, parse};
 /// The snapshot and the log parts that reproduce a broker group at a point in time.
 #[derive(Debug)]
 pub struct RestorePlan {
-    /// The newest usable backup that ends at or before `until_ms`. `None` if the log is replayed
-    /// from its first entry.
+    /// The backup whose snapshot is restored: the newest one that ends at or before `until_ms` and
+    /// that `log` continues. `None` if the log is replayed from its first entry.
     base: Option<Manifest>,
     log: Vec<LogPart>,
     /// The restore point, as Unix time in milliseconds. Later entries are not restored.
@@ -40,8 +41,9 @@ impl RestorePlan {
             let log = base.as_ref().map_or_else(Vec::new, |base| base.log.clone());
             return Ok(Self { base, log, until_ms });
         };
-        // The next backup does not always continue the latest earlier one: corrupt parts are copied
-        // again, and two backups may have run concurrently.
+        // Find the newest earlier backup whose last log part is also in `next`. It may not be the
+        // latest one: `next` has different parts if it copied corrupt parts again, or if the two
+        // backups ran concurrently.
         let joined = early.iter().rev().find_map(|base| {
             let index = next.log.iter().position(|part| *part == base.last())?;
             Some((Some(base.clone()), [&base.log[..], &next.log[index + 1..]].concat()))
@@ -76,7 +78,7 @@ impl RestorePlan {
         log + snapshot.map(|file| file.content.bytes).sum::<u64>()
     }
 
-    /// Adds the backup to the sources of `recovery`, and copies its snapshot into `target`.
+    /// Makes `recovery` read the plan's log parts, and copies the plan's snapshot into `target`.
     pub async fn add_to(
         &self,
         recovery: &mut Recovery,
@@ -163,7 +165,8 @@ impl RestorePlan {
     ) -> Result<Report, Failure> {
         self.add_to(&mut recovery, store, target, &mut meter).await?;
         recovery.until_ms = Some(self.until_ms);
-        // The log is self-contained unless it omits the entries that are in tiered storage.
+        // Unless the backup omits the entries that are in tiered storage, the recovery can read
+        // every entry from the backup.
         recovery.is_self_contained = self.base.as_ref().is_none_or(|base| base.with_tiered);
         recovery.bytes_per_second = meter.bytes_per_second;
         recovery::run(recovery, target, meter.output, self.bytes()).await

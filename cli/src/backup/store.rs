@@ -87,8 +87,8 @@ impl BackupStore {
     /// Stores `bytes`, unless identical content is already stored.
     pub async fn put(&self, bytes: &[u8]) -> Result<Content, Failure> {
         let content = Content { md5: md5(bytes), bytes: bytes.len() as u64 };
-        // For some users, S3 returns an error instead of reporting a missing object. Ignoring
-        // errors is safe, because the write also fails if the store is broken.
+        // Without the permission to list the bucket, S3 reports a missing object as an error.
+        // Ignoring errors is safe, because the write also fails if the store is broken.
         if !self.has(&content).await.unwrap_or(false) {
             self.write(&content.name(), bytes).await?;
         }
@@ -215,7 +215,7 @@ mod tests {
         std::fs::write(path.join(content.name()), "jello").unwrap();
         assert_eq!(store.put(b"hello").await.unwrap(), content);
         assert_eq!(store.get(&content).await.unwrap(), b"hello");
-        // Leave partial files from a killed backup and from a running backup.
+        // Only the age of a partial file tells a killed backup from a running one.
         let [killed, running] = ["1.part", "2.part"].map(|name| path.join("files").join(name));
         std::fs::write(&running, "").unwrap();
         let two_days_ago = SystemTime::now() - Duration::from_secs(2 * 86_400);

@@ -41,7 +41,8 @@ pub struct LoadPlan {
 pub struct RequestSlot {
     /// The zero-based index of the worker.
     pub worker: usize,
-    /// The time at which the request was due.
+    /// The time at which the request was due. In a closed loop, this is when the worker became
+    /// free.
     pub intended: Instant,
 }
 
@@ -54,7 +55,8 @@ pub struct LoadStats {
     pub messages: u64,
     /// The number of failed requests, by cause.
     pub errors: BTreeMap<&'static str, u64>,
-    /// The number of scheduled requests that never started because all workers were busy.
+    /// The number of scheduled requests that never started because all workers were busy. Unlike
+    /// the other fields, it also covers the warm-up.
     pub not_started: u64,
     /// The latencies of successful requests, in microseconds.
     pub latencies: Histogram<u64>,

@@ -140,7 +140,8 @@ impl Drain {
         };
         while Instant::now() < self.end && !self.drained.load(Ordering::Relaxed) {
             match self.receive(consumer, receive).await {
-                // A full long poll returned nothing, so no deliverable messages are left.
+                // A full long poll returned nothing, so the polled broker group has no deliverable
+                // messages left. This stops all workers.
                 Ok(0) => self.drained.store(true, Ordering::Relaxed),
                 Ok(_) => {}
                 Err(error) => {

@@ -30,7 +30,8 @@ pub struct Throughput {
     /// The number of requests that failed after all retries.
     errors: u64,
     errors_by_cause: BTreeMap<&'static str, u64>,
-    /// The number of scheduled requests that never started because all workers were busy.
+    /// The number of requests that were due at the target rate but never started, because the
+    /// maximum number of requests was already in flight.
     not_started: u64,
     elapsed_s: f64,
     messages_per_s: f64,

@@ -5,8 +5,8 @@
 //! both equally.
 //!
 //! The background clients run at the lowest CPU priority. In production they run on other machines,
-//! so only the work that they cause in the broker is of interest. Each result row reports their
-//! throughput.
+//! so only the work that they cause in the broker is of interest. For clients that restart or
+//! consume a backlog, the result row also reports the rate that they achieve.
 //!
 //! `benchmarks/scale.py` starts the brokers.
 
@@ -68,7 +68,7 @@ const GROUPS: usize = 1_000;
 const CONSUMERS: u32 = 8;
 /// The number of topics in the retention scenario. Their messages expire one topic at a time.
 const TRIM_TOPICS: usize = 6;
-/// The number of receives that a client makes before it restarts.
+/// The number of receives that a client makes before it restarts, in the restart scenario.
 const RECEIVES_PER_CLIENT: usize = 3;
 const MESSAGES_PER_RECEIVE: usize = 32;
 
@@ -165,8 +165,9 @@ struct Row {
     #[serde(flatten)]
     sends: SendStats,
     alone: SendStats,
-    /// The median of the per-round ratios of loaded to baseline, as is `p99_ratio`. A machine's
-    /// speed varies less within a round than between rounds.
+    /// The loaded broker's throughput divided by the baseline's, as the median over the rounds.
+    /// Dividing within each round cancels out drift in the machine's speed. `p99_ratio` is computed
+    /// in the same way.
     rate_ratio: f64,
     p99_ratio: f64,
     /// The CPU cores that the loaded broker uses while the baseline is measured. Requires `--pid`.
@@ -206,7 +207,8 @@ pub async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     raise_limit(1);
-    // On Linux, the nice value is per thread. A failure only makes the measured ratios worse.
+    // On Linux, the nice value is per thread. Ignore a failure: the background clients then take
+    // more CPU time from the measured sends, which only makes the results pessimistic.
     let lower_priority = || _ = rustix::process::setpriority_process(None, 19);
     let threads = runtime::Builder::new_multi_thread()
         .enable_all()
@@ -438,7 +440,8 @@ impl Scale {
         Ok(Vec::new())
     }
 
-    /// Starts the tasks that run only while sends are measured.
+    /// Starts the part of the background load that runs only while the loaded broker is measured,
+    /// and returns its tasks.
     async fn start(
         &self,
         scenario: BackgroundLoad,

@@ -24,8 +24,9 @@ use super::report::{Percentiles, Throughput};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
-/// The timeout for startup, for the election and for the last responses. Without it, the node would
-/// wait indefinitely for a full disk to get free space.
+/// The timeout for startup, for the election and for the proposals that are pending when the
+/// measurement ends. Without it, the benchmark would wait indefinitely for a full disk to get free
+/// space.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args, Serialize)]

@@ -190,7 +190,7 @@ struct BackupView {
     broker_group_id: String,
     node_id: u64,
     begun: String,
-    /// The time at which the backup's last command was written.
+    /// The time of the last write that the backup contains, by the leader's clock.
     last_written: String,
     last_index: u64,
     /// The total size of the backup's files, most of which may be shared with other backups.

@@ -47,7 +47,7 @@ pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
     config.descriptors = raise_limit(1);
     config.settings = Some(Arc::new(RuntimeSettings::new(keys, &variables, from, &config)));
     let name = config.broker_name();
-    // After a kill, this is the only log line that shows that a new process has started.
+    // A killed process logs no shutdown, so only this line shows where a restart begins.
     tracing::info!(version = env!("CARGO_PKG_VERSION"), broker = %name, "starting the broker");
     let starting = Broker::start(config, recorder::install()?);
     let broker = tokio::select! {

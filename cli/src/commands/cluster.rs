@@ -42,7 +42,8 @@ Examples:
 /// The interval between progress polls during a membership change or a drain (moving traffic off a
 /// node before it stops).
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval at which `drain-node` renews the leader's permission to stop, which lasts 15 s.
+/// The interval at which `drain-node` asks the leader again for permission to stop the node. A
+/// permission lasts 15 s, during which client routes omit the node and no other node may stop.
 const RENEW_INTERVAL: Duration = Duration::from_secs(4);
 /// The longest time that a membership change or a drain tolerates an unavailable leader, for
 /// example during an election or a restart.
@@ -197,8 +198,8 @@ async fn drain_node(
 ) -> Result<(), Failure> {
     let started_at = Instant::now();
     let mut leader_seen_at = started_at;
-    // The first and the latest time at which the leader permitted the stop. The pair is reset after
-    // a gap in which the node may have returned to the routes.
+    // The first and the latest time at which the leader permitted the stop. If renewals pause for
+    // so long that the node may have returned to the routes, the wait for clients starts over.
     let mut permitted: Option<(Instant, Instant)> = None;
     let is_valid = |(_, last): &(Instant, Instant)| last.elapsed() < 3 * RENEW_INTERVAL;
     // While the permission is still valid, a single failed request does not fail the command, even
@@ -211,8 +212,8 @@ async fn drain_node(
         let response = admin.call(ClusterStatusRequest {}, AdminClient::cluster_status).await;
         let broker_group = match response {
             Ok(broker_group) => broker_group,
-            // The node may just be overloaded and still be the leader. If it stays unreachable for
-            // longer, it is hung or has not started.
+            // The node that was queried may be a leader that is merely overloaded, so retry. If it
+            // does not answer within `UNAVAILABLE_TIMEOUT`, it is hung or has not started.
             Err(error)
                 if is_transient(&error)
                     && leader_seen_at.elapsed() < UNAVAILABLE_TIMEOUT
@@ -233,8 +234,8 @@ async fn drain_node(
         if leader_id.is_some() {
             leader_seen_at = Instant::now();
         }
-        // The leader must arbitrate, because two concurrent drains would each see the other nodes
-        // as ready.
+        // Ask the leader for permission, because two concurrent drains would each see the other
+        // nodes as ready. If the drained node is the leader, the request also transfers leadership.
         let may_stop = blockers.is_empty() && is_voter(&broker_group, node_id);
         if (may_stop || leader_id == Some(node_id)) && broker_group.members.len() > 1 {
             let request =
@@ -246,14 +247,16 @@ async fn drain_node(
             let since = permitted.filter(is_valid).map_or_else(Instant::now, |(since, _)| since);
             permitted = Some((since, Instant::now()));
             let remaining = wait_for_clients.saturating_sub(since.elapsed());
-            // Routes list only voters, and the clients of a single-node group have nowhere to move.
+            // Two cases need no wait for clients: a non-voter (`!may_stop` here) is not in the
+            // routes, and the clients of a single-node group have nowhere to move.
             if remaining.is_zero() || !may_stop || broker_group.members.len() == 1 {
                 return Ok(());
             }
             progress
                 .show(since.elapsed().as_secs(), "waiting for clients to move to the other nodes");
-            // Renew quickly after a transfer: the new leader may not have received the heartbeat
-            // that removes this node from the routes.
+            // Renew quickly after a leadership transfer: the old leader announces the permission in
+            // its Raft heartbeats, and a new leader that missed them still routes clients to the
+            // node.
             let pause = if leader_id == Some(node_id) { POLL_INTERVAL } else { RENEW_INTERVAL };
             tokio::time::sleep(remaining.min(pause)).await;
             continue;
@@ -475,8 +478,8 @@ struct MemberView {
     peer_address: String,
     version: String,
     feature_level: u32,
-    /// Bytes of a snapshot or of old entries received so far, out of `fetch_total_bytes` (0 when no
-    /// transfer is in progress).
+    /// The bytes received so far of a snapshot or of missing log entries that the node is fetching,
+    /// out of `fetch_total_bytes` (0 when no transfer is in progress).
     fetched_bytes: u64,
     fetch_total_bytes: u64,
     /// A description of the node's problems, or empty if it is healthy.
@@ -587,8 +590,8 @@ fn prepend_problem(problems: &mut String, text: String) {
     *problems = if problems.is_empty() { text } else { format!("{text}; {problems}") };
 }
 
-/// Flags members whose state hashes differ at the same applied index. Divergence is the most
-/// serious problem, so it is listed first.
+/// Flags each member whose state hash differs from that of the first member at the same applied
+/// index. Divergence is the most serious problem, so it is listed first.
 fn mark_divergence(members: &mut [MemberView]) {
     let mut hashes: BTreeMap<u64, String> = BTreeMap::new();
     for member in members.iter_mut().filter(|member| member.is_reachable()) {

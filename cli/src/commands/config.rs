@@ -85,8 +85,8 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
     }
 }
 
-/// Returns the members of the responding broker group, or just the node `only`. Unreachable members
-/// come last.
+/// Returns the members of the broker group that `admin` connects to, or just the node `only`.
+/// Unreachable members come last.
 async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, Failure> {
     let status = admin.call(ClusterStatusRequest {}, AdminClient::cluster_status).await?;
     let mut members = status.members;

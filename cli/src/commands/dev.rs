@@ -93,8 +93,8 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         () = stop => Ok(()),
         result = serve(&args, &name_server, &brokers) => result,
     };
-    // Stop all brokers concurrently. A leadership transfer to a node that is also stopping loses no
-    // data.
+    // Stop all brokers concurrently and without a leadership transfer, because no node remains to
+    // take over.
     join_all(brokers.into_iter().map(Broker::stop)).await;
     name_server.shutdown().await;
     result
@@ -160,7 +160,8 @@ fn node_config(args: &DevArgs, node_id: u64) -> Config {
     let port = |node_id: u64| args.port + 100 * node_id as u16;
     let member = |node_id| Member { node_id, peer_address: address(port(node_id) + 1) };
     let client = port(node_id);
-    // Each node uses three remoting ports, plus three VIP channel ports below them.
+    // Nodes are 10 ports apart, because each listens on three remoting ports and their three VIP
+    // channel ports. This is the first remoting port.
     let remoting = match args.port {
         PORT_DEFAULT => REMOTING_BROKER_PORT + 10 * (node_id as u16 - 1),
         _ => client + 10,

@@ -134,7 +134,7 @@ struct GroupView {
     fifo: bool,
     /// The start position: `first`, `last` or a timestamp.
     start: String,
-    /// The retry backoff, or `None` if the client API's default applies.
+    /// The retry backoff, or `None` if the group uses the default delays.
     #[serde(skip_serializing_if = "Option::is_none")]
     backoff: Option<BackoffView>,
     /// The receive rate limit in messages per second, or 0 for no limit.

@@ -212,7 +212,8 @@ mod tests {
         let before = all();
         assert!(init().is_err());
         assert_eq!(all(), before);
-        // A missing CA key may be stored elsewhere. No server would trust a new CA.
+        // If only the CA key is missing, the command must fail: the key may be stored elsewhere,
+        // and no server would trust a new CA.
         remove("ca.key");
         assert!(init().is_err());
     }

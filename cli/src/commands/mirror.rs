@@ -80,7 +80,7 @@ async fn mirror(args: MirrorArgs) -> Result<(), Failure> {
     }
 }
 
-/// Prints the features and topics that the other cluster will lack after a switchover.
+/// Prints the features that are never mirrored, and the topics that cannot be mirrored completely.
 fn report_exclusions(mirror: &Mirror, output: OutputArgs) -> Result<(), Failure> {
     let topics = mirror.excluded_topics();
     output.report(&json!({ "not_copied": NOT_COPIED, "topics_left_out": topics }), |_| {

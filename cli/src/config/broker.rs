@@ -335,8 +335,8 @@ mod tests {
         assert!(printed.contains("members = [\"1=a:1\", \"2=b:2\", \"3=c:3\"]"), "{printed}");
     }
 
-    /// On overflow, a transaction that should never be checked again would be checked and rolled
-    /// back immediately.
+    /// If adding the interval to a timestamp overflowed, a transaction that should never be checked
+    /// again would be checked and rolled back immediately.
     #[test]
     fn maximum_interval_does_not_overflow_timestamps() {
         let config = config(&["--transaction-check-interval-ms=18446744073709551615"]).unwrap();
@@ -385,7 +385,8 @@ mod tests {
         }
     }
 
-    /// An empty environment variable would create a broker group that no client can find.
+    /// An empty name, for example from an empty environment variable, would create a broker group
+    /// that no client can find.
     #[test]
     fn empty_cluster_or_group_name_is_rejected() {
         for key in ["cluster", "group"] {
@@ -473,7 +474,7 @@ mod tests {
         assert_eq!(with(&["--plaintext=everybody"]).open_port_warnings().len(), 1);
         let files = ["--tls-certificate=a", "--tls-key=b", "--tls-ca=c"];
         assert!(with(&files).open_port_warnings().is_empty());
-        // Without authentication, exposed client and admin ports count as open too.
+        // Without authentication, an admin port on a non-loopback address also causes a warning.
         let open = ["--admin-listen=10.0.0.1:1", "--peer-listen=[::1]:1"];
         assert_eq!(
             config(&open).unwrap().open_port_warnings(),

@@ -3,8 +3,9 @@
 //! To predict the values after a restart, this module assumes the same flags and environment
 //! variables, and reads the configuration file again.
 //!
-//! Invariant: no response contains a secret key. `first_user` is omitted, and so are the parse
-//! errors of an invalid file, which could quote its contents.
+//! Invariant: no response contains a secret key. The `first_user` setting, which holds the initial
+//! super user's credentials, is omitted. So are the parse errors of an invalid configuration file,
+//! which could quote its contents.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -27,8 +27,8 @@ const SYSTEM_TOPIC_PREFIXES: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_P
 pub const MIRROR_PREFIX: &str = "RAFTMQ_MIRROR_";
 /// The topic attribute for RaftMQ topic types that RocketMQ's tools do not know.
 const TYPE_ATTRIBUTE: &str = "raftmq.type";
-/// The topic attribute with a RaftMQ topic's queue count before queues were added. Message groups
-/// are mapped to queues by this count.
+/// The topic attribute that holds the initial queue count of a RaftMQ topic to which queues were
+/// added later. Message groups are still mapped to queues by this count.
 const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
 const SYSTEM_GROUP_PREFIXES: [&str; 9] = [
     MIRROR_PREFIX,
@@ -70,8 +70,8 @@ struct TopicSettings {
     read_queue_nums: u32,
 }
 
-/// Returns whether `topic` is a dead-letter topic. RocketMQ has one queue of it per broker, and all
-/// of them are copied into a single queue.
+/// Returns whether `topic` is a dead-letter topic. Such a topic has one queue per broker in
+/// RocketMQ, but may have fewer in the target, so several source queues can share a target queue.
 pub fn is_dead_letter_topic(topic: &str) -> bool {
     topic.starts_with(names::DEAD_LETTER_PREFIX)
 }
@@ -191,7 +191,7 @@ pub async fn queues_of_all(
 }
 
 /// Creates `topic` in `to` with the type and the queue count that it has in `from`, and returns the
-/// new queues.
+/// new queues. Fails for a topic type that the remoting protocol cannot express.
 pub async fn create_mirror_topic(
     from: &Cluster,
     to: &Cluster,
@@ -224,7 +224,8 @@ pub struct TopicIds {
     /// The topic's id. It changes when the topic is recreated or the broker group is recovered or
     /// restored, because offsets may then be reused.
     pub topic: String,
-    /// A stable id derived from the cluster and the broker group's name.
+    /// The broker group's identity, derived from the cluster's id and the broker group's name.
+    /// Unlike `topic`, it does not change when the broker group is recovered.
     pub site: String,
 }
 
@@ -299,8 +300,8 @@ async fn create_topic(
 }
 
 /// Returns how many queues each RaftMQ broker group creates for a topic that needs `count` in
-/// total. A broker group can divide any number of queues among its broker names. A FIFO topic lives
-/// in a single broker group.
+/// total. `brokers` counts the cluster's broker names, of which each broker group has
+/// `BROKER_NAME_COUNT`. A FIFO topic lives in a single broker group, which gets all queues.
 fn queues_per_broker_group(count: usize, brokers: usize, is_fifo: bool) -> usize {
     let names = BROKER_NAME_COUNT as usize;
     (count * names).div_ceil(if is_fifo { names } else { brokers.max(1) })
@@ -351,9 +352,9 @@ pub async fn create_tools_group(cluster: &Cluster) -> Result<(), RemotingError> 
     Ok(())
 }
 
-/// Creates each consumer group on the target brokers that lack it. An earlier attempt may have
-/// reached only some brokers, and the group would never receive messages from the rest. A rejected
-/// group does not stop the others from being copied.
+/// Creates each consumer group on the target brokers that lack it. Every broker is checked, because
+/// an interrupted copy may have created the group on only some of them. If the target rejects a
+/// group, the other groups are still copied.
 pub async fn copy_groups(from: &Cluster, to: &Cluster) -> Result<(), RemotingError> {
     let groups = application_groups(from).await?;
     let mut known = Vec::new();
@@ -362,8 +363,8 @@ pub async fn copy_groups(from: &Cluster, to: &Cluster) -> Result<(), RemotingErr
     }
     for (existing, broker) in &known {
         for (name, settings) in groups.iter().filter(|(name, _)| !existing.contains_key(*name)) {
-            // Prefer the settings on another target broker, because an operator may have changed
-            // them.
+            // If another target broker already has the group, prefer its settings to those of the
+            // source cluster, because an operator may have changed them.
             let changed = known.iter().find_map(|(groups, _)| groups.get(name));
             match create_at(to, broker, changed.unwrap_or(settings)).await {
                 Err(error @ RemotingError::Rejected { .. }) => {

@@ -27,8 +27,8 @@ pub struct Report<'a> {
     pub copied: u64,
     /// The number of messages still to be copied, or `None` if unknown.
     pub left: Option<u64>,
-    /// The number of consumer groups whose offsets are in sync, or that have already moved to the
-    /// target.
+    /// The number of consumer groups whose offsets were synchronized, or whose consumers already
+    /// use the target cluster.
     pub groups: usize,
     /// The error that blocks the copy, if any.
     pub trouble: Option<String>,
@@ -87,8 +87,8 @@ impl Migration {
         let (dead_letters, names) =
             names.into_iter().partition(|name| metadata::is_dead_letter_topic(name));
         let mut new = prepare_all(from, to, names).await;
-        // Create groups after topics, because a group that is older than a topic reads the topic
-        // from the beginning.
+        // Create groups after topics. In RaftMQ, a group that is older than a topic ignores its
+        // configured start position and reads the topic from the beginning.
         metadata::copy_groups(from, to).await?;
         // A dead-letter topic can exist only after its group exists.
         new.extend(prepare_all(from, to, dead_letters).await);
@@ -119,8 +119,8 @@ impl Migration {
                 return Report { topic, copied: 0, left: None, groups: 0, trouble };
             }
         };
-        // Read the backlog before copying offsets, so that at the end both refer to the same
-        // messages.
+        // Read the backlog first, so that `left == 0` means that the offsets were copied after the
+        // last message was.
         let left = queues.iter().map(|queue| queue.remaining()).sum();
         let groups = if metadata::is_dead_letter_topic(topic) {
             Ok(0)
@@ -155,8 +155,8 @@ async fn prepare_all(from: &Arc<Cluster>, to: &Arc<Cluster>, names: Vec<String>)
     let prepared = names.into_iter().map(|name| async move {
         let started_at = Instant::now();
         let queues = prepare(from, to, &name).await;
-        // Back off in proportion to the cost: an attempt can scan 100,000 messages per queue for
-        // the last copy.
+        // Back off in proportion to the cost: an attempt can scan 100,000 messages per target queue
+        // to find the last message that was already copied.
         let retry_at = Instant::now() + started_at.elapsed() * 10;
         TopicCopy { name, queues, retry_at }
     });
@@ -179,8 +179,8 @@ async fn prepare(
     Ok(queues)
 }
 
-/// Returns a remedy if the source topic has more queues than are being copied, because queues were
-/// added or a broker came back.
+/// Returns an error message if the source topic now has more than `copied` queues, because queues
+/// were added or a source broker that was down has returned.
 async fn check_added_queues(from: &Cluster, topic: &str, copied: usize) -> Option<String> {
     // Ignore errors here, because the queue copiers report them.
     let count = from.queues(topic).await.ok()??.len();

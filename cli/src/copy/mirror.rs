@@ -37,8 +37,8 @@ struct MirroredTopic {
     tasks: JoinSet<()>,
     /// The reason why the topic, or some of its queues, cannot be mirrored.
     error: Option<String>,
-    /// The reason why a switchover would reorder message groups. The topic is still mirrored,
-    /// because it may not use message groups.
+    /// The reason why moving applications to the other cluster would reorder the messages of a
+    /// message group. The topic is still mirrored, because it may not use message groups.
     ordering_warning: Option<String>,
 }
 
@@ -64,8 +64,8 @@ impl Mirror {
         Ok(mirror)
     }
 
-    /// Finds topics and consumer groups that exist in only one cluster, and creates them in the
-    /// other.
+    /// Starts mirroring new topics and queues. Topics and consumer groups that exist in only one
+    /// cluster are created in the other.
     pub async fn discover(&mut self) -> Result<(), RemotingError> {
         let [one, other] = &self.clusters;
         let mut names = self.selected_topics.clone();
@@ -141,8 +141,9 @@ impl MirroredTopic {
         }
     }
 
-    /// Starts copying newly added queues. A topic that was deleted in one cluster is recreated only
-    /// by the next discovery, which leaves time to delete it in the other cluster too.
+    /// Starts copying newly added queues. A copy task ends only if the topic was deleted in one
+    /// cluster. The topic is then stopped, and the next call of `Mirror::discover` recreates it,
+    /// which leaves time to delete it in the other cluster too.
     fn discover_queues(
         &mut self,
         clusters: &[Arc<Cluster>; 2],
@@ -256,8 +257,8 @@ async fn check_ordering(
     }))
 }
 
-/// Returns the queue ids, which must match in both clusters because the queue count determines each
-/// message group's queue.
+/// Returns the queue ids. They must match in both clusters, because each queue is mirrored to the
+/// queue with the same id.
 fn ids(queues: &[Queue]) -> Vec<u32> {
     queues.iter().map(|queue| queue.id).collect()
 }
@@ -272,7 +273,8 @@ mod tests {
 
     #[tokio::test]
     async fn mismatched_initial_queue_counts_are_reported() {
-        // Both brokers have two queues.
+        // Each of the two brokers has two queues, so message groups use four queues unless
+        // `raftmq.messageGroupQueueCount` says otherwise.
         let with = |attributes: serde_json::Value| {
             let settings = json!({ "attributes": attributes, "readQueueNums": 2 }).to_string();
             cluster(move |request| request.response(codes::SUCCESS).with_body(settings.clone()))

@@ -1,10 +1,12 @@
 //! Translates consumer offsets from a source queue to a target queue.
 //!
-//! A migration copies a queue in order, so one [`OffsetSync`] describes its latest messages.
+//! A migration copies a queue one way and in order, so a single [`OffsetSync`] describes the most
+//! recently copied messages.
 //!
-//! Mirrored queues contain the same messages, but not always in the same order: while producers
-//! send to both, each queue has its local messages first. [`OffsetSyncs`] therefore translates
-//! conservatively, to a target offset before which the group has consumed every message.
+//! A mirror copies both ways, so the two queues contain the same messages, but not always in the
+//! same order: a message sent directly to one queue can overtake a copy that is on its way from the
+//! other. [`OffsetSyncs`] therefore translates conservatively, to a target offset before which the
+//! consumer group has consumed every message.
 
 use std::cmp::Ordering;
 
@@ -61,11 +63,13 @@ impl OffsetSyncs {
     }
 
     /// Records that the message at the source offset `source` is at `target` in the target queue.
+    /// Does nothing unless `target` directly follows the last mapping.
     pub fn add(&mut self, source: i64, target: i64) {
         let Some(last) = self.0.last_mut() else { return };
         let end = last.source_end();
         if target != last.target_end() {
-            // The source may not have received the target messages in the gap yet.
+            // The target messages between the last mapping and `target` may not be in the source
+            // yet, so a translated offset must not skip them.
             return;
         }
         match source.cmp(&end) {
@@ -117,7 +121,8 @@ mod tests {
         syncs.add(10, 5);
         assert_eq!((syncs.translate(9), syncs.translate(11)), (Some(3), Some(6)));
 
-        // A new mapping is recorded while the copier is still behind it.
+        // The message at source offset 15 is copied after a checkpoint at 20, so it affects only
+        // the translation of offsets from 20 on.
         syncs.checkpoint(20, 9);
         syncs.add(15, 9);
         assert_eq!((syncs.translate(19), syncs.translate(20)), (Some(6), Some(10)));

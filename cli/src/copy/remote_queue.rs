@@ -40,13 +40,13 @@ impl RemoteQueue {
         offset.ok_or_else(|| RemotingError::Malformed(self.queue.broker.clone()))
     }
 
-    /// Returns a group's offset, or `None` if the group has not consumed the queue yet.
+    /// Returns the offset at which a consumer group would resume, or `None` if the broker has none.
     pub async fn group_offset(&self, group: &str) -> Result<Option<i64>, RemotingError> {
         self.query_offset(self.group_request(codes::QUERY_CONSUMER_OFFSET, group)).await
     }
 
-    /// Like [`Self::group_offset`], but returns only a committed offset. By default, brokers report
-    /// 0 for a topic that is newer than the group.
+    /// Like [`Self::group_offset`], but returns only a committed offset. Without one,
+    /// `group_offset` may still return 0, as it does if the topic is newer than the group.
     pub async fn committed_offset(&self, group: &str) -> Result<Option<i64>, RemotingError> {
         let request = self.group_request(codes::QUERY_CONSUMER_OFFSET, group);
         self.query_offset(request.with("setZeroIfNotFound", false)).await

@@ -1,7 +1,8 @@
-//! Moves a consumer group's retry messages after the group itself has moved to the other cluster.
+//! Moves a consumer group's retry messages from a source cluster to a target cluster, after the
+//! group's consumers have switched to the target.
 //!
 //! Retries that are not due yet are not copied. They enter the source's retry queue when they are
-//! due, and a later pass moves them.
+//! due, so the caller must call `move_retries` again later.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::queue::{Batch, Cursor, PullMode, QueueCopier};
 use super::remote_queue::RemoteQueue;
 
 /// Copies the group's unconsumed retry messages to the target, and marks them as consumed at the
-/// source.
+/// source. Does nothing if the target has no retry queue for the group.
 pub async fn move_retries(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,

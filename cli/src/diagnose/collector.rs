@@ -1,4 +1,5 @@
-//! Collects the observations for every diagnosis from name servers, admin ports and client ports.
+//! Queries name servers, admin ports and client ports for the facts (observations) from which the
+//! diagnostic commands derive their findings.
 
 mod client_ports;
 
@@ -58,7 +59,8 @@ impl Collector {
         let restart_problems = restart_problems(&self.admin, &broker_groups).await;
         let topology = Topology { endpoints, broker_groups };
         let mut targets = advertised(&topology);
-        // A name server or an admin port supplies every address, so brokers are only a fallback.
+        // Neither a name server nor an admin port has listed any address, so ask the endpoints that
+        // are brokers. They respond with `Ok(None)` instead of a list of routes.
         if targets.is_empty() {
             for Endpoint { address, response, .. } in &topology.endpoints {
                 if let Ok(None) = response {
@@ -84,7 +86,7 @@ impl Collector {
     }
 
     /// Collects enough of the topology to find broker groups that are down. Returns an empty
-    /// topology if a broker group is selected.
+    /// topology if the user has restricted the command to one broker group.
     pub async fn liveness(&self) -> Topology {
         let mut topology = Topology::default();
         if self.admin.broker_group().is_none() {
@@ -96,7 +98,8 @@ impl Collector {
         topology
     }
 
-    /// Samples a consumer group twice, in the broker group where its lag is largest.
+    /// Samples a consumer group twice, in the broker group where its lag is largest. If a broker
+    /// group has no leader, returns only that group's status.
     pub async fn lag(&self, name: String) -> Result<lag::Observations, Failure> {
         let admin = &self.admin;
         // Ignore errors, because not every user may read node status.
@@ -108,8 +111,9 @@ impl Collector {
         let request = DescribeGroupRequest { name, this_node: false };
         let parts =
             admin.query_all(request.clone(), AdminClient::describe_group).await?.into_iter();
-        // An ordered topic lives in one broker group, and the others have no progress for it. On a
-        // tie, prefer the broker group that has progress.
+        // If the lags are equal, prefer a broker group that reports progress for the consumer
+        // group. A FIFO-only or compacted topic exists in one broker group, so the rest report none
+        // for it.
         let most_lagging = parts.max_by_key(|(_, part)| {
             (LagView::total(&part.progress).lag_count, !part.progress.is_empty())
         });
@@ -129,7 +133,7 @@ impl Collector {
     }
 
     /// Samples a topic twice, preferring a broker group that currently rejects sends. Also fetches
-    /// `user` if the cluster requires authentication. The caller sets `is_default_endpoint`.
+    /// the account named `user` if the cluster requires authentication.
     pub async fn topic(
         &self,
         name: String,
@@ -156,7 +160,8 @@ impl Collector {
         let (before, started_at) = (TopicSample::from(before), Instant::now());
         let worst = worst_broker_group(admin).await?;
         let admin = admin.for_listed_group(&part_name);
-        // A leaderless broker group could not respond, so it may have the topic.
+        // A leaderless broker group could not respond, so assume that it has the topic too, unless
+        // the topic is of a type that exists in only one broker group.
         let may_have_topic = status::leader(&worst).is_none() && !before.is_in_one_broker_group();
         let broker_group = if may_have_topic || part_name.is_empty() || worst.group == part_name {
             worst
@@ -169,7 +174,8 @@ impl Collector {
         }));
         let (routes, ()) = join(routes, tokio::time::sleep(SAMPLE_INTERVAL)).await;
         let after = admin.query_all(request, AdminClient::describe_topic).await;
-        // There is exactly one response, unless no broker group had the topic in the first sample.
+        // `admin` now targets the broker group of the first sample, so there is only one response.
+        // If the first sample failed, any broker group's response will do.
         let after = after.map(|parts| parts.into_iter().next().unwrap_or_default().1);
         let after = TopicSample::from(after);
         let mut observations = not_writable::Observations {
@@ -191,7 +197,8 @@ impl Collector {
         Ok(observations)
     }
 
-    /// Measures the network round trips of a send, in the broker group that is likely the slowest.
+    /// Measures the two round trips that a send needs, from the client to the leader and from the
+    /// leader to a quorum, in the broker group that is likely the slowest.
     pub async fn latency(&self) -> Result<slow::Observations, Failure> {
         let broker_group = worst_broker_group(&self.admin).await?;
         let leader = status::leader(&broker_group).map(|leader| leader.client_address.clone());
@@ -221,8 +228,8 @@ impl Collector {
     }
 }
 
-/// Returns the selected broker group. Without a selection, returns a leaderless group or else the
-/// group with the slowest disk.
+/// Returns the status of the broker group that the user selected. Without a selection, chooses a
+/// leaderless group or else the group with the slowest disk.
 async fn worst_broker_group(admin: &Admin) -> Result<ClusterStatusResponse, Failure> {
     let worst = broker_groups(admin).await?.into_iter().max_by_key(|broker_group| {
         let disk_waits = status::statuses(broker_group).map(|status| status.disk_wait_ms);
@@ -348,7 +355,7 @@ async fn probe_remoting(address: &str) -> Result<(), String> {
     }
 }
 
-/// Formats `error` without the address, which the finding already contains.
+/// Formats `error`. A connection error omits the address, because the callers store it separately.
 fn cause(error: RpcError) -> String {
     match error {
         RpcError::Connect { cause, .. } => cause,

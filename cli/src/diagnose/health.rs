@@ -63,8 +63,8 @@ pub struct SkippedCheck {
     pub how: String,
 }
 
-/// Builds a finding for an unreachable address. For a certificate error, a certificate hint
-/// replaces `fix`.
+/// Builds a finding for an unreachable address. If `cause` is a certificate error, advice on
+/// certificates replaces `fix`.
 fn unreachable_finding(problem: &str, cause: &str, fix: &str) -> Finding {
     Finding::new(format!("{problem}: {cause}"), exit::certificate_hint_or(cause, fix))
 }
@@ -167,8 +167,8 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     findings
 }
 
-/// Reports broker groups that an upgrade skipped. Settings are not compared across broker groups,
-/// because they may differ on purpose, as their disks do.
+/// Reports broker groups that run different versions, as after an incomplete upgrade. Settings are
+/// not compared across broker groups, because they may differ on purpose, as their disks do.
 fn check_group_versions(broker_groups: &[ClusterStatusResponse]) -> Option<Finding> {
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for broker_group in broker_groups {
@@ -359,9 +359,9 @@ fn check_endpoints(topology: &Topology) -> Vec<Finding> {
     findings
 }
 
-/// Reports ordered (FIFO-only or compacted) topics that exist in several broker groups. This
-/// happens if a topic is created again while its broker group is down and the name servers have
-/// restarted.
+/// Reports ordered (FIFO-only or compacted) topics that exist in several broker groups. Such a
+/// topic must be in only one. It can be created in a second one if the first is down and the name
+/// servers have restarted, because they then no longer know the topic.
 fn check_ordered_topics(topology: &Topology) -> Vec<Finding> {
     let mut broker_groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     // Topics move off a draining broker group (one being emptied for removal), so a temporary
@@ -501,7 +501,7 @@ mod tests {
 
     const NOW_MS: u64 = 1_770_000_000_000;
 
-    /// Returns observations recorded from three healthy nodes.
+    /// Returns the observations of a healthy broker group of three nodes.
     fn healthy() -> Observations {
         let member = |node_id: u64| MemberStatus {
             node_id,
@@ -622,7 +622,7 @@ mod tests {
     #[test]
     fn fully_unreachable_group_is_reported() {
         let problems = problems_after(|observations| {
-            // broker-a is not reported, because only one name server has lost contact with it.
+            // broker-a is not reported, because it still has a route and its nodes respond.
             observations.topology.endpoints[0].expired_groups =
                 ["broker-a", "broker-b"].map(str::to_owned).into();
         });

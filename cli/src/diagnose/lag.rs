@@ -14,7 +14,8 @@ use crate::{output, status};
 
 /// In-flight messages younger than this are not a sign of a slow consumer.
 const RECENT_MS: u64 = 5_000;
-/// The time for which messages that expired before they were consumed are reported as the cause.
+/// If a group is not behind, messages that expired before it consumed them are reported as its
+/// problem for this long after the last such expiry.
 const EXPIRY_REPORT_WINDOW_MS: u64 = 3_600_000;
 
 /// Two samples of a consumer group's progress.
@@ -56,8 +57,8 @@ impl Rates {
     }
 }
 
-/// Returns whether a live client consumes by offset. The broker then knows the committed offsets,
-/// but not which messages are in flight.
+/// Returns whether a live client pulls by offset instead of using pop. The broker then knows the
+/// committed offsets, but not which messages are in flight.
 pub fn has_offset_consumer(described: &DescribeGroupResponse) -> bool {
     let uses_offsets =
         |client: &GroupClient| matches!(&*client.client_type, "CLASSIC" | "PULL_CONSUMER");
@@ -110,7 +111,8 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
         "" => String::new(),
         name => format!(" --broker-group {}", shell_quote(name)),
     };
-    // Builds the command that shows the oldest unconsumed message in the matching queues.
+    // Builds the command that shows the oldest unconsumed message in the matching queues or, if
+    // that message's topic has lite topics, lists them.
     let peek = |predicate: fn(&QueueProgress) -> bool| {
         let queues = described.progress.iter().filter(|queue| predicate(queue));
         let Some(queue) = queues.max_by_key(|queue| queue.lag_ms) else { return describe.clone() };
@@ -133,8 +135,8 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
         );
         return Finding::new(cause, "raftmq topic list");
     }
-    // Recently sent messages that are in flight are not a backlog. For lite topics the age is
-    // unknown (0).
+    // Recently sent messages that are in flight are not a backlog. An age of 0 does not count as
+    // recent, because lite topics always report 0.
     let is_recent = lag.ready_count == 0 && (1..RECENT_MS).contains(&lag.lag_ms);
     if lag.lag_count == 0 || is_recent {
         let expired = described.expired.iter();
@@ -169,8 +171,9 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
             ),
         );
     }
-    // In FIFO consumer groups and lite topics, messages are deferred (skipped for now, to be
-    // delivered later) to preserve order. Elsewhere, only a filter mismatch defers them.
+    // `held_count` counts deferred messages, which the broker has skipped and will deliver later.
+    // In FIFO consumer groups and lite topics, it defers messages to preserve order. Elsewhere, it
+    // defers only those that match the filter of another consumer in the group.
     let in_order = group.fifo || described.progress.iter().any(|queue| queue.lite_topic_count > 0);
     if !in_order && lag.held_count * 2 >= lag.lag_count {
         let cause = format!(
@@ -190,7 +193,8 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
             peek(|queue| queue.retry_count > 0),
         );
     }
-    // With little ready backlog, the other consumers are keeping up.
+    // A single consumer is blamed only if few messages wait for delivery, which shows that the
+    // others are keeping up.
     let others_idle = alive_count > 1 && lag.ready_count <= lag.inflight_count;
     if others_idle
         && let Some((client, inflight)) = busiest_client(&described.clients)
@@ -215,8 +219,9 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
             peek(|queue| queue.held_count > 0),
         );
     }
-    // Check the topic with the oldest message separately, because consumers may be fast in other
-    // topics. For offset-based consumers, check only that queue.
+    // Check whether the topic with the oldest message makes no progress, which the total rates
+    // would hide if other topics do. Consumers that pull by offset can be stuck in a single queue,
+    // so for them check only the queue of that message.
     let uses_offsets = has_offset_consumer(described);
     let oldest = described.progress.iter().max_by_key(|queue| queue.lag_ms);
     let stuck = oldest.filter(|oldest| {
@@ -288,8 +293,8 @@ mod tests {
 
     use super::*;
 
-    /// Builds a queue with the given numbers of ready, in-flight, redelivered and deferred
-    /// messages.
+    /// Builds a queue with the given numbers of ready (waiting for delivery), in-flight,
+    /// redelivered and deferred messages.
     fn queue(max_offset: u64, [ready, inflight, retry, deferred]: [u64; 4]) -> QueueProgress {
         QueueProgress {
             topic: "orders".to_owned(),

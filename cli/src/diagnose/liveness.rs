@@ -1,5 +1,5 @@
-//! Detects broker groups that are entirely down. Only name servers remember such a group, so every
-//! other observation may appear healthy.
+//! Detects broker groups that are entirely down. Only name servers remember such a group, so a
+//! diagnosis based on the reachable brokers alone would miss it.
 
 use raftmq_proto::raftmq::{ClusterStatusResponse, GroupRoute, MemberStatus};
 
@@ -55,8 +55,8 @@ pub fn down_finding(name: &str, fix: &str) -> Finding {
     Finding::new(problem, fix)
 }
 
-/// Reports a broker group that is down, if there is one. Otherwise returns `found`, the finding for
-/// the other groups.
+/// Reports a broker group that is down, with `found` (the diagnosis of the reachable broker groups)
+/// as evidence. Returns `found` unchanged if no group is down.
 pub fn diagnose(topology: &Topology, found: Finding) -> Finding {
     let Some((name, endpoint)) = topology.down_groups().next() else { return found };
     let mut evidence = found.evidence;

@@ -21,7 +21,8 @@ pub struct Observations {
     pub interval: Duration,
     /// The result of a route query for the topic at each endpoint.
     pub routes: Vec<(String, Result<(), RpcError>)>,
-    /// Whether `--endpoint` has its default value, where no server needs to be running.
+    /// Whether `--endpoint` has its default value. Producers may use another address, so an
+    /// unreachable default endpoint is not reported as the cause.
     pub is_default_endpoint: bool,
     /// The user from `--user`, or `None` if the flag is absent or authentication is disabled.
     pub sender: Option<Sender>,
@@ -132,8 +133,8 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
     let described = match &observations.after {
         TopicSample::Topic(described) => described,
         TopicSample::Missing => {
-            // Name servers remember the ordered topics of a broker group that is down, but other
-            // broker groups do not.
+            // The topic may be an ordered topic whose only broker group is down. The sampled group
+            // then lacks it, but name servers remember it and return `HaNotAvailable`.
             let leaderless = observations.routes.iter().find_map(|(endpoint, route)| match route {
                 Err(RpcError::Rejected { code: Code::HaNotAvailable, message, .. }) => {
                     Some(Finding::new(message, doctor_command(endpoint)))
@@ -236,7 +237,7 @@ mod tests {
         }
     }
 
-    /// Returns samples recorded from a topic that receives 30 messages/s and has a limit of 100.
+    /// Returns the observations of a topic that receives 30 messages/s and has a limit of 100.
     fn recorded() -> Observations {
         let status =
             NodeStatusResponse { role: "leader".to_owned(), ..NodeStatusResponse::default() };

@@ -11,7 +11,8 @@ use raftmq_proto::raftmq::{ClusterStatusResponse, NodeStatusResponse};
 use super::{Finding, host};
 use crate::{output, status};
 
-/// The disk wait at which a disk counts as slow. A good disk flushes in a few milliseconds.
+/// A disk counts as slow if a recent log append waited this long for it. A good disk flushes in a
+/// few milliseconds.
 const SLOW_DISK_WAIT_MS: u64 = 50;
 /// The round trip time at which a network counts as slow. Within one site it is 1 to 2 ms.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(20);
@@ -79,7 +80,8 @@ fn find_cause(observations: &Observations) -> Finding {
             ),
         );
     }
-    // A quorum needs this many followers, so the slowest of them determines the latency.
+    // A quorum needs the leader and this many followers. The fastest followers form it, so the
+    // slowest among those determines the latency.
     let needed = (observations.broker_group.voter_count / 2) as usize;
     let needed = needed.checked_sub(1).and_then(|last| followers.get(last));
     if let Some(follower) = needed.filter(|follower| follower.disk_wait_ms >= SLOW_DISK_WAIT_MS) {

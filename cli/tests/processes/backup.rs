@@ -136,11 +136,12 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
     assert_eq!((sent[0].len(), sent[1].len()), (51, 1));
     assert_eq!(sent[1][0]["body"], "1.08");
 
-    // The second backup must not treat the `--skip-tiered` backup as complete.
+    // The first backup omits the tiered segments, so the second must fetch them although it is
+    // incremental.
     cluster.ok(&format!("backup create {backup_dir} --skip-tiered"));
     cluster.ok(&format!("backup create {backup_dir}"));
-    // Tiered segments are fetched only once: the next backup must succeed although the cache is
-    // empty and the objects are gone.
+    // Later backups reuse the fetched segments: the next one must succeed although the tiered
+    // objects are deleted and a restart has emptied the node's cache of them.
     cluster.nodes[0].stop();
     std::fs::remove_dir_all(&tier).unwrap();
     cluster.run(0);

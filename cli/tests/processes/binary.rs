@@ -300,7 +300,7 @@ fn the_commands_of_the_readme_work() {
 }
 
 /// The requests omit the client id header. That is a broker's first check, so its error proves that
-/// the request was forwarded.
+/// the request was forwarded. The name server answers the two route queries itself.
 #[tokio::test]
 async fn name_server_forwards_every_rpc_to_a_broker() {
     let dir = tempfile::tempdir().unwrap();
@@ -448,7 +448,7 @@ fn config_show_reports_sources_and_values_after_restart() {
     let initial = Some("openraft=warn,audit=info,info");
     let debug = expected(["openraft=warn,audit=info,debug", "run time"], initial);
     assert_eq!(setting(&changed, "log_level"), debug);
-    // No log level disables the audit log.
+    // The audit log cannot be disabled through the log level.
     let changed = config("set log_level warn,audit=error").json();
     let warn = expected(["openraft=warn,audit=info,warn", "run time"], initial);
     assert_eq!(setting(&changed, "log_level"), warn);
@@ -615,7 +615,8 @@ fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
         admin("topic create orders --queues 1").json();
     }
     let killed = mirror();
-    // The mirror has recorded the pair when its consumer group consumes the topic in both clusters.
+    // The mirror stores its progress as the offsets of its own consumer group. It has recorded the
+    // pair of queues once that group appears on the topic in both clusters.
     for (admin, _) in &sites {
         let is_known = || admin("topic describe orders").out().contains("RAFTMQ_MIRROR_");
         cluster::eventually("the mirror has recorded the pair", || is_known().then_some(()));
@@ -696,8 +697,8 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
     wait_until(&|| lag(other_admin("group describe readers")) == Some(4));
     drop(killed);
 
-    // Restart the first cluster. Otherwise the group would count as active there for two more
-    // minutes, and its offsets would not be mirrored back.
+    // The mirror copies offsets only to a cluster in which the group is idle. Restart the first
+    // cluster, because the group would otherwise count as active there for up to two minutes.
     assert_eq!(first.terminate().code(), Some(0));
     let mut restart = command(&["dev", "--nodes", "1", "--port", &one.to_string()]);
     restart.arg("--data-dir").arg(dir.path().join("one")).args(options);
@@ -720,8 +721,9 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
     }
     assert_eq!(bodies(&client(&format!("{receive} 2")).out()), numbers(8..=9));
 
-    // Deleting the mirror's consumer group loses the record of which messages are copies. After the
-    // topic is deleted in one cluster, the mirror copies it there in full.
+    // The mirror stores its progress as the offsets of its own consumer group. Without that group,
+    // it cannot tell which messages are copies. Once the topic is deleted in one cluster, the
+    // mirror copies it there in full.
     assert_eq!(other_client("message send orders x --count 33").code(), 0);
     wait_until(&|| bodies(&admin(peek).out()).len() == 42);
     drop(killed);
@@ -748,7 +750,8 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
         assert_eq!(other_admin(&format!("topic describe {unsupported_topic}")).code(), 3);
     }
 
-    // Message groups stay in the single queue that the source topic was created with.
+    // Message groups are mapped to queues by a topic's initial queue count. The mirror preserves
+    // that count, so all of them go to queue 0 although the copy has three queues.
     assert_eq!(other_admin("topic describe grown").json()["queues"].as_array().unwrap().len(), 3);
     for group in 1..=6 {
         retry(|| other_client(&format!("message send grown {group} --message-group g{group}")));
@@ -794,15 +797,15 @@ fn connections_leave_descriptors_for_the_log() {
     assert_eq!(open_files.split_whitespace().next(), Some("150"), "the soft limit must be raised");
 
     let connect = |offset| TcpStream::connect((host.as_str(), PORT + offset)).unwrap();
-    // The last six are remoting ports.
+    // These are offsets from `PORT`. The last six are remoting ports.
     let ports = [0, 1, 2, 3, 4, 6, 7, 9, 10, 12];
     let idle_connections: Vec<_> = ports.iter().flat_map(|port| [*port; 80]).map(connect).collect();
     let bench = format!(
         "bench send --topic t --endpoint {host}:{PORT} --body-bytes 20000 --rate 500 --seconds 4 \
          --warmup-seconds 0 --concurrency 4 --output json"
     );
-    // Retry, because until the last idle connection is accepted, the client may be evicted before
-    // its first request.
+    // At its connection limit, the broker evicts connections that have sent no request. Retry,
+    // because that can hit the benchmark's while the idle ones are still being accepted.
     assert_eq!(retry(|| raftmq(&words(&bench))).json()["errors"], 0);
     let segments = std::fs::read_dir(dir.path().join("log")).unwrap().count();
     assert!(segments > 20, "{segments}");
@@ -828,7 +831,7 @@ fn connections_leave_descriptors_for_the_log() {
     assert!(corrupt.err().contains("checksum mismatch in frame 0:"), "{}", corrupt.err());
 }
 
-/// Uses RocketMQ's default ports, which applications have in their configuration, if they are free.
+/// Uses RocketMQ's default broker ports (10911, and 10909 for the VIP channel) if they are free.
 #[test]
 fn thousands_of_idle_connections_do_not_affect_remoting_clients() {
     let hard = getrlimit(Resource::Nofile).maximum;
@@ -882,8 +885,8 @@ fn remoting_connection_is_reset_when_the_broker_exits() {
     }
 }
 
-/// When a Java client closes the connection itself, it immediately fails its pending requests. It
-/// does not always do so after a reset.
+/// A Java client cannot decode an empty frame, so it closes the connection and immediately fails
+/// its pending requests. It does not always fail them immediately after a reset.
 #[test]
 fn stopping_broker_sends_java_clients_an_empty_frame() {
     let cluster = Cluster::start(1);
@@ -1069,7 +1072,7 @@ fn start_dev(data_dir: &Path, extra_args: &[&str]) -> (Server, u16) {
 }
 
 /// Repeats `attempt` until it succeeds, and panics on timeout. A broker takes a moment to start,
-/// and a new topic appears in routes only after the next heartbeat.
+/// and a new topic appears in routes only after the broker's next heartbeat to the name server.
 fn retry(mut attempt: impl FnMut() -> Output) -> Output {
     let succeed = || match attempt() {
         output if output.code() == 0 => Ok(output),

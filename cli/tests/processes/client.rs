@@ -46,7 +46,8 @@ async fn unreachable_broker_is_skipped() {
     for _ in 0..4 {
         failed.extend(producer.send(&OutgoingMessage::new("x")).await.unwrap().failed_attempts);
     }
-    // The settings exchange at startup has already found that the broker is unreachable.
+    // At startup, the producer exchanges settings with every broker, so it already knows that `a-1`
+    // is unreachable.
     assert_eq!(failed.len(), 0);
     assert_eq!(alive.sent_ids().len(), 4);
 }

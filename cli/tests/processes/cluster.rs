@@ -11,8 +11,8 @@ use raftmq_chaos_tests::process::{Logs, Process};
 use raftmq_chaos_tests::{eventually_blocking, launch};
 use serde_json::Value;
 
-/// The timeout for every wait. A node with a new address waits 10 s for its predecessor to return,
-/// and a slow, busy machine takes several times longer than usual.
+/// The timeout for `eventually`. A node at a new address can take over a node id only after the old
+/// address has been unreachable for 10 s, and a busy machine is several times slower than usual.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The client port of a server that has a dedicated loopback address. The peer, admin and HTTP
 /// ports follow it.
@@ -264,7 +264,7 @@ impl Cluster {
     pub fn voters(&self) -> Vec<u64> {
         let members = self.group_status(self.leader())["members"].as_array().cloned();
         let voters = members.unwrap_or_default().into_iter().filter(|member| {
-            // An unreachable member reports no membership, so it still counts as a voter.
+            // An unreachable member reports no membership, so assume that it is a voter.
             member["membership"] == "voter" || member["role"] == "unreachable"
         });
         voters.map(|member| member["node_id"].as_u64().unwrap()).collect()
@@ -295,7 +295,7 @@ impl Cluster {
         assert!(sent.status.success());
     }
 
-    /// Sends several MiB to topic `t` through `node`.
+    /// Sends 100 kB messages to topic `t` through `node` for one second.
     pub fn fill(&self, node: usize) {
         let client = self.nodes[node].client();
         let mut load = command(&["bench", "send", "--topic", "t", "--endpoint", &client]);

@@ -67,7 +67,7 @@ fn metadata_propagates_to_every_broker_group() {
     broker_groups.a.ok("group update readers --max-attempts 6");
     assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 6);
 
-    // A backup must not be taken from a group other than the one named.
+    // A node of group `a` refuses to take a backup of group `b`.
     let backup_dir = broker_groups.a.dir.path().join("backups");
     let rejected =
         broker_groups.a.cli(&format!("backup create {} --broker-group b", backup_dir.display()));
@@ -159,7 +159,7 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
     let remaining = broker_groups.a.ok("cluster drain-group a --no-wait");
     assert_eq!(remaining["can_be_removed"], false);
     client("message receive orders --group readers", &broker);
-    // The other group has no consumer offsets for the topic, which must not count as lag.
+    // Group `b` has no consumer offsets for the topic, which must not count as lag.
     assert_eq!(broker_groups.a.ok("why lag readers")["cause"], "readers is not behind");
     eventually("the topic moves", || {
         let remaining = broker_groups.a.ok("cluster drain-group a --no-wait");
@@ -303,7 +303,8 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     broker_groups.b.run(0);
     let mut second = send_to_both("second");
 
-    // A mirror copies both groups to another cluster, while group `a` crashes too.
+    // `raftmq mirror` copies the topic from both groups to another cluster. Group `a` crashes while
+    // the mirror runs.
     let mut site = BrokerGroups::start();
     site.run_b();
     let (mirror, other) = (site.name_servers.add(0), site.name_servers.nodes[0].client());
@@ -319,7 +320,8 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
             serde_json::from_slice(&site.a.cli("message peek orders --count 100").stdout).ok()?;
         (field_values(&peeked, "body") == *sent).then_some(())
     };
-    // The mirror exits if a broker fails before its first report, although it already copies then.
+    // The mirror exits if a broker fails during its startup. It already copies messages then, so
+    // wait for its first report before killing a broker.
     let has_reported = || site.name_servers.nodes[mirror].log().contains("copied").then_some(());
     eventually("the mirror has started", has_reported);
     eventually("the mirror has copied the first messages", || is_mirrored(&second));
@@ -329,8 +331,8 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     second.extend(send_to_both("third"));
     eventually("the mirror has copied the rest", || is_mirrored(&second));
     drop(site);
-    // Delete the mirror's consumer group, because the messages that it has read would count as
-    // consumed.
+    // Delete the mirror's consumer group. Otherwise the drain below would count the messages that
+    // the mirror has read as consumed.
     let groups = field_values(&broker_groups.a.ok("group list"), "name");
     for name in groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")) {
         broker_groups.a.ok(&format!("group delete {name}"));

@@ -160,8 +160,8 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     cluster.run(leader);
     cluster.send(leader);
 
-    // With a truncated log, the node must exit instead of waiting for the removed nodes, although
-    // its configuration still lists them.
+    // With a truncated log, the node must exit instead of waiting to fetch the missing entries from
+    // the removed nodes, although its `members` setting still lists them.
     cluster.nodes[leader].kill();
     let segments = std::fs::read_dir(cluster.nodes[leader].dir.join("log")).unwrap();
     let segments = segments.map(|file| file.unwrap().path());
@@ -347,7 +347,8 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     assert!(cluster.nodes[node].counter(fetched_bytes) > kept_bytes / 2);
 
     cluster.nodes[node].kill();
-    // Keep the node down for a second, because `add-node` polls its progress twice per second.
+    // Keep the node down long enough for `add-node`, which polls twice per second, to see the
+    // outage.
     std::thread::sleep(Duration::from_secs(1));
     cluster.run(node);
     eventually("the node responds again", || cluster.status_of(node));
@@ -412,7 +413,7 @@ fn membership_change_completes_when_the_leader_crashes() {
         (cluster.voters() == expected).then_some(())
     });
 
-    // Membership changes that no state store has persisted yet are recovered from the log.
+    // The new membership survives a crash of all nodes.
     for node in &mut cluster.nodes {
         node.kill();
     }
@@ -517,7 +518,8 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
     assert_eq!(eventually("there is a route", route), real.nodes[0].client());
 
     create(&mut stray);
-    // Restart, so that the stray group's term differs from the real group's term.
+    // The stray group has the same name as the real one. A restart raises its term, which must not
+    // help it to take over the name.
     stray.nodes[0].stop();
     stray.run(0);
     let is_rejected = |stray: &Cluster| {

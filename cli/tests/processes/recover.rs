@@ -1,5 +1,5 @@
-//! Corrupt data, `raftmq cluster accept-loss` and `raftmq cluster recover`. Every recovery ends
-//! with [`check_recovered`].
+//! Tests recovery from corrupt data, including `raftmq cluster accept-loss` and `raftmq cluster
+//! recover`. Every successful recovery ends with [`check_recovered`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,9 +16,9 @@ use crate::cluster::{Cluster, OutputExt, client, eventually};
 const SMALL_LOG: [&str; 3] =
     ["--segment-bytes=1048576", "--retention-interval-ms=200", "--retention-bytes=4194304"];
 
-/// Checks that the recovered single-node group works. It adds two nodes, makes each node lead and
-/// serve the messages of `topics`, compares the state hashes, takes a backup, and waits for
-/// retention to shrink the log.
+/// Checks that the recovered broker group works. It adds two nodes, makes each of them and the
+/// first running node lead and serve the messages of `topics`, compares the state hashes, takes a
+/// backup, and waits for retention to shrink the log.
 pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     let read =
         |cluster: &Cluster| topics.iter().map(|topic| messages(cluster, topic)).collect::<Vec<_>>();
@@ -109,8 +109,8 @@ fn start(count: u64, options: &[&str]) -> Cluster {
     cluster
 }
 
-/// Flips a bit in the length of the entry that holds `text`, so that a reader must search for the
-/// next entry. Returns its index.
+/// Flips a bit in the length field of the first log entry that holds `text`, so that a reader must
+/// search for the start of the next entry. Returns the log index of the corrupted entry.
 fn corrupt(data: &Path, text: &str) -> u64 {
     let mut found = None;
     inspect(&data.join("log"), |entry| {
@@ -185,7 +185,7 @@ fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
 #[test]
 fn recovery_keeps_the_entries_after_a_corrupt_unapplied_entry() {
     let mut cluster = start(1, &[]);
-    // Kill the node, so that its state store is not flushed.
+    // Kill the node, so that its state store is not flushed and the messages exist only in the log.
     cluster.nodes[0].kill();
     let index = corrupt(&cluster.nodes[0].dir, "order-2");
     let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
@@ -289,7 +289,7 @@ fn node_with_a_diverged_state_store_rebuilds_it() {
     cluster.nodes[diverged].stop();
     let store = StateStore::open(&cluster.nodes[diverged].dir.join("state")).unwrap();
     let mut batch = store.batch(store.applied().state_hash);
-    // This key range holds the index entries of all queues.
+    // Make the state diverge by deleting the key range that holds the index entries of all queues.
     batch.delete_range(&[3], &[4]);
     store.write(batch, store.applied().position.unwrap()).unwrap();
     store.flush().unwrap();

@@ -20,7 +20,7 @@ use crate::cluster::{Cluster, OutputExt, PORT, command, eventually};
 /// Creates or renews the certificate `node`, which all nodes share in these tests.
 fn init_security(directory: &str) {
     let output = command(&["init-security", "node", "--directory", directory])
-        // The command must work when the CA named in the environment is the one to be recreated.
+        // The command must work even if the CA file named in the environment does not exist.
         .env("RAFTMQ_TLS_CA", "/nonexistent")
         .output()
         .unwrap();
@@ -81,7 +81,8 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
         format!("--tls-certificate={directory}/node.crt"),
         format!("--tls-key={directory}/node.key"),
         format!("--tls-ca={directory}/ca.crt"),
-        // A forwarded address is trusted only with a certificate, even if no port requires one.
+        // No port requires TLS, yet the broker must trust a forwarded client address only on a
+        // connection that presents a node certificate.
         "--plaintext=everybody".to_owned(),
     ];
     let mut name_servers = Cluster::new(1);
@@ -111,7 +112,8 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
         });
         let claimed = runtime.block_on(send(&server, other, allowed));
         assert_eq!(claimed, Some(Code::Unauthorized), "{server}");
-        // In the first iteration, the broker can only have this address from the name server.
+        // The first iteration sends through the name server, so the broker can log `other` only if
+        // the name server forwarded that address.
         eventually("the audit log names the client", || {
             let (log, from) = (cluster.nodes[0].log(), format!("from={other} "));
             log.lines().any(|line| line.contains("refused") && line.contains(&from)).then_some(())
@@ -203,7 +205,8 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
         assert_eq!(file.metadata().unwrap().mode() & 0o007, 0, "{file:?}");
     }
 
-    // A core dump would contain secret keys.
+    // A core dump would contain secret keys. A soft limit of 1 byte disables even piped dumps; the
+    // node cannot set it if the hard limit is 0.
     let process = cluster.nodes[0].pid();
     let limits = std::fs::read_to_string(format!("/proc/{process}/limits")).unwrap();
     let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();

@@ -1,4 +1,4 @@
-//! The RocksDB key-value store that backs the state store.
+//! The RocksDB key-value store that holds the state of the Raft state machine (the state store).
 
 use std::io;
 use std::ops::Range;
@@ -14,8 +14,8 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::CorruptStateStore;
 
-/// The size at which RocksDB flushes a memtable. It bounds how much of the log is replayed after a
-/// crash.
+/// The size at which RocksDB flushes a memtable. It bounds how much of the Raft log is replayed
+/// after a crash.
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
 /// The maximum number of memtables, which accumulate while the disk is slow. Writes stall when all
 /// are full.
@@ -39,7 +39,7 @@ const OPEN_FILES_MAX: u64 = 256;
 /// kind.
 const NO_SPACE: &str = "No space left on device";
 /// The name of the marker file that is written after corruption is detected. A marked store is
-/// never reopened, because its contents can be rebuilt from the log.
+/// never reopened, because it can be rebuilt from a snapshot and the Raft log.
 const CORRUPTION_MARKER: &str = "DAMAGED";
 
 /// A batch of changes that are applied atomically, with the same result as applying them in order.
@@ -129,8 +129,8 @@ impl KvStore {
         options.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
         // Files in deeper levels are larger, so that fewer files have to be open.
         options.set_target_file_size_multiplier(2);
-        // Every send looks up its message ID and almost always misses. A Bloom filter detects the
-        // miss without a search.
+        // Deduplication looks up the ID of every sent message and almost always misses. A Bloom
+        // filter detects the miss without a search.
         options.set_memtable_prefix_bloom_ratio(0.02);
         options.set_memtable_whole_key_filtering(true);
         // There is only one writer.
@@ -190,8 +190,8 @@ impl KvStore {
         result.unwrap_or_else(|error| self.panic_corrupt(error.as_ref()))
     }
 
-    /// Marks the store as corrupt and terminates the process, so that the next start rebuilds the
-    /// store.
+    /// Marks the store as corrupt and panics. The panic hook restarts the process, which then
+    /// rebuilds the store.
     ///
     /// # Panics
     /// Always panics, with [`CorruptStateStore`] as the payload if the marker file exists.
@@ -273,8 +273,8 @@ impl KvStore {
         }
     }
 
-    /// Flushes all writes to disk and waits for completion. This is the last operation on the store
-    /// before the process exits.
+    /// Flushes all writes to disk and waits for completion. Unlike a write, it does not panic on
+    /// corruption, because it is called only just before the store is closed.
     pub fn flush(&self) -> io::Result<()> {
         self.db.flush().map_err(io_error)
     }

@@ -96,15 +96,16 @@ pub mod task {
         spawn_blocking(move || runtime.block_on(future))
     }
 
-    /// The nice value of transfer threads. On a busy CPU, each gets a third of the time of a normal
-    /// thread. With much less, uploads would fall behind the producers.
+    /// The nice value of the threads that run bulk transfers. On a busy CPU, each gets a third of
+    /// the time of a normal thread. With much less, uploads to the object store would fall behind
+    /// the producers.
     const TRANSFER_NICE: i32 = 5;
 
     /// Runs a bulk transfer, which may block on file reads, on low-priority threads. These threads
     /// also drive the connections that the future opens.
     ///
-    /// The process does not wait for them when it exits, so the future must not use the state
-    /// store.
+    /// The process does not wait for these threads when it exits, so the future must not use
+    /// RocksDB, which crashes if it is used during the exit.
     pub fn spawn_transfer<F>(future: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -115,8 +116,8 @@ pub mod task {
                 .worker_threads(1)
                 .thread_name("transfer")
                 .on_thread_start(|| {
-                    // Other systems would lower the priority of the whole process. An error means
-                    // that the priority is already lower.
+                    // Only Linux sets the priority per thread; other systems would change the whole
+                    // process. An error means that the priority is already lower.
                     if cfg!(target_os = "linux") {
                         _ = rustix::process::setpriority_process(None, TRANSFER_NICE);
                     }
@@ -253,8 +254,8 @@ pub mod task {
             std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
         }
 
-        /// Waits for an item and drains the queue. Returns an empty batch on timeout, and `None`
-        /// once all senders are dropped.
+        /// Waits for an item and takes up to `capacity` items. Returns an empty batch on timeout,
+        /// and `None` once all senders are dropped.
         fn next_batch(&self, idle_timeout: Option<Duration>) -> Option<Vec<T>> {
             let first = match idle_timeout {
                 Some(idle_timeout) => match self.receiver.recv_timeout(idle_timeout) {
@@ -327,7 +328,8 @@ pub mod net {
         Ok(listener.into_incoming())
     }
 
-    /// Protects the connection on which `request` arrived from eviction when the port is full.
+    /// Marks the connection on which `request` arrived, so that a listener at its connection limit
+    /// does not close it to admit a new one while a request is in flight.
     pub fn protect_connection<T>(request: &tonic::Request<T>) {
         raftmq_transport::ConnectionInfo::protect(request);
     }

@@ -52,7 +52,8 @@ pub struct Faults {
     /// The minimum and maximum latency of a flush, in microseconds.
     pub flush_us: (u64, u64),
     /// The minimum and maximum latency of creating, renaming, linking or removing a file, in
-    /// microseconds. It models the cost of realistic data sizes, which the simulation lacks.
+    /// microseconds. It stands in for the time that these operations take with production-size
+    /// data, because simulated files are tiny.
     pub directory_op_us: (u64, u64),
     /// The latency of reading one KiB, in microseconds.
     pub read_us: u64,
@@ -61,12 +62,13 @@ pub struct Faults {
     pub checkpoint_us: u64,
     /// The capacity beyond which writes fail, or `None` for an unlimited disk.
     pub size_bytes: Option<u64>,
-    /// Whether flushes block indefinitely.
+    /// Whether flushes block until this flag is cleared.
     pub hangs: bool,
 }
 
 type Directory = Arc<Mutex<Entries>>;
 
+/// The entries of a directory: those that processes see (`live`) and those on disk (`durable`).
 #[derive(Default)]
 pub(super) struct Entries {
     live: BTreeMap<String, Inode>,
@@ -164,15 +166,16 @@ impl Disk {
         *state = State { faults, changes, ..State::default() };
     }
 
-    /// Returns the entries of the top-level `directory` that would survive a power loss now.
+    /// Returns the entries of the top-level `directory` that would remain if a power loss dropped
+    /// all unflushed changes now.
     pub fn durable_names(&self, directory: &str) -> Vec<String> {
         let directory = self.durable_directory(directory);
         directory.map_or_else(Vec::new, |found| found.lock().durable.keys().cloned().collect())
     }
 
-    /// Calls `read` with the contents of the file `name` in the top-level `directory` that would
-    /// survive a power loss now. Excludes truncated bytes, although a power loss could restore
-    /// them.
+    /// Calls `read` with the flushed contents of the file `name` in the top-level `directory`, or
+    /// returns `None` if its directory entry is not durable. Omits bytes that an unflushed
+    /// truncation has removed, although a power loss could restore them.
     pub fn read_durable<R>(
         &self,
         directory: &str,

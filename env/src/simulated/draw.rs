@@ -20,7 +20,7 @@ impl SimRng {
         *self.0.lock() = Some(StdRng::seed_from_u64(seed));
     }
 
-    /// Returns a random number in `low..=high`.
+    /// Returns a random number in `low..=high`, or `low` if that range is empty.
     pub fn between(&self, low: u64, high: u64) -> u64 {
         self.with(|rng| rng.random_range(low..=high.max(low)))
     }

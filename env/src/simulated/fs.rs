@@ -95,7 +95,8 @@ fn process_dead_error() -> io::Error {
     io::Error::other("the simulated process is dead")
 }
 
-/// Counts a modifying operation, and kills `process` if the injected crash is due.
+/// Counts a modifying operation. If the test has scheduled a crash at this count, kills `process`
+/// and returns an error.
 fn count_change(process: &Process) -> io::Result<()> {
     if process.is_dead() {
         return Err(process_dead_error());
@@ -107,7 +108,8 @@ fn count_change(process: &Process) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits for the latency of a directory operation, counts it, and records `action` in the trace.
+/// Waits for the simulated latency of a directory operation, counts it towards a scheduled crash,
+/// and records `action` in the simulation's trace.
 fn begin_directory_op(process: &Process, action: fmt::Arguments<'_>) -> io::Result<()> {
     process.disk().wait_for_directory_op();
     count_change(process)?;

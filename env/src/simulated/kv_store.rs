@@ -187,7 +187,7 @@ impl KvStore {
         task::spawn_blocking(move || {
             let mut files = inner.files.lock();
             if !files.closed {
-                // The next flush reports the error.
+                // The next flush either retries (after a full disk) or reports the error.
                 let _ = inner.flush(&mut files, &[]);
             }
         });
@@ -222,7 +222,7 @@ impl KvStore {
 }
 
 impl Drop for KvStore {
-    /// Waits for any flush in progress.
+    /// Waits for any flush in progress, and cancels the background flushes that have not started.
     fn drop(&mut self) {
         self.0.files.lock().closed = true;
     }

@@ -4,6 +4,9 @@
 //! bytes. Packet loss appears as a delay, and the death of a process as a reset. A cut link stalls
 //! the stream until the link is restored or the caller times out, and a host without power does not
 //! respond at all.
+//!
+//! All simulated processes share one runtime. Code that runs *inside* a process sees it as the
+//! current process, and is not polled while that process is paused or dead.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -430,15 +433,16 @@ pub fn connect_lazy(endpoint: &Endpoint) -> Channel {
     endpoint.connect_with_connector_lazy(Connector(Process::current()))
 }
 
-/// Runs a connection's tasks inside the sending process, because they produce request bodies as
-/// they send them.
+/// Runs a client connection's tasks inside the client's process, because they poll request bodies,
+/// which runs that process's code.
 impl hyper::rt::Executor<Pin<Box<dyn Future<Output = ()> + Send>>> for Handle {
     fn execute(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.spawn(task);
     }
 }
 
-/// Returns a plain lazily connected channel, because the simulated network never corrupts data.
+/// Returns the same channel as `connect_lazy`. The production version adds checksums, but the
+/// simulated network never corrupts data.
 pub use self::connect_lazy as connect_checked;
 
 struct Connector(Process);
@@ -514,8 +518,8 @@ where
     }
 }
 
-/// A response body that is polled inside a simulated process, because it produces its frames
-/// lazily.
+/// A response body that is polled inside the server's simulated process, because producing a frame
+/// may run the server's code.
 pub struct NodeBody<B: http_body::Body> {
     handle: Handle,
     state: BodyState<B>,

@@ -7,12 +7,13 @@ use parking_lot::Mutex;
 
 use super::Process;
 
-/// A value that exists once per incarnation of a node.
+/// A value that exists once per node, and starts afresh whenever the node restarts.
 #[derive(Debug)]
 pub struct PerNode<T> {
-    /// The initial value in production. It is unused here, because every node starts with
-    /// `T::default()`.
+    /// The argument of `new`, which only the production version of this type uses. Here, every node
+    /// starts with `T::default()`.
     _initial: T,
+    /// The values by node id and incarnation (the number of earlier starts of the node).
     values: Mutex<BTreeMap<(u64, u64), Arc<T>>>,
 }
 

@@ -308,7 +308,7 @@ where
             return;
         };
         if self.handle.process.is_dead() {
-            // A killed process runs no destructors.
+            // The process was killed during a blocking call, which must never resume or unwind.
             std::mem::forget(threaded);
             return;
         }

@@ -1,4 +1,5 @@
-//! Simulated tasks and threads, all of which run as tasks on the simulation's single runtime.
+//! Simulated tasks and threads, all of which run as tasks on the simulation's single runtime. Each
+//! belongs to a simulated process, which the simulation can pause or kill.
 
 use std::time::Duration;
 use std::{io, iter};
@@ -13,7 +14,7 @@ pub use super::process::{Entered, Handle};
 use super::process::{InProcess, Process};
 use super::thread::{self, Pool};
 
-/// Spawns `future` in the current process.
+/// Spawns `future` in the current simulated process.
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -22,7 +23,7 @@ where
     Handle::current().spawn(future)
 }
 
-/// Spawns `future` in the current process, on a dedicated simulated thread.
+/// Spawns `future` in the current simulated process, on a dedicated simulated thread.
 pub fn spawn_blocking_future<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -100,7 +101,7 @@ pub struct Queue<T> {
 
 impl<T: Send + 'static> Queue<T> {
     /// Runs `worker` on a dedicated simulated thread. Items that arrive during a batch are
-    /// processed in the next batch.
+    /// processed in a later batch.
     pub fn start(mut self, _: &str, mut worker: impl Worker<Item = T>) -> io::Result<()> {
         spawn_blocking_future(async move {
             while let Some(batch) = self.next_batch(worker.idle_timeout()).await {

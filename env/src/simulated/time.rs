@@ -21,7 +21,7 @@ pub fn wall() -> SystemTime {
     }
 }
 
-/// Returns the time since the start of the run, because simulated machines are never suspended.
+/// Returns the time since boot. In a simulation, this is the time since the start of the run.
 pub use self::elapsed as since_boot;
 
 /// Returns zero, because all nodes share one thread and their CPU time cannot be separated.

@@ -1,5 +1,5 @@
-//! The event trace of a run, kept as a running hash and optionally written to a file, and the first
-//! invariant violation.
+//! The event trace of a simulation run, kept as a running hash and optionally written to a file.
+//! The module also stores the run's first invariant violation.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -40,7 +40,7 @@ pub fn record(event: fmt::Arguments<'_>) {
     }
 }
 
-/// Records an invariant violation. The first violation ends the run.
+/// Records an invariant violation. The simulator polls `first_violation` and ends the run.
 pub fn violation(description: fmt::Arguments<'_>) {
     record(format_args!("VIOLATION {description}"));
     TRACE.lock().violation.get_or_insert_with(|| description.to_string());

@@ -28,7 +28,7 @@ const REQUESTS_MAX: usize = 256;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout of a forwarded unary request, equal to the clients' request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of brokers that may accept a request without responding before forwarding stops. The
+/// Forwarding stops once this many brokers have accepted a request without responding, because the
 /// request itself may be what crashes them.
 const LOST_RESPONSES_MAX: usize = 2;
 
@@ -55,6 +55,7 @@ pub(crate) struct Forwarder {
 /// A concurrency limit that is shared fairly among IP addresses.
 struct FairLimiter {
     max: usize,
+    /// The permits held by each address. Each permit is counted as one byte.
     in_use: Mutex<BytesByOwner<Option<IpAddr>>>,
 }
 
@@ -123,8 +124,8 @@ impl Forwarder {
         try_brokers(brokers, request, call, Some(status)).await
     }
 
-    /// Forwards a streaming request to the first broker that accepts it. The stream items count
-    /// against the response budget.
+    /// Forwards a streaming request to the first broker that accepts it. Stream items that the
+    /// client has not read yet count against the memory budget `budget`.
     ///
     /// # Errors
     /// Fails under the same conditions as [`Self::unary`].
@@ -162,7 +163,8 @@ impl Forwarder {
 }
 
 /// Tries each broker in order until one succeeds according to `status` or, without `status`, until
-/// one responds. Returns the result of the last attempt.
+/// one responds. Gives up after `LOST_RESPONSES_MAX` lost responses. Returns the result of the last
+/// attempt.
 async fn try_brokers<Req, Res, F, Fut>(
     brokers: Vec<String>,
     request: Request<Req>,
@@ -223,8 +225,9 @@ fn client(address: &str) -> Option<MessagingServiceClient<Channel>> {
     Some(MessagingServiceClient::new(channel).max_decoding_message_size(ITEM_BYTES_MAX))
 }
 
-/// Returns whether a broker accepted the request but did not respond. An error sent by the broker
-/// has no source, and an unreachable broker never saw the request.
+/// Returns whether a broker accepted the request but did not respond. Only transport errors have an
+/// `Error::source`. Of these, `Unavailable` and a connect timeout mean that the broker never saw
+/// the request.
 fn is_response_lost(error: &tonic::Status) -> bool {
     let mut sources = std::iter::successors(error.source(), |&error| error.source());
     let is_unreachable = error.code() == tonic::Code::Unavailable
@@ -239,8 +242,8 @@ fn is_response_lost(error: &tonic::Status) -> bool {
 /// other broker could execute the rest.
 fn is_done(status: &Status) -> bool {
     match status.code() {
-        // `Ok` with another message only stops the client from retrying: this broker does not have
-        // the message to dead-letter.
+        // A broker that does not have the message of a dead-letter request still returns `Ok`, so
+        // that the client stops retrying, but with a status text other than "OK".
         Code::Ok => status.message == "OK",
         code => code == Code::MultipleResults,
     }

@@ -32,8 +32,9 @@ use crate::route_table::{NoRoute, RouteTable};
 use super::SharedTable;
 use super::forward::Forwarder;
 
-/// The number of broker groups that a broadcast contacts concurrently, so that a hung group does
-/// not block the others. Each request counts against the limit on forwarded requests.
+/// The number of broker groups (Raft groups of brokers) that a broadcast contacts concurrently.
+/// With one, a hung group would delay the others. With many, a single broadcast would use up the
+/// forwarder's limit on in-flight requests.
 const BROADCAST_CONCURRENCY: usize = 8;
 
 pub(crate) struct Messaging {
@@ -41,8 +42,9 @@ pub(crate) struct Messaging {
     pub(crate) forwarder: Forwarder,
 }
 
-/// The commands that a client sends on its telemetry stream. Clones share the stream, and an
-/// unreachable broker consumes nothing, so the next broker receives every command.
+/// The commands that a client sends on its telemetry stream. Each attempt to forward them gets a
+/// clone, and all clones read the same stream. An attempt that fails to connect reads nothing, so
+/// the next broker still receives every command.
 #[derive(Clone)]
 struct Commands(Arc<Mutex<BoxStream<TelemetryCommand>>>);
 
@@ -280,7 +282,8 @@ impl MessagingService for Messaging {
         let permit = RequestPermit::from_request(&request);
         let (metadata, extensions, commands) = request.into_parts();
         let commands: BoxStream<TelemetryCommand> = Box::pin(commands.map(move |command| {
-            // The command is passed to the broker, so release its bytes from the request budget.
+            // The command leaves this server, so it no longer counts against the memory limit for
+            // incoming requests.
             if let Some(permit) = &permit {
                 permit.clear();
             }
@@ -302,8 +305,8 @@ impl MessagingService for Messaging {
 }
 
 impl Messaging {
-    /// Sends the request to each of `groups`, trying every node of a group so that a failed leader
-    /// does not matter. Returns the first status that is not `Ok`, or `Ok`.
+    /// Sends the request to one node of each of `groups`, and fails over to the group's other
+    /// nodes. Returns the first status that is not `Ok`, or `Ok`.
     ///
     /// # Errors
     /// Fails if `groups` is empty or the request cannot be forwarded to one of the groups. The
@@ -344,7 +347,7 @@ impl Messaging {
         failure.map_or(Ok(merged), Err)
     }
 
-    /// Returns the client addresses of the nodes of each group.
+    /// Returns the addresses on which the nodes of each broker group serve clients.
     fn all_members(&self) -> Vec<Vec<String>> {
         self.table.read(RouteTable::all_members)
     }
@@ -405,7 +408,8 @@ impl Messaging {
     }
 }
 
-/// Returns the route shape that the client SDK's language requires.
+/// Returns the layout of queues and broker addresses in a route that suits the client's SDK. The
+/// SDKs of different languages choose brokers and fail over differently.
 fn shape<T>(request: &Request<T>) -> Shape {
     Shape::for_language(header(request.metadata(), "x-mq-language"))
 }

@@ -1,5 +1,5 @@
-//! The `raftmq.v1.NameServer` service, through which leaders register routes and admin tools and
-//! brokers list them.
+//! The `raftmq.v1.NameServer` service. The leader of each broker group registers the group's route
+//! periodically, and admin tools and brokers list the routes.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl Registry {
         Self { table, rejection_log: RejectionLogLimiter::default() }
     }
 
-    /// Rejects a request whose connection lacks the role of a broker.
+    /// Rejects a request whose connection is not authenticated as a broker (`Role::Node`).
     fn require_broker<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = request.extensions().get::<ConnectionInfo>();
         let Some(peer) = caller.filter(|caller| caller.role < Role::Node) else { return Ok(()) };
@@ -49,7 +49,8 @@ impl NameServer for Registry {
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
         self.require_broker(&request)?;
-        // Protect the connection from eviction: without heartbeats, the group's routes expire.
+        // At the connection limit, evict other connections first: the route expires unless the
+        // leader keeps renewing it.
         ConnectionInfo::protect(&request);
         let RegisterRequest { route, ttl_ms } = request.into_inner();
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
@@ -68,8 +69,8 @@ impl NameServer for Registry {
             Ok(Accepted::Renewed) => (),
             Ok(Accepted::NewTopics) => debug!(group, term, leader_id, "topics changed"),
             Ok(Accepted::Changed) => info!(group, term, leader_id, "route changed"),
-            // The level is low because the broker logs the error, and a deposed leader retries
-            // every second.
+            // Log at debug level, because the broker reports the error itself, and a deposed leader
+            // retries every 2 s.
             Err(error) => debug!(group, term, leader_id, %error, "registration rejected"),
         }
         let refusal = result.err().map_or_else(String::new, |error| error.to_string());

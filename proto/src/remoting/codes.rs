@@ -221,6 +221,7 @@ pub fn unsupported_request_message(code: i32) -> String {
     let alternative = match code {
         // UPDATE_AND_CREATE_TOPIC_LIST, UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
         18 | 225 => "create them individually with: raftmq topic create, raftmq group create",
+        // Code 318 is UPDATE_NAMESRV_CONFIG.
         UPDATE_BROKER_CONFIG | 318 => {
             "servers read their configuration at startup: edit it and perform a rolling restart"
         }

@@ -54,7 +54,7 @@ impl Fields {
 
     fn position(&self, name: &str) -> Option<usize> {
         self.bounds.iter().position(|&[begin, value, _]| {
-            // Comparing with `==` would call into the C library even for one-letter names.
+            // Comparing with `==` would call `memcmp`, which is slower for very short names.
             value - begin == name.len()
                 && self.text.as_bytes()[begin..value].iter().eq(name.as_bytes())
         })
@@ -84,8 +84,8 @@ impl fmt::Debug for Fields {
 mod tests {
     use super::*;
 
-    /// A duplicate field must not let the signature cover one value while the broker uses the
-    /// other.
+    /// If a request repeats a field, the ACL signature check (which covers all fields, sorted by
+    /// name) and the request handler must see the same value.
     #[test]
     fn last_value_of_a_duplicate_field_wins() {
         let mut fields = Fields::default();

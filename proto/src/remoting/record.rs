@@ -39,7 +39,7 @@ pub struct Record {
     pub store_host: SocketAddr,
     /// The number of previous delivery attempts.
     pub reconsume_times: i32,
-    /// The prepared transaction offset of a half message in a transaction check.
+    /// RocketMQ's `preparedTransactionOffset`. RaftMQ sets it only for half messages.
     pub prepared_offset: i64,
     /// The message body, compressed if `system_flag` indicates so.
     pub body: Bytes,
@@ -280,7 +280,8 @@ mod tests {
         record.encode(&mut bytes);
         assert_eq!(Record::decode_all(Bytes::copy_from_slice(&bytes[1..])), Some(vec![record]));
         let record = &bytes[1..];
-        // An empty record with two IPv4 addresses takes 91 bytes.
+        // An empty record with two IPv4 addresses takes 91 bytes. Add 12 for the IPv6 store host,
+        // and the lengths of the body, the topic and the properties.
         assert_eq!(record.len(), 91 + 12 + 4 + 1 + 4);
         assert_eq!(record[..4], (record.len() as u32).to_be_bytes());
         assert_eq!(record[36..40], STORE_HOST_V6.to_be_bytes());

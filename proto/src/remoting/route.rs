@@ -1,10 +1,10 @@
 //! Builds routes for remoting clients such that a leader failure breaks none of their connections.
 //!
 //! A remoting client reaches a queue only at the address in its route, which it refreshes every 30
-//! s. A broker group therefore exposes a fixed number of broker names, independent of its nodes.
-//! Each queue belongs permanently to one broker name, and each broker name resolves to a live
-//! follower as long as there are at least two. Any node can serve any broker name.
-//! `docs/decisions/0017` gives the rationale.
+//! seconds. A broker group therefore exposes a fixed number of broker names, independent of its
+//! nodes. Each queue belongs permanently to one broker name, and each broker name resolves to a
+//! follower as long as at least two followers are reachable. Any node can serve any broker name,
+//! because followers forward requests to the leader. `docs/decisions/0017` gives the rationale.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,8 +18,8 @@ use crate::route::{BROKER_NAME_COUNT, queue_count_for_broker};
 const READ: u32 = 4;
 const READ_AND_WRITE: u32 = 6;
 
-/// Returns the broker name `<group>.<index>`. It cannot collide with a node's name, because broker
-/// group names contain no dot.
+/// Returns the broker name `<group>.<index>`. It cannot collide with the names in gRPC routes,
+/// `<group>-<node id>`, because broker group names contain no dot.
 pub fn broker_name(group: &str, broker_index: u32) -> String {
     format!("{group}.{broker_index}")
 }
@@ -31,8 +31,8 @@ pub fn parse_broker_name(group: &str, text: &str) -> Option<u32> {
     (number < BROKER_NAME_COUNT).then_some(number)
 }
 
-/// The distance between the ports of consecutive broker names. It leaves space for each name's VIP
-/// channel at `port - 2`, which older clients can be configured to use.
+/// The distance between the ports on which a node serves consecutive broker names. It leaves space
+/// for each name's VIP channel at `port - 2`, which older clients can be configured to use.
 pub const PORT_STEP: u32 = 3;
 
 /// Returns the address that routes advertise for a broker name.
@@ -41,8 +41,8 @@ pub const PORT_STEP: u32 = 3;
 /// used too: clients cache a route for 30 s, and all sends would fail if the only node in the route
 /// stopped.
 ///
-/// The follower with the lowest ID gets the fewest names, because it is the first to start an
-/// election when the leader fails.
+/// The follower with the lowest ID gets the fewest names. It is the first to start an election when
+/// the leader fails, so it is the likeliest next leader.
 pub fn address(route: &GroupRoute, broker_index: u32) -> String {
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
     members.retain(|member| !member.is_silent && member.node_id != route.leader_id);

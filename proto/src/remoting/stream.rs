@@ -12,8 +12,8 @@ const PREALLOCATED_BYTES_MAX: usize = 64 << 10;
 
 /// Reads the next frame, or returns `None` if the peer has closed the connection.
 ///
-/// After each read, `try_reserve` is called with the number of bytes received. It returns whether
-/// they fit in the memory budget.
+/// After each read that follows the length prefix, `try_reserve` is called with the number of bytes
+/// read. It returns whether they fit in the caller's memory budget.
 ///
 /// # Errors
 /// Returns `InvalidData` for a malformed or oversized frame, `OutOfMemory` if `try_reserve` returns

@@ -59,9 +59,9 @@ impl FlushCheckpoint {
 /// The write handle of the checkpoint file.
 pub(super) struct CheckpointFile {
     file: File,
-    /// Set from a start without a checkpoint until peers confirm that no acknowledged entries were
-    /// lost. Writes are skipped meanwhile, because a new checkpoint would hide the possible loss
-    /// from the next start.
+    /// Set if the node started without a checkpoint, until peers confirm that it lost no
+    /// acknowledged entries. Writes are skipped meanwhile, because a new checkpoint would hide the
+    /// possible loss from the next start.
     has_unverified_tail: Arc<AtomicBool>,
 }
 

@@ -9,12 +9,12 @@ use super::CommitLog;
 
 /// The lifetime of the typical latency estimate.
 const TYPICAL_LATENCY_TTL: Duration = Duration::from_secs(5);
-/// The maximum is kept longer, because a leader compares its typical latency with peers' maxima.
+/// The lifetime of the maximum. It is longer, so a recently slow node is not handed leadership.
 const MAX_LATENCY_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct FlushLatency {
-    /// The start times of the appends that are not durable yet, oldest first.
+    /// The start times of the appends that have not completed yet, oldest first.
     pub(super) pending: VecDeque<Instant>,
     /// The typical recent latency and the time of its last update.
     typical: Option<(Duration, Instant)>,
@@ -23,7 +23,7 @@ pub(super) struct FlushLatency {
 }
 
 impl CommitLog {
-    /// Returns the age of the oldest unflushed append, or zero if there is none.
+    /// Returns the age of the oldest pending append, or zero if there is none.
     pub fn oldest_unflushed(&self) -> Duration {
         self.flush_latency.lock().pending.front().map_or(Duration::ZERO, Instant::elapsed)
     }

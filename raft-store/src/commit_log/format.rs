@@ -2,10 +2,10 @@
 //!
 //! All integers are little-endian. `docs/formats.md` also describes the layouts.
 //!
-//! A *repair* rewrites a missing or corrupt segment with entries from peers or the object store. An
+//! A *repair* rewrites a missing or corrupt segment with entries from peers or tiered storage. An
 //! *offline recovery* builds a new broker group from a backup or the data of a stopped group. The
-//! *group id* is generated when a broker group is created, and distinguishes groups with one name.
-//! A *placeholder* is an empty frame that stands in for a missing entry.
+//! *group id* is generated when a broker group is created, and distinguishes groups with the same
+//! name. A *placeholder* is an empty frame that stands in for a missing entry.
 //!
 //! Segment header, 64 bytes:
 //!
@@ -167,8 +167,8 @@ pub fn encode(term: u64, index: u64, kind: FrameKind, seals: bool, body: &[u8]) 
     encode_with(term, index, kind, if seals { SEALS } else { 0 }, body)
 }
 
-/// Encodes the final entry of an offline recovery. Recovery also changes the state outside the log,
-/// so this entry cannot be replayed: a node must start from a snapshot that covers it.
+/// Encodes the final entry of an offline recovery. Recovery also edits the state machine's data
+/// directly, so this entry cannot be replayed: a node must start from a snapshot that covers it.
 pub(crate) fn encode_recovery_end(term: u64, index: u64, body: &[u8]) -> Bytes {
     encode_with(term, index, FrameKind::Normal, SEALS | RECOVERY_END, body)
 }
@@ -447,7 +447,7 @@ pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Frames {
     }
 }
 
-/// Returns whether the first frame in `bytes`, at file offset `offset`, has an all-zero page.
+/// Returns whether the first frame in `bytes`, at file offset `offset`, overlaps a zeroed page.
 ///
 /// The pages of one flush reach the disk in any order, so a power failure can leave a zeroed page
 /// followed by intact but unacknowledged frames. A message body can also contain such a page.

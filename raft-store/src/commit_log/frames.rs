@@ -1,4 +1,4 @@
-//! Sequential reading of a segment's frames with bounded memory.
+//! Sequential reading of a log segment's frames (one per log entry) with bounded memory.
 
 use std::io;
 
@@ -48,7 +48,7 @@ impl<'file> FrameReader<'file> {
             if found >= index {
                 break;
             }
-            // The length is corrupt. Skipping the frame would make the log appear to end here.
+            // Skipping a frame whose length exceeds the range would make the log seem to end here.
             if self.offset + length as u64 > self.end {
                 return Err(FrameError::Incomplete.into());
             }

@@ -1,5 +1,5 @@
-//! Read-only inspection of a stopped node's log, for admin tools and tests. Unlike `recovery`, it
-//! reports corruption without acting on it.
+//! Read-only inspection of a stopped node's log (its segment files, and the meta file with its
+//! identity and bounds), for admin tools and tests. It reports corruption but repairs nothing.
 
 use std::io;
 use std::ops::Range;
@@ -24,7 +24,7 @@ const META_LOST: &str =
 pub struct InspectedEntry {
     /// The segment file.
     pub path: PathBuf,
-    /// The file offset of the frame.
+    /// The file offset of the entry's frame, which is its encoding on disk.
     pub offset: u64,
     /// The term of the leader that created the entry.
     pub term: u64,
@@ -47,7 +47,7 @@ pub struct Corruption {
     pub offset: u64,
     /// The number of bytes from `offset` to the next intact frame or the end of the frames.
     pub corrupt_bytes: u64,
-    /// The lost entries. Empty if there is no later entry or segment to derive their number from.
+    /// The indexes of the lost entries. Empty if no later entry or segment shows where they end.
     pub entries: Range<u64>,
     /// A description of the problem.
     pub reason: String,
@@ -82,7 +82,7 @@ pub(crate) fn newest_header(directory: &Path) -> io::Result<Option<SegmentHeader
     Ok(None)
 }
 
-/// Returns the expected segment header, derived from the meta file and the newest segment.
+/// Returns the newest header with the meta file's group id, to check who owns each segment.
 fn expected_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
     let group_id =
         identity(directory).map_err(to_io_error)?.map_or(0, |identity| identity.group_id);
@@ -127,7 +127,7 @@ pub fn inspect(
         match paths.get(number + 1) {
             Some((next, _)) if *next != next_index => gaps.push((offset..end, next_index..*next)),
             None if offset < end => gaps.push((offset..end, next_index..next_index)),
-            // Only the footer follows the last entry, and a corrupt footer is rebuilt.
+            // No entry is missing. Any other bytes belong to the footer, which can be rebuilt.
             _ => (),
         }
         for (bytes, entries) in gaps {
@@ -210,7 +210,7 @@ fn segment_frames(
                 let path = path.to_owned();
                 return Err(to_io_error(OpenError::UnsupportedVersion { path, version }));
             }
-            // Salvage after I/O errors too, because this may be the group's only remaining copy.
+            // Look for later intact frames even after an I/O error: this may be their last copy.
             Err(error) => {
                 let salvaged = segment::salvage_with_offsets(path).unwrap_or_default().into_iter();
                 salvaged.filter(|(at, _)| *at > offset).for_each(|(at, frame)| visit(at, frame));

@@ -12,7 +12,7 @@
 //!
 //! - Entries are consecutive, readable once `append` returns and, with [`FlushMode::Sync`], durable
 //!   once its callback runs.
-//! - A file ends after an entry flagged to seal it, so replicas roll segments at the same indexes.
+//! - A replicated flag in an entry ends its segment, so replicas roll segments at the same indexes.
 //! - The number of open segments is bounded, and startup scans only the active segment.
 //!
 //! The files can have gaps, for example after a snapshot is installed. The replicated segment
@@ -58,9 +58,9 @@ use crate::VERSION;
 use crate::files::{retry_on_disk_full, with_path};
 use raftmq_env::time::Instant;
 
-/// Appends wait above this backlog, which bounds memory and blocks a leader whose disk hangs.
+/// Appends wait while this many bytes are pending. This bounds memory use if the disk hangs.
 const UNFLUSHED_BYTES_MAX: usize = 64 << 20;
-/// The LRU limit for open closed segments. Each holds a descriptor and about 16 KiB of index.
+/// The size of the LRU cache of closed segments. Each holds a descriptor and about 16 KiB of index.
 const OPEN_SEGMENTS_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 /// The maximum number of segments deleted per writer operation, during which appends wait.
 const DELETE_BATCH_SIZE: usize = 8;
@@ -94,20 +94,20 @@ pub type LogPosition = raftmq_proto::raftmq::LogId;
 /// The persisted form of a Raft vote.
 pub type VoteRecord = raftmq_proto::raftmq::Vote;
 
-/// The identity of a node. It shares a file with the vote, so neither can be lost alone.
+/// The identity of a node. It shares the meta file with the vote, so neither can be lost alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// A random id of the data directory, which distinguishes a wiped disk from a restart.
     pub volume_id: u64,
     /// A random id assigned when the broker group was created, or 0 if not known yet.
     pub group_id: u64,
-    /// Whether the group relies on this volume (data directory). If not, the node must join the
-    /// group before it responds to any Raft RPC.
+    /// Whether the node has joined the group with this volume (data directory). If not, it must
+    /// join before it responds to any Raft RPC.
     pub is_member: bool,
     /// Whether the group has other nodes that replicate the log.
     pub has_peers: bool,
-    /// A counter incremented after each restart and hourly. The membership records it to detect a
-    /// stale copy of the volume.
+    /// A counter incremented after each restart and hourly. The Raft membership records it, so a
+    /// lower value exposes a stale copy of the volume.
     pub epoch: u64,
 }
 
@@ -223,11 +223,11 @@ struct Shared {
     written_next: AtomicU64,
     /// Recently read closed segments, keyed by first index.
     open_segments: Mutex<LruCache<u64, Arc<Segment>>>,
-    /// The first indexes of complete segments whose footer the writer must rebuild.
+    /// The first indexes of complete segments whose footer (entry index) the writer must rebuild.
     without_footer: Mutex<BTreeSet<u64>>,
-    /// See [`CommitLog::has_unverified_tail`].
+    /// Whether acknowledged entries may have been lost undetectably from the log's end.
     has_unverified_tail: Arc<AtomicBool>,
-    /// See [`CommitLog::is_disk_full`].
+    /// Whether a write is waiting for free disk space.
     is_disk_full: AtomicBool,
 }
 
@@ -358,19 +358,19 @@ impl CommitLog {
         closed + view.active.as_ref().map_or(0, |active| active.frames_end())
     }
 
-    /// Returns the size of the appends that are not durable yet, each rounded up to whole KiB.
+    /// Returns the size of the appends that have not completed, each rounded up to whole KiB.
     pub fn unflushed_bytes(&self) -> usize {
         UNFLUSHED_BYTES_MAX - self.unflushed.available_permits() * PERMIT_BYTES
     }
 
-    /// Returns the size of the entries after `index`, counting only the in-memory tail.
+    /// Returns the size of the entries after `index`, counting only those cached in memory.
     pub fn bytes_after(&self, index: u64) -> usize {
         let view = self.shared.view.read();
         let later = view.tail.iter().rev().take_while(|frame| frame.position.index > index);
         later.map(|frame| frame.bytes.len()).sum()
     }
 
-    /// Returns the size of the in-memory tail.
+    /// Returns the size of the in-memory cache of the newest entries.
     pub(crate) fn tail_bytes(&self) -> usize {
         self.shared.view.read().tail_bytes
     }
@@ -441,7 +441,7 @@ impl CommitLog {
             flush_latency.lock().complete_oldest();
             drop(permit);
             if let (Some(next), Ok(())) = (next, &result) {
-                // Callbacks run newest first, so the index must not move backwards.
+                // The callbacks of one flush run newest first, so keep the highest index.
                 flushed_next.send_if_modified(|current| {
                     let is_newer = next > *current;
                     *current = next.max(*current);
@@ -497,8 +497,8 @@ impl CommitLog {
     }
 
     /// Continues the log after `position`, the last entry of an installed snapshot. If the log does
-    /// not contain that entry, it is truncated from `keep_before`, leaving a gap (compare Raft
-    /// thesis, section 5.1). This is idempotent, so it can be retried after a crash.
+    /// not contain that entry, all entries from `keep_before` on are removed, leaving a gap
+    /// (compare Raft thesis, section 5.1). This is idempotent, so it can be retried after a crash.
     pub(crate) async fn reset_after(
         &self,
         position: LogPosition,
@@ -544,11 +544,11 @@ impl CommitLog {
         self.shared.view.read().file_after(index)
     }
 
-    /// Closes the segment that holds `index` if it is active. Returns the entries that a
-    /// replacement file must contain, including any gap around `index`.
+    /// Closes the segment that holds `index` if it is active. Returns the index range that a
+    /// repaired copy of the segment must contain, including any gap around `index`.
     pub(crate) async fn prepare_replacement(&self, index: u64) -> io::Result<Range<u64>> {
         self.perform(move |writer| writer.close(index)).await?;
-        // Load this before the view: if the writer advances in between, it creates a new file.
+        // Load this before the view, so that it cannot include a new file that the view lacks.
         let written_next = self.shared.written_next.load(Ordering::Acquire);
         let view = self.shared.view.read();
         let start = view.closed.range(..=index).next_back().map_or(0, |(first, _)| *first);
@@ -568,7 +568,7 @@ impl CommitLog {
 
     /// Deletes the closed segments that contain only entries before `index`, which must be purged.
     pub async fn delete_before(&self, index: u64) -> io::Result<()> {
-        // A snapshot covers the purged entries, so they have been applied.
+        // Only purged entries are safe to delete, because a snapshot covers them.
         assert!(index <= self.first_unpurged_index(), "entries before {index} are not purged yet");
         let ends: Vec<u64> = {
             let view = self.shared.view.read();
@@ -808,7 +808,7 @@ mod tests {
         assert_eq!(open(directory.path()).identity(), identity, "truncation is not data loss");
     }
 
-    /// The usual cause is a file owned by another user.
+    /// The usual cause is a file owned by another user. Here, a directory takes the file's place.
     #[tokio::test]
     async fn a_closed_segment_that_cannot_be_opened_can_be_replaced() {
         let (directory, staging) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -1,14 +1,14 @@
 //! Crash recovery of the commit log at startup.
 //!
 //! Each segment starts at the index in its file name and ends where the next one starts. Only the
-//! active segment is scanned, so startup time does not grow with the log; `segments` later detects
-//! corrupt or missing closed segments and repairs them from other copies. A torn write was never
-//! acknowledged and is truncated. The *flush checkpoint*, a file that records up to which offset
-//! the active segment is durable, helps to tell a torn write from corruption.
+//! active (newest) segment is scanned, so startup time does not grow with the log; the `segments`
+//! module later checks and repairs the others. A torn write was never acknowledged and is
+//! truncated. The *flush checkpoint*, a file that records up to which offset the active segment is
+//! durable, helps to tell a torn write from corruption.
 //!
 //! Any other data lost from the active segment may have counted toward a quorum, so the node must
-//! not vote or accept appends under its old identity (Raft thesis, section 3.8). If it has peers
-//! ([`Meta::can_rejoin`]), it rejoins with a new identity. Otherwise startup fails without changes.
+//! not vote or accept appends under its old identity, a random `volume_id` (Raft thesis, section
+//! 3.8). If it has peers, it rejoins its group with a new identity. Otherwise startup fails.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,9 +30,9 @@ const REWRITE_CHUNK_BYTES: u64 = 1 << 20;
 /// The file extension of the copy that is kept of a corrupt active segment.
 pub(crate) const CORRUPT_COPY_EXTENSION: &str = "damaged";
 
-/// Recovers the log in the configured directory. The caller must set `last` in the returned view.
-/// Also returns whether a member lost its flush checkpoint, so that a truncated log could appear
-/// complete.
+/// Recovers the log. The caller must set the position of the last entry in the returned view. The
+/// flag is set if this node is a member with peers and has no valid flush checkpoint, so that it
+/// cannot tell whether the end of its log is missing.
 pub(super) fn recover(config: &LogConfig) -> Result<(View, bool), OpenError> {
     let directory = &config.directory;
     let checkpoint = FlushCheckpoint::load(directory)?.unwrap_or_default();
@@ -196,8 +196,8 @@ fn has_footer_at(file: &File, length: u64, offset: u64) -> io::Result<bool> {
     Ok(segment::read_footer(file, length)?.is_some_and(|footer| footer.frames_end == offset))
 }
 
-/// Assigns a new, non-member identity and truncates the active segment to its intact prefix. A copy
-/// of the corrupt file is kept until the node has rejoined its group.
+/// Assigns a new identity that has yet to join the group, and truncates the active segment to its
+/// intact prefix. A copy of the corrupt file is kept until the first start after the rejoin.
 fn reset_identity(
     directory: &Path,
     previous: Meta,
@@ -243,8 +243,8 @@ fn remove_corrupt_copies(directory: &Path) -> io::Result<()> {
 
 /// Rewrites and syncs the part of the active segment after the flush checkpoint.
 ///
-/// A killed process leaves unflushed data in the page cache, which the node now treats as durable.
-/// After a failed flush those pages are marked clean, so a sync alone would not write them.
+/// A killed process leaves unflushed data in the page cache, which Raft will assume to be durable.
+/// After a failed flush, the kernel marks those pages clean, so a sync alone would not write them.
 fn rewrite_unsynced(segment: &Segment, checkpoint: &FlushCheckpoint) -> io::Result<()> {
     let length = segment.file.metadata()?.len();
     let mut offset = if checkpoint.covers(segment.first_index, 0) { checkpoint.offset } else { 0 };

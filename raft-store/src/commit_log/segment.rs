@@ -1,8 +1,8 @@
-//! A single segment file and its sparse index.
+//! A segment file, which stores each log entry as a checksummed frame, and its sparse index.
 //!
-//! Only the last (active) segment accepts appends; the writer decides when to close or delete one.
-//! Closed segments are opened lazily. Frames have consecutive indexes, reads verify checksums, and
-//! a deleted file stays readable through an existing [`Segment`].
+//! Only the last (active) segment accepts appends, until a frame flagged as its last seals it.
+//! Closing a segment writes its sparse index into a footer. Frames have consecutive indexes, reads
+//! verify checksums, and a deleted file stays readable through an existing [`Segment`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,7 +39,7 @@ pub(super) struct Extent {
     pub(super) frames_end: u64,
     /// The log index after the last frame.
     pub(super) next_index: u64,
-    /// Whether the last frame seals (ends) the segment. Only known for the active segment.
+    /// Whether the last frame seals the segment. It is not restored from a footer.
     is_sealed: bool,
 }
 
@@ -177,7 +177,7 @@ impl Segment {
         Ok(frames)
     }
 
-    /// Returns the intact frames for as many of the ascending `indexes` as one file read covers.
+    /// Reads the ascending `indexes` until a frame is unusable or the next index point is reached.
     pub(super) fn read_batch(&self, indexes: &[u64]) -> Vec<Bytes> {
         let Some(&first) = indexes.first() else { return Vec::new() };
         let _guard = self.truncate_lock.read();
@@ -329,8 +329,8 @@ pub enum ReadError {
     /// The entry was deleted by retention or was never written.
     #[error("log entry {index} does not exist")]
     Absent { index: u64 },
-    /// The data on disk is corrupt. It is never served or skipped; `segments` repairs it from
-    /// another copy.
+    /// The data on disk is corrupt. It is never served or skipped; the `segments` module repairs it
+    /// from another copy.
     #[error("{} is corrupt at offset {offset}: {error}", path.display())]
     Corrupt { path: PathBuf, offset: u64, error: FrameError },
     /// The entry is not on the local disk, and fetching it from the object store or a peer failed.

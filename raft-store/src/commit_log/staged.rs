@@ -28,14 +28,14 @@ impl StagedSegment {
         self.0.append(&frames.collect::<Vec<_>>())
     }
 
-    /// Appends placeholders (empty frames for missing entries) up to `end` (exclusive). One at
-    /// `segment_end - 1` seals (ends) the segment.
+    /// Appends placeholders (empty frames for missing entries) up to `end` (exclusive). The
+    /// placeholder at index `segment_end - 1`, if any, is marked as the segment's last entry.
     pub(crate) fn fill_placeholders(&self, end: u64, segment_end: u64) -> io::Result<()> {
         let placeholder = |index| Frame::placeholder(index, index + 1 == segment_end);
         (self.next_index()..end).try_for_each(|index| self.append(&[placeholder(index)]))
     }
 
-    /// Records the first unavailable entry, so that the repair resumes after a restart.
+    /// Records the first missing entry in the header, so that the repair resumes after a restart.
     pub(crate) fn mark_incomplete(&self, first_missing: u64) -> io::Result<()> {
         let header = SegmentHeader { first_missing: Some(first_missing), ..self.1 };
         self.0.file.write_all_at(&header.encode(), 0)

@@ -10,7 +10,7 @@ use super::LogPosition;
 use super::meta::Meta;
 use super::segment::Segment;
 
-/// The size limit of the tail cache for replication and recent reads. It is kept even when idle.
+/// The size limit of `View::tail`, the cache that serves replication and reads of recent entries.
 const TAIL_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
@@ -39,7 +39,7 @@ impl View {
         self.last = Some(position);
     }
 
-    /// Evicts the oldest frames above the size limit, but only if they have been written to a file.
+    /// Evicts the oldest frames above the size limit, except unwritten ones (from `written_next`).
     pub(super) fn trim_tail(&mut self, written_next: u64) {
         while self.tail_bytes > TAIL_BYTES_MAX
             && let Some(frame) = self.tail.pop_front_if(|frame| frame.position.index < written_next)

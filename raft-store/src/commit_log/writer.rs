@@ -1,8 +1,8 @@
 //! The writer thread, which executes appends, votes, truncations and purges in submission order.
 //!
 //! It writes all queued appends, calls `fdatasync` once (group commit), and then runs the
-//! callbacks. A segment is durably created before it receives frames, and synced before its
-//! successor does.
+//! callbacks. With `flush = async` it syncs only periodically. A segment is durably created before
+//! it receives frames (encoded entries), and synced before its successor receives any.
 //!
 //! A write to a full disk is retried until it succeeds, blocking all later operations. Any other
 //! failed write or flush stops all acknowledgements and calls the fatal handler: the kernel has
@@ -117,8 +117,8 @@ impl Writer {
     fn restore_footer(&self, first_index: u64) -> io::Result<()> {
         // A truncation may have made the segment active again.
         let range = self.shared.view.read().closed_range_of(first_index);
-        // Skip an evicted segment: reopening it scans the file and would block appends. The next
-        // reader schedules it again.
+        // Skip a segment that has left the cache of open segments: reopening it scans the file and
+        // would block appends. The next reader that opens it requests the rewrite again.
         let segment = self.shared.open_segments.lock().get(&first_index).cloned();
         match (range, segment) {
             (Some(range), Some(segment)) if segment.next_index() == range.end => {
@@ -197,7 +197,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Persists the current metadata, unless the stored version already implies it.
+    /// Persists the current metadata, unless the stored version gives the same guarantees.
     pub(super) fn store_meta(&mut self) -> io::Result<()> {
         let meta = self.shared.view.read().meta;
         if self.stored.implies(&meta, self.shared.config.node_id) {
@@ -206,8 +206,8 @@ impl Writer {
         self.replace_meta(meta)
     }
 
-    /// Persists a vote for this node in `term`. After a crash the node then grants no other vote in
-    /// that term, and it is a candidate at most once per term (Raft thesis, section 3.4).
+    /// Persists a vote for this node in `term`, unless a vote in that or a later term is stored.
+    /// The node then grants no vote in `term` after a crash, so its real vote needs no flush.
     pub(super) fn reserve_term(&mut self, term: u64) -> io::Result<()> {
         if self.stored.vote.is_some_and(|vote| vote.term >= term) {
             return Ok(());
@@ -262,7 +262,7 @@ impl Writer {
     /// Removes all entries from `from_index` on. A segment that is cut short becomes active.
     pub(super) fn truncate(&mut self, from_index: u64) -> io::Result<()> {
         self.shared.set_written_next(from_index);
-        // Reset the flush checkpoint even if no segment is active: it may refer to a closed one.
+        // Reset the recorded durable offset even with no active segment: it may be in a closed one.
         self.shared.retry_on_disk_full(|| self.checkpoint.reset())?;
         let holds =
             |segment: &Segment| (segment.first_index..=segment.next_index()).contains(&from_index);
@@ -294,12 +294,12 @@ impl Writer {
         self.store_meta()
     }
 
-    /// Removes all entries from `keep_before` on, and continues the log after `position`.
+    /// Removes all entries from `keep_before` or `position` on, and continues after `position`.
     pub(super) fn reset(&mut self, position: LogPosition, keep_before: u64) -> io::Result<()> {
         self.truncate(keep_before.min(position.index))?;
         self.close_active()?;
         self.shared.set_written_next(position.index + 1);
-        // Persist this last, so that startup repeats the reset after an earlier crash.
+        // Persist this last: after a crash before this point, startup then repeats the reset.
         self.shared.view.write().meta.purged = Some(position);
         self.record_newest_segment()
     }

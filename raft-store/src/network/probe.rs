@@ -10,7 +10,7 @@ use super::peer_client;
 use crate::types::Node;
 
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size limit of a status response, whose sender may not belong to the group.
+/// The size limit of a status response. It is small, because any server might be at the address.
 const STATUS_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn fetch_status(address: &str) -> Result<wire::NodeStatusResponse, String> {
@@ -18,8 +18,8 @@ pub(crate) async fn fetch_status(address: &str) -> Result<wire::NodeStatusRespon
     status.map_err(|error| format!("{:?}: {}", error.code(), error.message()))
 }
 
-/// Requests a peer's status. A gRPC error may name the volume (data directory) of a starting peer;
-/// see `startup_log_server::volume_from_error`.
+/// Requests a peer's status. A peer that is still starting rejects the request, and puts its volume
+/// id (the identity of its data directory) in the metadata of the error.
 pub(crate) async fn request_status(
     address: &str,
     timeout: Duration,

@@ -1,9 +1,9 @@
 //! The intended recipient of a Raft message, which is sent with each request and checked on
 //! receipt.
 //!
-//! Another node, another group, or the same node with a new volume (data directory) can appear at
-//! an old address. Its acknowledgements would be credited to a node that lacks the entries, and a
-//! vote from another group would depose this group's leader.
+//! Another node, a node of another broker group, or the same node with a new volume (data
+//! directory) can appear at an old address. Without the check, the leader could count entries as
+//! replicated on a node that lacks them, or be deposed by a higher term from another group.
 //!
 //! This is not authentication; `raftmq_env::net` authenticates peers if TLS is configured.
 
@@ -23,11 +23,11 @@ pub(crate) struct TargetIdentity {
 impl TargetIdentity {
     pub(crate) fn new(group_id: u64, node_id: NodeId, volume_id: &str) -> Self {
         let value = format!("{group_id:016x}/{node_id}/{volume_id}");
-        // A corrupt volume id may not be a valid header value; such an identity matches no node.
+        // A corrupt volume id may be an invalid header value. The fallback matches no intact node.
         Self { value: value.parse().unwrap_or(MetadataValue::from_static("")) }
     }
 
-    /// Returns an identity for any node of the group.
+    /// Returns an identity that names only the group, for requests checked with `check_group`.
     pub(crate) fn any_in_group(group_id: u64) -> Self {
         Self::new(group_id, 0, "")
     }

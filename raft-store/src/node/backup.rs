@@ -1,4 +1,4 @@
-//! Serves the data for a backup: a snapshot and the log, including remote segments.
+//! Serves the data for a backup: a snapshot and the log, including tiered storage.
 
 use std::io;
 
@@ -11,8 +11,8 @@ use crate::segments::{self, CHUNK_BYTES, FetchError, Sources};
 use crate::state::manifest::State;
 
 impl Member {
-    /// Builds a snapshot and describes it in the only message of the returned stream. The node
-    /// keeps the snapshot, and the log after it, until that stream is dropped.
+    /// Builds a snapshot and returns a stream that yields its description and then stays open. The
+    /// node keeps the snapshot, and the log after it, until that stream is dropped.
     ///
     /// # Errors
     /// Fails if this node is not ready, for example because it lags, or if the snapshot times out.

@@ -1,5 +1,5 @@
-//! Creates or joins a group, and keeps verifying this node's membership. The leader's side is in
-//! `membership`.
+//! Creates or joins a Raft group, and keeps this node's record in the Raft membership up to date. A
+//! process votes only once it is confirmed: known not to duplicate a node that still runs.
 //!
 //! A node with an empty disk may have forgotten votes and entries, so it must not vote until the
 //! group no longer relies on them (Raft thesis §3.8). It queries the configured peers and joins
@@ -50,12 +50,12 @@ const FIRST_JOIN_DELAY: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without leader contact after which a node verifies that it is still a member.
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval at which a running node increments its volume epoch, a counter on disk. A copy of a
-/// live volume is detected once it is older than this.
+/// The interval at which a node increments its volume epoch, a counter on disk that the membership
+/// also records. A restored copy of the volume that missed an increment has too low an epoch.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
-/// The key of this module's problem in the node status.
+/// The key under which the node status shows why this node cannot join or create a group.
 const PROBLEM_SOURCE: &str = "membership";
-/// Allows the leader to wait until a node id's previous owner is gone and to commit two changes.
+/// Covers the leader's wait for an old process with this node id to die and two membership changes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Joins the group, then keeps this node's membership record up to date until shutdown.
@@ -72,7 +72,7 @@ pub(super) async fn maintain_membership(member: Arc<Member>) {
             member.become_member(member.broker_group_id()).await;
         }
         let pause = if member.is_settled() {
-            // Clear a rejection from a peer that probed this process before it was serving.
+            // Clear an earlier join rejection, which a peer sends if it cannot reach this node yet.
             member.set_problem(PROBLEM_SOURCE, String::new());
             if Instant::now() >= epoch_due && !member.is_only_voter() {
                 epoch_due = Instant::now() + EPOCH_INTERVAL;
@@ -109,7 +109,7 @@ async fn is_sole_instance(member: &Member) -> bool {
     false
 }
 
-/// Requests the status of all configured and recorded peers.
+/// Requests the status of every peer in the configuration or in the Raft membership.
 async fn fetch_peer_statuses(member: &Member) -> BTreeMap<String, wire::NodeStatusResponse> {
     let config = &member.config;
     let recorded = member.address_book.nodes();
@@ -143,8 +143,8 @@ async fn join_or_create(member: &Member, clock: &mut StartClock) -> Leadership {
     Leadership::None
 }
 
-/// Checks for clock skew. This should happen before the node leads and writes its time to the log,
-/// but requires enough responses.
+/// Makes this node use its peers' time if its clock is far ahead. The check should precede leading,
+/// because a leader writes its time to the log, but it is final only once enough voters respond.
 fn compare_clocks(
     member: &Member,
     clock: &mut StartClock,
@@ -342,7 +342,7 @@ impl Member {
         self.may_vote() && is_recorded && self.has_leader_contact()
     }
 
-    /// Returns whether this node is the sole voter, in which case no peer may exist to confirm it.
+    /// Returns whether this node is the sole voter.
     fn is_only_voter(&self) -> bool {
         self.server_metrics().membership_config.voter_ids().eq([self.config.node_id])
     }
@@ -385,11 +385,10 @@ impl Member {
         }
     }
 
-    /// Returns whether the local log has a committed membership with this node's current volume.
-    /// The node then has all earlier entries, and cannot mistake an old volume's record for its
-    /// own.
+    /// Returns whether the local log has a committed membership that lists this node's current
+    /// volume. The node then has all entries that were committed before it joined with this volume.
     fn is_logged_as_member(&self) -> bool {
-        // The log of a removed node also contains such a membership.
+        // A removed node's log also has such a membership, so a later joiner must be admitted.
         let is_initial_member = self.log.last().is_some_and(|last| last.index == 0);
         if !is_initial_member && !self.is_admitted() {
             return false;
@@ -444,7 +443,7 @@ impl Member {
     /// committed entries (Leader Completeness, Raft thesis §3.6).
     ///
     /// With `flush = async`, a power loss on a quorum can drop acknowledged entries. The group
-    /// continues without them, so this node restarts without its state store.
+    /// continues without them, so this process exits and discards its applied state on restart.
     pub(crate) fn check_history(
         &self,
         mut sent: impl Iterator<Item = LogPosition>,
@@ -491,7 +490,7 @@ impl Member {
         self.config.local_node(self.log.identity())
     }
 
-    /// Returns the identity that messages for this node must name.
+    /// Returns the group id, node id and volume id to which Raft messages must be addressed.
     pub(crate) fn target_identity(&self) -> TargetIdentity {
         let identity = self.log.identity();
         TargetIdentity::new(identity.group_id, self.config.node_id, &identity.volume())
@@ -502,7 +501,7 @@ impl Member {
 mod tests {
     use super::*;
 
-    /// The first leader writes its time to the log immediately.
+    /// The comparison cannot wait, because the first leader writes its time to the log immediately.
     #[test]
     fn initial_members_compare_clocks_before_the_group_exists() {
         let initial_member = wire::NodeStatusResponse { clock_ms: 1, ..Default::default() };

@@ -5,8 +5,8 @@
 //! One task runs the installation, independently of the leader's connection. A repeated offer waits
 //! for that task, and an offer of a different snapshot is rejected until it finishes.
 //!
-//! Fetched files survive a failed or rejected installation, so that the next offer from any leader
-//! can resume. They are deleted once log replication has caught up with the snapshot.
+//! Fetched files survive a failed or rejected installation, so that a new offer of that snapshot
+//! from the same source can resume. They are deleted once log replication overtakes the snapshot.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) struct Installation {
     snapshot: String,
     /// The index of the last entry that the snapshot covers.
     last_index: u64,
-    /// This node's vote after the installation, or the error.
+    /// This node's Raft vote after the installation, or the error. It is `None` while in progress.
     outcome: watch::Receiver<Option<Result<wire::Vote, Status>>>,
 }
 
@@ -42,7 +42,7 @@ impl Installation {
         self.outcome.borrow().is_none()
     }
 
-    /// Returns the installation's error as long as `applied` is behind the snapshot.
+    /// Returns the installation's error as long as the applied index is behind the snapshot.
     fn failure(&self, applied: u64) -> Option<String> {
         let outcome = self.outcome.borrow();
         let error = outcome.as_ref()?.as_ref().err()?.message();
@@ -60,7 +60,7 @@ pub(super) async fn remove_obsolete_snapshots(member: Arc<Member>) {
         if !raftmq_env::task::spawn_blocking(is_overtaken).await.unwrap_or(false) {
             continue;
         }
-        // Register the cleanup as an installation, so that none starts concurrently.
+        // Register the cleanup as an installation, so that no real one starts concurrently.
         let (_sender, outcome) = watch::channel(None);
         {
             let mut installation = member.installation.lock();
@@ -82,8 +82,8 @@ pub(super) async fn remove_obsolete_snapshots(member: Arc<Member>) {
 }
 
 impl Member {
-    /// Returns whether an installation is in progress. An entry that is missing from the local log
-    /// during that time may still exist in the group.
+    /// Returns whether an installation is in progress. During that time, the local log may lack
+    /// entries that the snapshot covers, so it must not be served to other nodes.
     pub(crate) fn is_installing(&self) -> bool {
         self.installation.lock().as_ref().is_some_and(Installation::is_in_progress)
     }
@@ -144,14 +144,14 @@ impl Member {
 async fn run(member: &Member, vote: Vote, offer: &wire::SnapshotOffer) -> io::Result<wire::Vote> {
     let files = member.incoming.describe(offer);
     let last = files.last().map_or(0, |last| last.index);
-    // If the leader missed an earlier installation, Raft only needs to acknowledge it.
+    // A repeated offer of a snapshot that is already installed needs only Raft's acknowledgement.
     if member.applied().index() < last {
         fetch(&member.segments, &member.incoming, &member.snapshots, offer).await?;
     }
     let response = member.raft.install_full_snapshot(vote, files.into_snapshot()?).await;
     let response = response.map_err(io::Error::other)?;
     if response.vote == vote {
-        // Raft resets the log after responding, and the reset reads the marker that `fetch` wrote.
+        // Raft resets the log after responding, and needs the files from `fetch` until then.
         let is_done = || member.log.next_index() > last || member.metrics().running_state.is_err();
         super::wait_until(Duration::MAX, is_done).await;
         member.log.flush().await?;
@@ -193,7 +193,7 @@ async fn common_prefix_end(
     let mut high = log.next_index().min(last.index + 1);
     // Purged and applied entries are committed.
     let mut common = log.first_unpurged_index().max(segments.applied_next());
-    // The search continues from `low`, after an entry that cannot be compared.
+    // `low` can pass `common`, because the search skips entries that either log lacks.
     let (mut low, mut missing_on_peer) = (common, None);
     // The logs usually match completely, so the search starts with the last entry.
     let mut index = high.saturating_sub(1);

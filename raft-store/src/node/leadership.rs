@@ -18,18 +18,18 @@ use crate::network::address_book::STOP_TIMEOUT;
 use crate::network::probe::fetch_verified_status;
 use crate::types::{self, NodeId, TypeConfig};
 
-/// The delay between successive candidates for a dead leader, which avoids split votes.
+/// The followers of a dead leader start their elections this far apart, to avoid split votes.
 const ELECTION_STAGGER: Duration = Duration::from_millis(80);
-/// The timeout of a connection probe. A host that is down does not refuse connections.
+/// The timeout of a connection probe. A host that is down neither accepts nor refuses connections.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of connection probes. A dying process closes its sockets one by one, so it may
 /// briefly accept new connections after dropping old ones.
 const PROBE_ATTEMPTS: u32 = 5;
 /// The delay between probes. The delays must total less than [`ELECTION_STAGGER`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(15);
-/// The polling interval while no leader is known or this node is not admitted.
+/// The polling interval while no leader is known or the group has not admitted this node yet.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
-/// The maximum wait for the subscriber's writes before a transfer.
+/// The maximum wait, before a transfer, for the application to write leader-only state to the log.
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -91,7 +91,7 @@ async fn current(member: &Member, published: &Leadership) -> Leadership {
     member.address_book.update_membership(metrics.membership_config.membership());
     member.record_other_voters().await;
     if !member.is_admitted() {
-        // Clients may still route to this node, which needs a leader to forward their requests to.
+        // Use the leader that peers report, so that this node can still forward client requests.
         return member.reported_leadership.lock().clone();
     }
     let term = metrics.vote.leader_id.term;
@@ -116,7 +116,7 @@ async fn current(member: &Member, published: &Leadership) -> Leadership {
             Some(node) => {
                 Leadership::Remote { term, node_id: leader, peer_address: node.peer_address }
             }
-            // The leader's address is unknown until the membership has been replicated.
+            // Until the membership with the leader's address arrives, use what peers report.
             None => member.reported_leadership.lock().clone(),
         },
         None if !member.is_member() => member.reported_leadership.lock().clone(),
@@ -131,7 +131,7 @@ impl Member {
     /// # Errors
     /// Fails if no reachable voter can take over, or if the transfer times out.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), String> {
-        // Choose the target after the subscriber's writes: a follower that has them takes over sooner.
+        // The application may append entries here, so compare the followers' logs only afterwards.
         prepare(self).await;
         let metrics = self.metrics();
         let own_id = self.config.node_id;
@@ -165,8 +165,8 @@ impl Member {
         })
     }
 
-    /// Approves the stop of a node. Call this only on the leader. For 15 s, routes omit the node
-    /// and no other node may stop; by then the node must have exited or renewed the approval.
+    /// Approves the stop of a node. Call this only on the leader. For 15 s, client routes avoid the
+    /// node and no other node may stop; by then it must have exited or renewed the approval.
     ///
     /// # Errors
     /// Fails if another node is about to stop, because the group could lose its quorum.
@@ -201,7 +201,7 @@ fn choose_successor(
     voters.difference(unreachable).copied().max_by_key(|node_id| matched(*node_id))
 }
 
-/// Notifies the subscriber of [`Member::subscribe_to_transfers`] and waits for it.
+/// Announces a transfer to the application's subscriber, if any, and waits for its last log writes.
 async fn prepare(member: &Member) {
     let is_leader = member.metrics().state == ServerState::Leader;
     let subscriber = member.transfer_subscriber.lock().clone();
@@ -230,8 +230,8 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     if !refuses_connections(&node.peer_address).await {
         return;
     }
-    // Give up if the disk is too slow; the peers' disks probably are too. Reserve the term before
-    // the staggered delay, because the flushes may complete simultaneously on all nodes.
+    // Flush the next term's vote before the staggered delay: afterwards, slow flushes could finish
+    // together and split the vote. Give up if the disk is too slow; the peers' probably are too.
     let reserved = member.log.reserve_term(before.vote.leader_id.term + 1);
     if !matches!(tokio::time::timeout(member.config.election.0, reserved).await, Ok(Ok(()))) {
         return;

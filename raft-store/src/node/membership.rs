@@ -1,7 +1,7 @@
 //! The leader's side of membership changes (Raft thesis §4). The joining side is in `bootstrap`.
 //!
-//! An operator's intent (`leaving`, `replaces`) is stored in the membership, and so in the log. The
-//! leader works towards it one step at a time, so a change survives a leader change.
+//! An operator's intent to remove or replace a node (`leaving`, `replaces`) is part of the logged
+//! membership. The leader works towards it step by step, so a change survives a leader change.
 //!
 //! A node that lost its disk returns with its old node id and a new volume id, which identifies its
 //! data directory. It has forgotten its votes and entries, so it rejoins as a learner (Raft thesis
@@ -31,16 +31,16 @@ use crate::types::{Node, NodeId};
 use crate::{feature_level, types};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The maximum lag at which a node counts as caught up.
+/// The maximum lag, in log entries, at which a node counts as caught up.
 pub(super) const CAUGHT_UP_LAG_MAX: u64 = 256;
-/// A learner has caught up when it has every entry that the leader had this many polls ago.
+/// To be promoted, a learner must also have every entry that the leader had this many polls ago.
 const CAUGHT_UP_POLLS: usize = 4;
 /// The time for which a process must be unreachable before a process at another address may take
 /// its node id. It is longer than a restart.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
 /// The size limit of a join request, whose addresses become part of the membership.
 const JOIN_BYTES_MAX: usize = 4096;
-/// The maximum wait for a concurrent change to commit. Admin requests time out after 10 s.
+/// The maximum wait for a concurrent change to commit. It is below the 10 s admin request timeout.
 const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Change = ChangeMembers<NodeId, Node>;
@@ -175,8 +175,8 @@ impl Member {
         }
     }
 
-    /// Verifies the process of a member that restarted or lost leader contact. If the member has
-    /// moved, this node connects to its new address from now on.
+    /// Checks that a member that restarted or lost leader contact is reachable and no longer runs
+    /// at any old address. If it has moved, this node connects to its new address from now on.
     async fn verify_member(
         &self,
         known: &Node,
@@ -199,8 +199,8 @@ impl Member {
         Ok(())
     }
 
-    /// Checks the sole voter, described by `request`, after an address change: it may be a copy of
-    /// a node that still runs at the recorded address.
+    /// Fails if this node, the sole voter described by `request`, has a new address while a process
+    /// with its volume may still run at the recorded one: this node would then be a copy.
     pub(super) async fn check_moved(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
         let metrics = self.server_metrics();
         let recorded = metrics.membership_config.membership().get_node(&request.node_id);
@@ -242,8 +242,8 @@ impl Member {
         feature_level::check(stored.membership(), node_id, &updated)
             .map_err(|reason| JoinError(Reason::MustEnd, reason))?;
         let mut based_on = *stored.log_id();
-        // A member with a new volume is demoted to learner instead of removed, so that it remains a
-        // member if this leader fails between the two changes.
+        // A voter with a new volume is demoted before that volume is recorded. It is not removed,
+        // so that it remains a member if this leader fails between the two changes.
         if known.volume_id != request.volume_id && stored.voter_ids().any(|id| id == node_id) {
             let change = ChangeMembers::RemoveVoters(BTreeSet::from([node_id]));
             based_on = self.change(based_on, change).await.map_err(retry_later)?;
@@ -288,8 +288,8 @@ fn updated_node(request: &wire::JoinRequest, known: &Node) -> Node {
         volume_id: request.volume_id.clone(),
         feature_level: request.feature_level,
         version: request.version.clone(),
-        // A volume's epoch, a counter that grows while its node runs, never decreases, so an older
-        // copy cannot hide that it is stale.
+        // A volume's epoch is a counter that grows while its node runs. The highest value is kept,
+        // so that a node started from an older copy of the volume can detect that it is stale.
         epoch: if known.volume_id == request.volume_id {
             known.epoch.max(request.epoch)
         } else {
@@ -344,7 +344,7 @@ async fn probe_address(
 
 impl Member {
     /// Adds the node at the peer address `address` as a learner, which becomes a voter once it has
-    /// caught up (Raft thesis §4.2.1). The node `replaces` is removed at the same time.
+    /// caught up (Raft thesis §4.2.1). The node `replaces`, if any, is then removed.
     ///
     /// Returns once the learner is committed; the leader completes the change in the background.
     /// Call it again with `has_started` to poll the progress.
@@ -409,8 +409,8 @@ impl Member {
         Ok(progress(&metrics, node_id, replaces))
     }
 
-    /// Removes a node. Returns once the intent is committed; the leader completes the change in the
-    /// background. A leader that is removed transfers leadership first (Raft thesis §4.2.2).
+    /// Removes a node. Returns once its `leaving` flag is committed; the leader completes the
+    /// change in the background. A leaving leader transfers leadership first (Raft thesis §4.2.2).
     pub async fn remove_node(&self, node_id: NodeId) -> Result<(), ChangeError> {
         let (_guard, metrics) = self.begin_change().await?;
         let node = metrics.membership_config.get_node(&node_id);
@@ -534,12 +534,12 @@ async fn check_serving(member: &Member, metrics: &Metrics, node_id: NodeId) -> R
     if node_id == member.config.node_id {
         return if member.segments.is_fetching() { fetching() } else { Ok(()) };
     }
-    // Probe the node, which may have just died: a change without a quorum cannot be undone.
+    // Probe the node, which may have just died: a change that leaves no quorum cannot be undone.
     let node = member.address_book.get(node_id).unwrap_or_default();
     let status =
         fetch_verified_status(&node).await.map_err(|_| format!("node {node_id} is unreachable"))?;
     match lag(metrics, node_id) {
-        // A snapshot has no message bodies, so the node is not a full copy yet.
+        // The node still lacks log segments, which hold the message bodies that a snapshot omits.
         _ if status.is_fetching => fetching(),
         (_, 0..=CAUGHT_UP_LAG_MAX) => Ok(()),
         (_, lag) => Err(format!("node {node_id} lags by {lag} entries")),
@@ -614,7 +614,7 @@ async fn next_step(
                     && check_serving(member, metrics, node_id).await.is_ok() =>
             {
                 let old = membership.get_node(&node.replaces).filter(|_| node.replaces != 0);
-                // A sole voter has no transfer target, so the new node is promoted first.
+                // To replace a sole voter, promote the new node first, so that it can lead.
                 let old = old.filter(|_| voters.len() > 1);
                 let Some(old) = old else {
                     let change = ChangeMembers::AddVoterIds(only);
@@ -647,7 +647,7 @@ async fn next_step(
     }
     let recorded = membership.get_node(&own_id)?;
     let moved = member.local_node();
-    // A node below the group's feature level can lead until it applies the entry that stops it.
+    // A leader below the group's feature level is about to exit and must not lower that level.
     let is_compatible = feature_level::check(membership, own_id, &moved).is_ok();
     (is_compatible && !types::is_up_to_date(recorded, &moved)).then(|| {
         let moved = Node { leaving: recorded.leaving, replaces: recorded.replaces, ..moved };

@@ -3,10 +3,10 @@
 //! [`RaftGroup`] owns the node and its background tasks. It shares the [`Member`], to which the
 //! submodules add methods, with those tasks and with the broker.
 //!
-//! Raft assumes that a node never forgets its votes and entries (Raft thesis §3.8). Because disks
-//! can be lost or copied, a node must be *admitted* with its current volume (data directory) before
-//! it stores entries. It must be a *member*, and its process *confirmed* by a peer, before it
-//! votes.
+//! Raft assumes that a node never forgets its votes and entries (Raft thesis §3.8), but disks can
+//! be lost or copied. A node therefore stores entries only once the group has *admitted* its volume
+//! (data directory). It votes only as a *member*, whose volume the group relies on, and once it is
+//! *confirmed* as the only process that uses its node id.
 //!
 //! Raft runs on a dedicated runtime, so that heartbeats and votes do not queue behind client work.
 
@@ -161,7 +161,7 @@ pub struct Member {
     unsealed_bytes: AtomicU64,
     /// On the leader, each follower's match index and the time of its last change.
     followers: Mutex<BTreeMap<NodeId, (u64, raftmq_env::time::Instant)>>,
-    /// The commit index when this node began to catch up as a learner.
+    /// The commit index when this learner began to catch up. Entries up to it are rate-limited.
     backlog_end: OnceLock<u64>,
     /// Whether this node's state is corrupt or has diverged, and is being rebuilt.
     is_quarantined: AtomicBool,
@@ -172,10 +172,10 @@ pub struct Member {
     pub(crate) address_book: AddressBook,
     /// A random id of this process, which distinguishes processes with copies of one volume.
     run_id: u64,
-    /// Whether a peer has verified that this process is the one at the member's address. A process
-    /// that runs on a copied volume must not vote.
+    /// Whether this process is known to be the one at the member's address, normally through a
+    /// peer's check. A second process that runs on a copied volume must not vote.
     confirmed: AtomicBool,
-    /// Whether a join is in progress, so that a peer must not include this node in a new group.
+    /// Whether this node is joining an existing group, so that no peer includes it in a new one.
     joining: AtomicBool,
     /// Whether the group has admitted this node and replicates the log to it.
     admitted: AtomicBool,
@@ -184,7 +184,7 @@ pub struct Member {
     /// Serializes the readmission of members that return with a new volume.
     replacement_lock: tokio::sync::Mutex<()>,
     last_leader_contact: Mutex<Option<raftmq_env::time::Instant>>,
-    /// The highest last log position among the other voters, while the log tail is unverified.
+    /// The other voters' highest log position, tracked while this log may have lost its tail.
     max_peer_position: Mutex<Option<LogPosition>>,
     /// The leader according to peers, used while this node is outside the group.
     reported_leadership: Mutex<Leadership>,
@@ -197,8 +197,8 @@ pub struct Member {
     exit_reason: Arc<OnceLock<String>>,
     /// Announces an imminent leadership transfer; see [`Member::subscribe_to_transfers`].
     transfer_subscriber: Mutex<Option<mpsc::Sender<oneshot::Sender<()>>>>,
-    /// The node that is about to stop, and the time at which this node approved the stop as leader
-    /// or received that node's leadership transfer.
+    /// The node that is about to stop, and when this node approved the stop or received that node's
+    /// leadership transfer. No other stop is approved for a while, to preserve the quorum.
     pub(crate) stopping: Mutex<Option<(NodeId, raftmq_env::time::Instant)>>,
 }
 
@@ -236,7 +236,7 @@ impl RaftGroup {
     /// Returns without waiting for a leader; use [`Self::leadership`] for that.
     ///
     /// # Errors
-    /// See [`StartError`]. If the log is corrupt, nothing on disk is changed.
+    /// See [`StartError`]. A start that fails because the log is corrupt leaves the log unchanged.
     pub fn start(
         config: RaftConfig,
         machine: Box<dyn Apply>,
@@ -502,8 +502,8 @@ impl Member {
         receiver
     }
 
-    /// Returns the entry ranges that the last attempt could obtain from neither a peer nor the
-    /// object store, excluding entries that have expired or that an operator has given up as lost.
+    /// Returns the entry ranges that the last fetch could obtain from neither a peer nor the object
+    /// store, excluding entries that have expired or that an operator has given up as lost.
     pub async fn unavailable_entries(&self) -> Vec<std::ops::Range<u64>> {
         let mut unavailable = self.segments.unavailable();
         if unavailable.is_empty() {
@@ -594,9 +594,9 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
         // acknowledged.
         enable_leader_restore: Some(false),
         backoff: "50ms 100ms 200ms ...1s".to_owned(),
-        // A member that returns with a new volume, or with an older copy of its volume, keeps its
-        // node id, so its log can shrink. This is safe because it rejoins as a learner under a new
-        // volume id (`bootstrap`), and messages name their target volume.
+        // A member that returns with a new volume, or an older copy of it, keeps its node id, so
+        // its log can shrink. This is safe because it rejoins as a learner under a new volume id,
+        // and rejects Raft messages that are addressed to the old volume id.
         allow_log_reversion: Some(true),
         ..Default::default()
     }

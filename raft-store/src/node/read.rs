@@ -16,11 +16,10 @@ use crate::commit_log::format::FRAME_HEADER_BYTES;
 use crate::segments::{Frames, Sources};
 use crate::state::StateStore;
 
-/// The timeout of an object store read. The request continues, so a retry can use its result.
+/// The timeout of an object store read. The download keeps running, so a retry can use its result.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a read from a peer. A client waits for its long polling time plus its request
-/// timeout. This is shorter than that request timeout, so a single slow record does not fail the
-/// whole batch.
+/// The timeout of a read from a peer. It is shorter than a client's request timeout, so that the
+/// client still gets the other records of a batch when one of them is slow.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent remote fetches per caller.
 const CONCURRENT_FETCHES_MAX: usize = 8;
@@ -168,13 +167,13 @@ impl Member {
         })
     }
 
-    /// Reads `locations` locally. One file read covers many small entries; the needed ones are
-    /// cached.
+    /// Reads `locations` from memory or the local disk. If one file read covers several of the
+    /// requested entries, they are cached, so that they need no further read.
     fn read_all_local(&self, locations: &[RecordLocation]) -> Vec<Result<Bytes, ReadError>> {
         let mut indexes: Vec<_> = locations.iter().map(|location| location.index.get()).collect();
         indexes.sort_unstable();
         indexes.dedup();
-        // Prefer memory: the file may still hold stale entries at the newest indexes.
+        // Skip entries that are in memory: the file may still hold the truncated ones they replace.
         indexes.retain(|index| self.cached_body(*index).is_none());
         let read = |location: &RecordLocation| {
             let first = location.index.get();
@@ -222,7 +221,7 @@ async fn spawn_blocking_read<T: Send + 'static>(read: impl FnOnce() -> T + Send 
     }
 }
 
-/// Copies a record out of the first of `frames`. A slice would keep a whole object in memory.
+/// Copies a record out of the first of `frames`. A slice would keep the whole download in memory.
 fn copy_record(location: &RecordLocation, frames: &Frames) -> Result<Bytes, ReadError> {
     let (frame, _) = frames.first().ok_or(ReadError::Absent { index: location.index.get() })?;
     extract_record(location, &frame.body).map(|record| Bytes::copy_from_slice(&record))

@@ -13,9 +13,9 @@ use crate::state::manifest::State;
 use crate::types::TypeConfig;
 use crate::{ballast, types};
 
-/// The maximum wait for a snapshot in one periodic run of retention.
+/// The maximum wait for the snapshot that must cover entries before they are purged.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest wait for the repairs that follow an accepted loss.
+/// The maximum wait for segment repairs after an operator has accepted the loss of entries.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader keeps the entries needed by any follower that advanced within this time. Otherwise a
 /// follower that installs a snapshot under load would immediately need another.
@@ -25,9 +25,9 @@ const FOLLOWER_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
 impl Member {
-    /// Rewrites the segment files with unavailable entries that have expired or whose loss was
-    /// accepted, which makes the intact entries behind them readable. It waits for that briefly;
-    /// after a timeout, the repairs continue in the background.
+    /// Rewrites the segment files whose unavailable entries (those with no known intact copy) have
+    /// expired or were given up as lost, so that the intact entries after them become readable.
+    /// Waits up to `REPAIR_TIMEOUT`, after which the repairs continue in the background.
     pub async fn retry_repairs(&self) {
         let Some(remaining) = self.start_repairs().await else { return };
         wait_until(REPAIR_TIMEOUT, || self.segments.unavailable().len() <= remaining).await;
@@ -57,7 +57,7 @@ impl Member {
         covered.filter(|index| *index >= applied).ok_or_else(|| late.to_owned())
     }
 
-    /// Builds a snapshot of all applied entries, and returns it with a guard against deletion.
+    /// Builds a snapshot of all applied entries, and returns it pinned, so that it is not deleted.
     pub(super) async fn fresh_snapshot(&self) -> Result<crate::snapshot::SnapshotFiles, String> {
         self.snapshot().await?;
         let snapshots = self.snapshots.clone();
@@ -72,7 +72,7 @@ impl Member {
         if !covers(&self.metrics()) {
             tokio::time::sleep(self.snapshots.pause()).await;
         }
-        // Another snapshot may have been built during the pause.
+        // Builds are spaced out by a pause, during which another snapshot may have been completed.
         if !covers(&self.metrics()) {
             let raft = &self.raft;
             raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
@@ -82,9 +82,9 @@ impl Member {
         Ok(())
     }
 
-    /// Purges the entries before `index` that a snapshot covers and no reader needs, waiting up to
-    /// [`SNAPSHOT_TIMEOUT`] for the snapshot. With `is_low_on_space`, only active snapshot readers
-    /// can hold back the purge.
+    /// Purges the entries before `index` that a snapshot covers, waiting up to [`SNAPSHOT_TIMEOUT`]
+    /// for one. Keeps the entries that advancing followers need, and those after a snapshot that is
+    /// pinned by a reader. With `is_low_on_space`, followers and stalled readers are ignored.
     async fn purge_before(&self, index: u64, is_low_on_space: bool) -> Result<(), String> {
         let Member { log, snapshots, raft, .. } = self;
         let needed_from = || {
@@ -95,21 +95,21 @@ impl Member {
             return Ok(());
         }
         self.wait_for_snapshot(needed_from().saturating_sub(1), SNAPSHOT_TIMEOUT).await?;
-        // A guard taken after this point is on the newest snapshot, so this bound covers it.
+        // A reader that starts later pins the newest snapshot, so it needs only `covered` onwards.
         let covered = self.metrics().snapshot.map_or(0, |id| id.index + 1);
         let end = covered.min(needed_from());
         if end > log.first_unpurged_index() {
             raft.trigger().purge_log(end - 1).await.map_err(|error| error.to_string())?;
-            // Raft postpones the purge while replication reads the range; a later round then
-            // deletes the files.
+            // Raft postpones the purge while replication reads the range. A later call of `reclaim`
+            // then deletes the files.
             wait_until(Duration::from_millis(200), || log.first_unpurged_index() >= end).await;
         }
         Ok(())
     }
 
-    /// Deletes the files of segments that are expired, lost, or remote and readable from this node.
-    /// Files that a reader still needs are left for a later call. Set `is_low_on_space` if disk
-    /// space is low, to stop waiting for followers and stalled readers.
+    /// Deletes the files of segments that are expired, given up as lost, or uploaded to the object
+    /// store and readable there. Files that a follower or a snapshot reader still needs are left
+    /// for a later call, but `is_low_on_space` ignores followers and stalled readers.
     ///
     /// # Errors
     /// Fails if Raft has stopped or the log has failed.
@@ -133,7 +133,7 @@ impl Member {
             })
             .await;
         for segment in &remote {
-            // If the `tier_to` directory is not mounted, the local file is this node's only copy.
+            // If this node cannot reach the object store, the local file is its only copy.
             if log.has_file(segment.first_index) && self.check_uploaded(segment).await.is_err() {
                 end = segment.first_index;
                 break;
@@ -200,9 +200,9 @@ impl Member {
     /// Applies backpressure if `request` carries a backlog of committed entries. No further
     /// requests are read until this returns.
     ///
-    /// A learner receives the backlog at the transfer rate limit. A follower with a nearly full
-    /// disk deletes the entries that the leader has expired, because it would otherwise learn of
-    /// the expiry only at the end of the backlog.
+    /// A learner receives the backlog at the rate limit for segment transfers. A follower with a
+    /// nearly full disk deletes the entries that retention has deleted on the leader, because it
+    /// would otherwise learn of their expiry only at the end of the backlog.
     pub(crate) async fn admit_backlog(&self, request: &AppendEntriesRequest<TypeConfig>) {
         let (Some(last), Some(committed)) = (request.entries.last(), request.leader_commit) else {
             return;
@@ -211,7 +211,7 @@ impl Member {
         if last.log_id.index > committed.index {
             return;
         }
-        // Later entries are not throttled, or a learner could never catch up with fast producers.
+        // Throttle only the initial backlog, or a learner might never catch up with producers.
         if !self.is_member()
             && last.log_id.index <= *self.backlog_end.get_or_init(|| committed.index)
         {
@@ -229,7 +229,7 @@ impl Member {
         }
     }
 
-    /// Deletes the applied entries that the leader at `address` has expired.
+    /// Deletes the local files of applied entries that have expired on the leader at `address`.
     async fn delete_expired_on_leader(&self, address: &str) -> Result<(), String> {
         let leader = fetch_status(address).await?;
         // Another node may have taken over the address.
@@ -241,7 +241,7 @@ impl Member {
     }
 }
 
-/// Returns whether the free space, minus the bytes `in_transit`, is below the follower's reserve.
+/// Returns whether the free space, minus `in_transit` (unflushed bytes), is below the minimum.
 fn is_low_on_space((free_bytes, disk_bytes): (u64, u64), in_transit: u64) -> bool {
     free_bytes < FREE_BYTES_MIN.min(disk_bytes / 4) + in_transit
 }

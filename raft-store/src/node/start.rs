@@ -105,7 +105,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     let mut all_state_dirs = group_file::live_state_dirs(&state_dir);
     all_state_dirs.extend(snapshots.newest().map(|snapshot| snapshot.state_directory()));
     if !log.can_rejoin() {
-        // The log may be the misplaced part, and no peer has a copy of the state, so keep both.
+        // Without peers, delete nothing on a mismatch: the state may be right and the log wrong.
         for state_dir in &all_state_dirs {
             group_file::check(state_dir, log.identity().group_id)
                 .map_err(|error| StartError::GroupMismatch(error.to_string()))?;
@@ -129,7 +129,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
         state_dir,
     };
     let (shared, segments) = Box::pin(recovery.recover()).await?;
-    // Raft reads the terms of all unpurged entries at startup, but needs no applied entry.
+    // Raft cannot start if an unpurged entry's term is unreadable. Applied entries can be purged.
     if let Some(applied) = shared.applied().position
         && !LogStore::new(log.clone(), None).has_terms().await
     {
@@ -144,8 +144,8 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
 }
 
-/// Makes this node the only member of a recovered group, whose snapshot has no members. The
-/// appended entry corresponds to the first entry of a newly created group.
+/// Makes this node the only member of a group restored by offline recovery, whose snapshot has no
+/// members. It appends a membership entry, like the first entry of a newly created group.
 async fn initialize_recovered_group(
     config: &RaftConfig,
     log: &CommitLog,
@@ -199,7 +199,7 @@ fn remove_stray_files(directory: &Path) {
 /// Returns whether the log is on a separate mount, so that files cannot be renamed into it.
 fn is_log_on_separate_mount(directory: &Path) -> io::Result<bool> {
     let (probe, moved) = (directory.join("probe"), directory.join("log").join("probe"));
-    // This is the first new file of a start, so a read-only directory fails here.
+    // A read-only data directory first causes an error here, so the error names the path.
     fs::File::create(&probe).map_err(|error| files::with_path(&probe, error))?;
     match fs::rename(&probe, &moved) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
@@ -210,9 +210,9 @@ fn is_log_on_separate_mount(directory: &Path) -> io::Result<bool> {
     }
 }
 
-/// Makes the next start discard the state store, which reflects entries that the group has lost.
-/// The log is kept because peers may need it; Raft or a peer's snapshot truncates its divergent
-/// suffix.
+/// Makes the next start discard the state store, which has applied committed entries that the group
+/// has since lost (possible with `flush = async`). The log is kept because peers may need it; Raft
+/// or a peer's snapshot truncates its divergent suffix.
 pub(super) fn request_state_reset(directory: &Path) -> io::Result<()> {
     let marker = directory.join(STATE_RESET_MARKER);
     fs::File::create(&marker).map_err(|error| files::with_path(&marker, error))?.sync_all()?;
@@ -263,8 +263,8 @@ struct StateRecovery<'a> {
 }
 
 impl StateRecovery<'_> {
-    /// Returns a usable state. If there is none locally, waits for a peer's snapshot and deletes
-    /// nothing until it arrives.
+    /// Returns a usable state. If there is none locally, fails on a node without peers
+    /// (`can_rejoin` is false), and otherwise waits for a peer's snapshot.
     async fn recover(&self) -> Result<(Arc<SharedState>, Arc<Segments>), StartError> {
         let Self { config, log, objects, .. } = self;
         // A peer's recent snapshot is preferred to replaying a long log from the object store.
@@ -312,7 +312,7 @@ impl StateRecovery<'_> {
         config
     }
 
-    /// Requests a snapshot that covers `needed` from each peer in turn, and installs the first.
+    /// Asks each peer in turn for a snapshot that covers index `needed`, until one is installed.
     async fn copy_peer_state(&self, segments: &Segments, needed: u64) {
         let Self { log, snapshots, incoming, .. } = *self;
         if log.identity().group_id == 0 {
@@ -385,8 +385,8 @@ impl StateRecovery<'_> {
         Ok(Some(shared))
     }
 
-    /// Makes Raft's log continue after a state at `position`. Returns `false` and changes nothing
-    /// if there is a gap. With `may_replay`, entries in the object store count as present.
+    /// Adjusts the log so that Raft can apply the entries after `position`. Returns `false` and
+    /// changes nothing if any are missing. With `may_replay`, the object store may supply them.
     async fn continue_after(
         &self,
         position: Option<LogPosition>,
@@ -397,7 +397,7 @@ impl StateRecovery<'_> {
             // Entries are applied only after the local flush, so the log has lost its tail.
             let end = log.next_index();
             if !log.can_rejoin() {
-                // With `flush = async`, a power loss can drop the log tail but not the identity.
+                // With `flush = async`, a power loss can drop the tail, but `is_member` stays set.
                 let is_expected = self.config.flush == FlushMode::Async && log.identity().is_member;
                 let behind = StartError::LogBehindState { next: end, applied: applied.index };
                 return if is_expected { Ok(false) } else { Err(behind) };
@@ -411,7 +411,7 @@ impl StateRecovery<'_> {
             log.reset_after(applied, end).await?;
             return Ok(true);
         }
-        // Raft's log starts too late if the vote file was lost or the state store is stale.
+        // Raft's first entry is after `next` if the state is stale or the purged position was lost.
         let raft_first =
             log.first_unpurged_index().max(log.log_start_index().min(log.next_index()));
         if position >= log.purged() && next >= raft_first {

@@ -19,7 +19,7 @@ pub struct MemberInfo {
     pub peer_address: String,
     /// The `host:port` to which clients connect.
     pub client_address: String,
-    /// The first port for remoting clients, or 0 if remoting is disabled.
+    /// The main remoting port, from which the others are derived, or 0 if remoting is disabled.
     pub remoting_port: u32,
     /// Whether the member is a voter rather than a learner.
     pub voter: bool,
@@ -42,7 +42,8 @@ impl Member {
             ServerState::Leader => self.address_book.unreachable(),
             _ => self.address_book.reported_unreachable(),
         };
-        // The leader lists itself as unreachable, which becomes true if it dies with no successor.
+        // The leader never hears from itself, so its own list always contains it. That entry is
+        // ignored while it leads, and applies only if it is lost and no successor sends a new list.
         let known_alive = [Some(self.config.node_id), metrics.current_leader];
         let is_unreachable =
             |node_id: u64| unreachable.contains(&node_id) && !known_alive.contains(&Some(node_id));
@@ -71,7 +72,7 @@ impl Member {
         known.map_or(self.config.feature_level, |node| node.feature_level)
     }
 
-    /// Sets the problem that `source` reports in this node's status. An empty `text` clears it.
+    /// Sets the problem that the component `source` reports in the status. Empty `text` clears it.
     pub fn set_problem(&self, source: &str, text: String) {
         let mut problems = self.problems.lock();
         if problems.get(source).map_or("", String::as_str) == text {
@@ -91,7 +92,7 @@ impl Member {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         let node_id = self.config.node_id;
-        // Until this node is admitted, the stored membership predates the loss of its disk.
+        // The stored membership may be stale until the group accepts this node's data directory.
         let is_listed = self.is_admitted() && membership.get_node(&node_id).is_some();
         let is_voter = membership.voter_ids().any(|id| id == node_id);
         let listed_as = if is_voter { "voter" } else { "learner" };
@@ -140,7 +141,7 @@ impl Member {
             leader_id: metrics.current_leader.filter(|_| !is_stale).unwrap_or(0),
             last_log_index: last.map_or(0, |last| last.index),
             last_log_term: last.map_or(0, |last| last.term),
-            // Raft's metrics lag slightly behind the state store.
+            // Raft's metrics can lag behind the applied index, which is always committed.
             commit_index: metrics.local_committed.map_or(0, |id| id.index).max(applied.index()),
             applied_index: applied.index(),
             state_hash: applied.state_hash,
@@ -175,8 +176,7 @@ impl Member {
             not_ready: self.not_ready_reason(&metrics),
             certificate: certificate.display().to_string(),
             certificate_ends_ms,
-            // Without tiered storage, a node that has all its segments has deleted only expired
-            // ones.
+            // With no tiered storage and no missing segment, only expired entries are absent.
             deleted_before: if self.config.tier_to.is_none() && self.segments.is_complete() {
                 self.log.log_start_index()
             } else {

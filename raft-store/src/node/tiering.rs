@@ -1,4 +1,5 @@
-//! Uploads segments to the object store and deletes expired objects. The broker schedules both.
+//! Uploads log segments to the object store and deletes expired objects. The broker schedules both.
+//! Each Raft group has its own folder; a recovered group also reads the objects of its predecessor.
 
 use std::io;
 
@@ -74,7 +75,7 @@ impl Member {
             let obtained = self.segments.fetch(next_index..end, budget, Sources::All).await;
             let mut frames = obtained.map_err(io::Error::other)?;
             assert!(!frames.is_empty(), "the log ends within the sealed segment at {next_index}");
-            // A peer sends whole chunks regardless of the budget.
+            // Drop what a peer sent beyond the budget, to keep object boundaries deterministic.
             let mut bytes = 0;
             frames.retain(|(_, raw)| (bytes < budget, bytes += raw.len()).0);
             next_index += frames.len() as u64;
@@ -84,11 +85,10 @@ impl Member {
         Ok((StoredObject { group_id, first_index, next_index, bytes }, content.into()))
     }
 
-    /// Checks that the store has the last object of the segment that holds `index`, if this group
-    /// uploaded it. This detects an unmounted directory, where writes and deletions would not reach
-    /// the real store.
-    ///
-    /// Returns whether there was such an object to check.
+    /// Checks that the object store has the last object of the segment that holds `index`, if this
+    /// group uploaded it and no loss was accepted in it. Returns whether there was such an object.
+    /// This detects a directory-backed store that is not mounted, where writes and deletions would
+    /// silently go to the local disk.
     async fn check_mounted(&self, index: u64) -> io::Result<bool> {
         let last = self.query_state(move |store| {
             let manifest = store.manifest();
@@ -100,14 +100,14 @@ impl Member {
         let last = last.await.filter(|last| last.group_id == self.broker_group_id());
         let Some(last) = last else { return Ok(false) };
         let found = self.segments.objects.check_exists(last).await;
-        // If the object is gone and no node has its entries, an operator can accept their loss,
-        // which drops their messages.
+        // On failure, schedule a repair, which finds out whether any node still has the entries. If
+        // none does, an operator can accept their loss, which drops their messages.
         found.inspect_err(|_| self.segments.repairs.schedule(last.first_index))?;
         Ok(true)
     }
 
-    /// Checks that the store has the remote `segment` before its local file is deleted. Uploads it
-    /// again if it is missing although the previous segment is present.
+    /// Checks that the object store has `segment` before its local file is deleted. If it is
+    /// missing but the previous segment is there (so the store is mounted), uploads it again.
     pub(super) async fn check_uploaded(&self, segment: &SegmentRecord) -> io::Result<()> {
         let last = *segment.objects.last().expect("a remote segment has objects");
         let objects = &self.segments.objects;
@@ -143,7 +143,7 @@ impl Member {
                 else {
                     return listed.next_index <= first_index;
                 };
-                // A segment that is local or in another group's objects may still be uploaded.
+                // It is not an orphan while this group may still be uploading its segment.
                 objects.first().is_some_and(|object| object.group_id == listed.group_id)
                     && !objects.iter().any(|object| StoredObject { bytes: 0, ..*object } == *listed)
             });

@@ -51,7 +51,7 @@ pub(super) async fn watch_disk(member: Arc<Member>) {
 }
 
 /// Returns the voter with the longest log among the voters with a much faster disk. Returns `None`
-/// unless they form a quorum, because every commit would still wait for a slow disk.
+/// if they are too few for a quorum, because every commit would then still wait for a slow disk.
 async fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
     let membership = member.server_metrics().membership_config;
     let voters: Vec<NodeId> = membership.voter_ids().collect();
@@ -88,7 +88,7 @@ pub(super) async fn watch_free_space(member: Arc<Member>) {
 }
 
 impl Member {
-    /// Returns the effective flush latency, treating a full disk as a stalled disk.
+    /// Returns `measured`, raised to at least `STALL_THRESHOLD` if the disk is full.
     pub(super) fn effective_flush_latency(&self, measured: Duration) -> Duration {
         if self.disk_full_message().is_some() { measured.max(STALL_THRESHOLD) } else { measured }
     }

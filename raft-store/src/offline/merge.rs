@@ -17,7 +17,7 @@ use crate::commit_log::{
 use crate::objects::ObjectStore;
 use crate::segments::{Frames, Throttle};
 
-/// A segment file or object with consecutive frames. The first field is its first index.
+/// A range of the log in a segment file or in the object store. The `u64` is its first log index.
 #[derive(Clone)]
 pub(super) enum Part {
     Segment(u64, PathBuf),
@@ -33,8 +33,7 @@ impl Part {
     /// Returns the intact entries, or none if the file is missing.
     async fn read(&self) -> io::Result<Frames> {
         let read = match self {
-            // Crash recovery truncates a corrupt active segment but keeps a full copy, so read
-            // both.
+            // Crash recovery truncates a corrupt segment but keeps a full copy, so read both.
             Self::Segment(_, path) => segment::salvage(path).map(|mut frames| {
                 let next = frames.last().map_or(0, |(last, _)| last.index + 1);
                 let whole = segment::salvage(&path.with_extension(CORRUPT_COPY_EXTENSION))
@@ -91,9 +90,9 @@ impl Source {
         Ok(None)
     }
 
-    /// Returns whether the next entry belongs to the log that ends in `end_term` and has a later
-    /// entry of `next_term`. Two logs with entries of the same term are identical up to the earlier
-    /// of those entries (Log Matching Property, Raft thesis, section 3.5).
+    /// Returns whether this source's next entry also belongs to the most up-to-date log, whose next
+    /// and last intact entries have `next_term` and `end_term`. Two logs with entries of one term
+    /// match up to the earlier of them (Log Matching Property, Raft thesis, section 3.5).
     fn agrees_with(&self, next_term: u64, end_term: u64) -> bool {
         self.last.is_some_and(|last| last.term == end_term)
             || self.frames.binary_search_by_key(&next_term, |(frame, _)| frame.term).is_ok()
@@ -143,7 +142,8 @@ impl Merge {
         Ok(Self { sources, next: LogPosition { term: 0, index }, throttle, bytes_read })
     }
 
-    /// A log that ends before `applied_term` is stale, so only its committed entries count.
+    /// Returns the next entry, skipping gaps. `applied_term` is the term of the last applied entry.
+    /// If every log ends in an earlier term, all are stale, so only committed entries are used.
     pub(super) async fn next(&mut self, applied_term: u64) -> io::Result<Option<(Frame, Bytes)>> {
         loop {
             for source in &mut self.sources {
@@ -162,7 +162,7 @@ impl Merge {
             self.next.index = index + 1;
             for (source, entry @ (frame, _)) in heads.filter(|(_, head)| head.0.index == index) {
                 let agrees = end.term >= applied_term && source.agrees_with(next.term, end.term);
-                // With asynchronous flushing, a later term can replace even an applied entry.
+                // Reject older terms even if committed: async flushing can lose committed entries.
                 if frame.term >= self.next.term && (index < source.committed_before || agrees) {
                     self.next.term = frame.term;
                     return Ok(Some(entry.clone()));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     /// Like [`merged`], but each node has applied the entries before `committed_before`, and the
-    /// newest state ends in `applied_term`.
+    /// last entry applied on any node has the term `applied_term`.
     async fn merged_with_states(
         logs: &[&[u64]],
         committed_before: u64,

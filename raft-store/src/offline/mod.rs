@@ -61,7 +61,7 @@ pub trait Recover: Apply {
 #[derive(Default)]
 pub struct Recovery {
     sources: Vec<Source>,
-    /// RocksDB directories of state stores and snapshots, each with the source that it has applied.
+    /// RocksDB directories, each with the position in `sources` of the log it was built from.
     states: Vec<(PathBuf, Option<usize>)>,
     /// The object store, and the id of the group whose objects are read.
     tier: Option<(Arc<ObjectStore>, u64)>,
@@ -69,10 +69,9 @@ pub struct Recovery {
     expected_end: u64,
     /// If set, entries written after this Unix time in milliseconds are omitted.
     pub until_ms: Option<u64>,
-    /// If set, the Unix time in milliseconds given to unexpired segments to restart their
-    /// retention.
+    /// If set, retention of all unexpired segments restarts at this Unix time in milliseconds.
     pub retention_start_ms: Option<u64>,
-    /// Whether the sources also hold the remote segments, so the new group needs no old objects.
+    /// Whether the sources also hold the segments that the old group moved to the object store.
     pub is_self_contained: bool,
     /// Whether to produce only a report, without writing segments.
     pub is_dry_run: bool,
@@ -187,7 +186,7 @@ pub(crate) fn finish_recovery(directory: &Path) -> io::Result<bool> {
         return Ok(!fs::exists(&work)? || fs::exists(directory.join("log"))?);
     };
     let replaced = directory.join(replaced);
-    // The new log moves first and the new state last, so a retry can detect the completed steps.
+    // Move the old data aside, unless an earlier attempt has already moved the new log in.
     if fs::exists(work.join("log"))? {
         for name in REPLACED.into_iter().filter(|name| fs::metadata(directory.join(name)).is_ok()) {
             files::create_directory(&replaced)?;
@@ -207,7 +206,7 @@ pub(crate) fn finish_recovery(directory: &Path) -> io::Result<bool> {
 }
 
 impl Recovery {
-    /// Adds the log, the state store and the snapshots of a stopped node.
+    /// Adds the log, the state store and the snapshots of `survivor`, a stopped node's directory.
     ///
     /// # Errors
     /// Returns an error if its log directory cannot be read or has an unsupported format version.
@@ -251,7 +250,7 @@ impl Recovery {
         let shared = Arc::new(newest_state(&self.states, &mut self.sources, &work)?);
         let mut replica = Replica::new(shared.clone(), machine)?;
         let manifest = shared.store.manifest();
-        // From this index on, every copy of an entry is among the sources.
+        // From this index on, the sources include everything that the object store could supply.
         let mut merged_from = if self.is_self_contained { 0 } else { u64::MAX };
         if let Some((store, group_id)) = &self.tier {
             let first_indexes = self.sources.iter().filter_map(Source::first_index);
@@ -360,9 +359,9 @@ impl Recovery {
         Ok(gaps)
     }
 
-    /// Marks a remote segment as local if its objects hold no further entries, so that the new
-    /// group does not depend on them. Returns the `gaps` that are not expired, already lost or in
-    /// an object.
+    /// Marks each remote (offloaded) segment as local if its objects can add nothing to the merged
+    /// log, so that the new group does not depend on them. Returns the `gaps` that are not expired,
+    /// already accepted as lost or available in an object.
     async fn localize_segments(
         &self,
         shared: &SharedState,

@@ -21,7 +21,7 @@ use crate::{files, snapshot};
 pub struct Survivor {
     /// The data directory.
     pub directory: PathBuf,
-    /// The node id, or 0 if the node had not been admitted to its group.
+    /// The node id, or 0 if the node is not among the last known members.
     pub node_id: NodeId,
     /// The id of the broker group.
     pub group_id: u64,
@@ -43,8 +43,8 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Scans the log in the data `directory` and calls `visit` with each entry. It changes nothing,
-    /// except to finish installing an already committed recovery.
+    /// Scans the log in the data `directory` and calls `visit` with each entry. It changes no data,
+    /// except to finish an offline recovery that crashed while moving its files into place.
     ///
     /// # Errors
     /// Returns `ResourceBusy` if a node is running in the directory, `NotFound` if there is no log,
@@ -53,7 +53,7 @@ impl Survivor {
         let log = directory.join("log");
         let not_found = || io::Error::new(io::ErrorKind::NotFound, "no commit log found");
         if !fs::exists(&log)? {
-            // Check before locking: a lock file would make the directory non-empty for a restore.
+            // Check first, because locking creates a file and a restore needs an empty directory.
             return Err(not_found());
         }
         let Some(lock) = files::lock_directory(directory)? else {

@@ -34,7 +34,7 @@ use crate::state::StateStore;
 use crate::state::manifest::State;
 use crate::state_machine::SharedState;
 
-/// The approximate size of one message of a bulk transfer.
+/// The approximate number of bytes read or sent at a time when copying entries or snapshot files.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
 /// Whether [`Segments::fetch`] may send requests to peers.
@@ -59,7 +59,7 @@ pub(crate) enum FetchError {
         is_confirmed: bool,
         cause: ReadError,
     },
-    /// No source responded.
+    /// The object store that holds the entry did not respond, or none of the peers did.
     #[error("{0}")]
     Unreachable(String),
 }
@@ -193,7 +193,7 @@ impl Segments {
                 return Err(FetchError::Unreachable(text));
             }
         };
-        // Fall back to peers, which keep their files until they have verified the objects.
+        // Peers may still have the entry: each keeps its file until it has verified the upload.
         let cause = ReadError::Remote(text);
         let obtained = self.fetch_from_peers(index..end, sources, until.min(end), cause).await;
         if sources == Sources::All && obtained.is_err() {
@@ -202,8 +202,8 @@ impl Segments {
         obtained
     }
 
-    /// Requests `range` from each peer in order. `cause` is the reason why the entries before
-    /// `until` are unavailable locally.
+    /// Requests `range` from each peer in turn. `cause` is the reason why the entries before
+    /// `until` could not be read from the local log or the object store.
     async fn fetch_from_peers(
         &self,
         range: Range<u64>,
@@ -252,9 +252,9 @@ impl Segments {
         })
     }
 
-    /// Returns a local entry that follows `index`, unless `index` is applied. By the Log Matching
-    /// Property (Raft thesis, section 3.5), a peer with that entry has the same preceding entries
-    /// and can serve them without knowing that they are committed.
+    /// Returns the log id of a later local entry, or `None` if `index` is applied. By Raft's Log
+    /// Matching Property, a peer with that entry has the same preceding entries, so it can serve
+    /// them without knowing that they are committed.
     async fn following_entry(&self, index: u64) -> Option<wire::LogId> {
         if index < self.applied_next() {
             return None;

@@ -49,7 +49,7 @@ pub(crate) struct Peers {
     throttle: Arc<Throttle>,
     /// Connections, keyed by broker group id and address.
     clients: Mutex<BTreeMap<(u64, String), RaftClient>>,
-    /// The address to try first, normally the last successful one, so a dead node delays one read.
+    /// The address to try first, normally the last good one, so a dead node delays only one read.
     preferred: Mutex<String>,
     pub(crate) progress: Progress,
 }
@@ -67,8 +67,8 @@ impl Peers {
         Self { log, node_id, configured, directory, shared, throttle, clients, preferred, progress }
     }
 
-    /// Returns the id and address of each peer. A node that moved is listed with both its recorded
-    /// and its configured address. Without a state store, the initial members are used.
+    /// Returns the id and address of each peer. A peer is listed twice if its configured address
+    /// differs from that in the stored Raft membership. The preferred address comes first.
     pub(crate) fn all(&self) -> Vec<(NodeId, String)> {
         let recorded = self.shared.as_ref().and_then(|shared| shared.store.membership().ok());
         let recorded = recorded.unwrap_or_default();
@@ -85,7 +85,7 @@ impl Peers {
         peers
     }
 
-    /// Returns a client that accepts any node of this group at `address`.
+    /// Returns a client for `address` that checks the peer's broker group but not its node id.
     pub(crate) fn client(&self, address: &str) -> RaftClient {
         let group_id = self.log.identity().group_id;
         let connect = || network::client(TargetIdentity::any_in_group(group_id), address);
@@ -111,7 +111,7 @@ impl Peers {
         address: &str,
         request: wire::ReadLogRequest,
     ) -> io::Result<wire::LogChunk> {
-        // Prefer another peer up front, in case the caller cancels before the response arrives.
+        // Assume failure until entries arrive, so a cancelled read also moves on to another peer.
         let others = self.all().into_iter().map(|(_, other)| other);
         *self.preferred.lock() = others.rev().find(|other| other != address).unwrap_or_default();
         let chunk = self.with_timeout(self.client(address).read_log(request)).await?.into_inner();

@@ -1,10 +1,10 @@
 //! Background repair and scrubbing (periodic reads that detect corruption), which keep the local
 //! segments consistent with the segment manifest (the replicated list of segments).
 //!
-//! One task rebuilds each missing, incomplete or corrupt file from [`Segments::fetch`], whether the
-//! cause is a disk fault, a deleted file or the gap left by installing a snapshot. An entry that no
-//! source has becomes a placeholder (an empty frame) and is retried until it appears or an operator
-//! accepts the loss of its messages.
+//! One task rebuilds each missing, incomplete or corrupt file, whether the cause is a disk fault, a
+//! deleted file or the gap left by installing a snapshot. Its sources are the local log, the peers
+//! and the object store. An entry that no source has becomes a placeholder (an empty frame) and is
+//! retried until it appears or an operator accepts the loss of its messages.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,8 +29,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of repairs that readers can queue. Later reads rediscover the rest.
 const SCHEDULED_MAX: usize = 1024;
-/// The bounds of the pause between scrub reads. They are needed because the log can grow a
-/// hundredfold while one segment is read.
+/// The bounds of the pause between scrub reads. The pause is computed once per segment from the
+/// log's size, so without a maximum a small log that grows fast would be scrubbed far too slowly.
 const SCRUB_PAUSE_MIN: Duration = Duration::from_millis(100);
 const SCRUB_PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -102,8 +102,8 @@ impl Segments {
         self.repairs.wake.notify_one();
     }
 
-    /// Returns whether missing entries may still arrive. Entries that no reachable peer has count
-    /// only for about a minute, so that a dead node can be replaced.
+    /// Returns whether missing entries may still arrive. Membership changes wait for them, so
+    /// an unreachable source counts only for about a minute, or a dead node could not be replaced.
     pub(crate) fn is_fetching(&self) -> bool {
         let Repairs { scans_requested, scans_done, pending, .. } = &self.repairs;
         scans_done.load(Ordering::Acquire) < scans_requested.load(Ordering::Acquire)
@@ -177,8 +177,8 @@ impl Segments {
         }
     }
 
-    /// Attempts to repair the file, or verify the object, that should hold `index`. Returns the
-    /// range covered and the entries in it that no source had.
+    /// Attempts to repair the file that should hold `index`, or only verifies the segment if it is
+    /// in the object store. Returns the range covered and the entries in it that no source had.
     async fn repair(&self, index: u64) -> io::Result<(Range<u64>, Vec<Missing>)> {
         let locate = move |store: &_| {
             (Location::lookup(store, index), store.manifest().segment_range(index))
@@ -195,7 +195,7 @@ impl Segments {
             }
             Location::Lost { .. } | Location::Local => (),
         }
-        // The reader may have raced with a truncation or with an earlier repair.
+        // The read that scheduled this repair may have raced with a truncation or another repair.
         let log = self.log.clone();
         let error = match task::spawn_blocking(move || log.read_file(index, index + 1, 0)).await? {
             Err(error) if index < self.log.next_index() => error,
@@ -277,7 +277,7 @@ impl Segments {
                     next = until;
                     take_consecutive(salvaged, next..entries.end, CHUNK_BYTES)
                 }
-                // If the entries have expired, a later attempt will see that in the local manifest.
+                // If retention deleted the entries, a later attempt sees that in the manifest.
                 Err(error) => return Err(io::Error::other(error)),
             };
             next += frames.len() as u64;

@@ -1,7 +1,7 @@
 //! Access to tiered storage, with an LRU cache of downloaded objects.
 //!
-//! An object holds consecutive frames of one segment. Concurrent readers of an object share one
-//! request, and sequential reads trigger prefetching.
+//! An object holds consecutive frames (encoded log entries) of one log segment. Concurrent readers
+//! of an object share one request, and sequential reads trigger prefetching.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +24,7 @@ use crate::objects::{ObjectStore, object_name};
 use crate::state::manifest::Manifest;
 use crate::state_machine::SharedState;
 
-/// The target size of an object, exceeded by its last entry. Any read downloads a whole object.
+/// The size at which an object ends, after the current entry. Any read downloads a whole object.
 pub(crate) const OBJECT_BYTES: usize = 4 << 20;
 /// The maximum number of objects to prefetch.
 const PREFETCH_MAX: usize = 8;
@@ -34,7 +34,7 @@ const REQUESTS_MAX: usize = 16;
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum time from the start of a failed download to its retry.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The time for which a failure is reported if the operation is not retried.
+/// The time for which a failure is reported, unless a request of the same type succeeds first.
 const FAILURE_TTL: Duration = Duration::from_secs(600);
 pub(crate) const NOT_CONFIGURED: &str =
     "older messages are in an object store, but tier_to is not set";
@@ -45,7 +45,7 @@ type Fetch = futures::future::Shared<BoxFuture<'static, Result<Arc<Frames>, Read
 /// An error reading an entry from its object.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadFailure {
-    /// The object does not exist, or the entries before `until` are corrupt in it.
+    /// The entries from the requested one up to `until` (exclusive) are missing or corrupt.
     Missing { until: u64, text: String },
     /// The store returned an error or timed out.
     Unreachable(String),
@@ -83,9 +83,9 @@ pub(crate) struct TieredStorage {
     cache_bytes_max: u64,
     /// Downloads, keyed by broker group id and first index.
     cache: Mutex<LruCache<(u64, u64), CacheEntry>>,
-    /// Listed objects, keyed by the index after their last entry. A node whose state store is older
-    /// than its log needs them before they appear in its segment manifest (the replicated list of
-    /// segments).
+    /// Objects found by listing the store, keyed by the index after their last entry. A node with
+    /// an outdated state store replays entries from them, because its segment manifest (the
+    /// replicated list of segments and their objects) may not include them yet.
     discovered: Mutex<BTreeMap<u64, StoredObject>>,
     requests: Arc<Semaphore>,
     /// The time and error of the last request of each type, if it failed.
@@ -282,16 +282,16 @@ impl TieredStorage {
         })
     }
 
-    /// Lists the objects of a group, without their sizes. Failures are not reported in the node
-    /// status, because tiering works without the list permission.
+    /// Lists the objects of a broker group, without their sizes. Failures are not reported in the
+    /// node status, because tiering works without the list permission.
     pub(crate) async fn list(&self, group_id: u64) -> io::Result<Vec<StoredObject>> {
         let Some(objects) = self.objects.clone() else { return Ok(Vec::new()) };
         let listed = objects.clone();
         self.run(&objects, async move { listed.list(group_id).await }).await
     }
 
-    /// Makes a group's objects from `index` on readable without a manifest. Returns the first index
-    /// from there that no object holds.
+    /// Lists a broker group's objects and adds those that hold consecutive entries from `index` on
+    /// to `discovered`. Returns the first index from there that no object holds.
     pub(crate) async fn discover(&self, group_id: u64, mut index: u64) -> io::Result<u64> {
         for object in self.list(group_id).await? {
             if (object.first_index..object.next_index).contains(&index) {
@@ -348,7 +348,7 @@ impl TieredStorage {
         self.failures.lock().remove(&Operation::Read);
     }
 
-    /// Runs `work` on a transfer thread, within the concurrency limit. Fails if progress stalls.
+    /// Runs `work` on a low-priority thread, within `REQUESTS_MAX`. Fails if all transfers stall.
     async fn run<T: Send + 'static>(
         &self,
         objects: &ObjectStore,
@@ -465,7 +465,7 @@ mod tests {
         assert!(text.contains(&object_name(&object(2))), "{text}");
     }
 
-    /// Otherwise a full disk would wait for uploads that keep failing, and sends would be rejected.
+    /// Retention must see that uploads fail, or it keeps waiting for them to free a full disk.
     #[tokio::test]
     async fn a_successful_read_does_not_hide_a_failed_write() {
         let directory = tempfile::tempdir().unwrap();

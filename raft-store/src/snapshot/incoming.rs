@@ -1,7 +1,7 @@
 //! The staging directory of a snapshot that `node::install` is downloading.
 //!
-//! Once `COMPLETE` is written, the snapshot will be installed, at the next startup if necessary. An
-//! interrupted transfer resumes with the first incomplete file.
+//! Once the marker file `COMPLETE` is written, the snapshot will be installed, at the next startup
+//! if necessary. An interrupted transfer resumes with the first incomplete file.
 
 use std::io;
 use std::path::PathBuf;
@@ -64,7 +64,7 @@ impl Incoming {
         if fs::metadata(&self.directory).is_err() {
             return Ok(());
         }
-        // Delete the marker first, because the next startup trusts it.
+        // Delete the marker first, so that a crash cannot leave a partial snapshot marked complete.
         self.unmark_complete()?;
         File::open(&self.directory)?.sync_all()?;
         remove_if_exists(&self.directory)
@@ -81,7 +81,7 @@ impl Incoming {
         fs::create_dir_all(self.directory.join(STATE_DIRECTORY))
     }
 
-    /// Returns whether the partial download is obsolete for a node that has applied `applied`.
+    /// Returns whether a partial download exists whose last log index is at most `applied`.
     pub(crate) fn is_obsolete(&self, applied: u64) -> bool {
         // A complete snapshot is being installed, or will be at the next startup.
         if fs::metadata(self.directory.join(COMPLETE)).is_ok() {
@@ -172,7 +172,7 @@ mod tests {
         assert!(incoming.is_obsolete(100), "obsolete even after its files were discarded");
     }
 
-    /// Otherwise every startup would fail to install it.
+    /// If such a snapshot counted as received, every startup would try and fail to install it.
     #[test]
     fn snapshot_with_a_missing_file_is_not_installed() {
         let directory = tempfile::tempdir().unwrap();

@@ -2,11 +2,11 @@
 //!
 //! A snapshot is a directory with `tables/` and `MANIFEST`, the snapshot manifest, which lists the
 //! files and is written last. `tables/` holds hard links to the immutable SST files of the live
-//! store, or copies if the group has no other node. Messages stay in the commit log; `segments`
-//! fetches them after a follower installs a snapshot.
+//! store, or copies if the Raft group has no other node. Messages stay in the commit log, so a
+//! follower that installs a snapshot fetches them separately.
 //!
-//! Each reader holds a guard that pins (prevents the deletion of) its snapshot and the log after
-//! it. Retention requests a new snapshot before Raft purges entries.
+//! Each reader (a follower or backup that fetches a snapshot) holds a guard that pins (prevents the
+//! deletion of) the snapshot and the log after it. Raft purges only entries that a snapshot covers.
 
 mod incoming;
 
@@ -251,8 +251,8 @@ impl SnapshotDirectory {
         Some(SnapshotFiles { guard: Some(guard.clone()), ..guard.snapshot.clone() })
     }
 
-    /// Returns the lowest log index that a snapshot reader needs next, or `u64::MAX` if there is
-    /// none. With `only_active`, stalled readers are ignored.
+    /// Returns the first log index after the oldest pinned snapshot, or `u64::MAX` if none is
+    /// pinned. With `only_active`, readers idle for `READER_IDLE_TIMEOUT` are ignored.
     pub(crate) fn min_pinned_index(&self, only_active: bool) -> u64 {
         let counts = |guard: &Arc<Guard>| {
             !only_active || guard.last_read.lock().elapsed() < READER_IDLE_TIMEOUT
@@ -304,7 +304,7 @@ impl SnapshotDirectory {
         builder.build_snapshot().await
     }
 
-    /// Deletes all snapshots that end before `position`. Two exist if a follower was fetching one.
+    /// Deletes all snapshots that end before `position`, even if they are pinned.
     pub(crate) fn remove_before(&self, position: Option<LogPosition>) -> io::Result<()> {
         for files in list_snapshots(&self.directory) {
             if files.last() < position {
@@ -314,12 +314,12 @@ impl SnapshotDirectory {
         Ok(())
     }
 
-    /// Deletes the snapshots of other groups.
+    /// Deletes the snapshots whose recorded Raft group id differs from `group_id`.
     pub(crate) fn remove_foreign(&self, group_id: u64) -> io::Result<()> {
         for path in self.list_complete()? {
             if let Err(error) = group_file::check(&path.join(STATE_DIRECTORY), group_id) {
                 tracing::error!(%error, "deleting a snapshot that failed the group id check");
-                // Delete the manifest first, or a crash could leave a snapshot without a group id.
+                // Delete the manifest first: if a crash removed only the id, the check would pass.
                 remove_file_if_exists(&path.join(MANIFEST))?;
                 File::open(&path)?.sync_all()?;
                 fs::remove_dir_all(path)?;
@@ -451,8 +451,8 @@ impl SnapshotDirectory {
         Ok(snapshot)
     }
 
-    /// Adds the initial snapshot of the recovered group `group_id`. A backup's snapshot is kept
-    /// until the first startup, because nodes of the old group that lost their state can use it.
+    /// Adds the first snapshot of `group_id`, a new Raft group created by offline recovery. A
+    /// restored backup's snapshot is kept, for nodes of the old group that lost their state store.
     pub(crate) fn add_recovered(&self, store: &StateStore, group_id: u64) -> io::Result<()> {
         let building = self.directory.join("building");
         let manifest = create_checkpoint(store, &building)?;

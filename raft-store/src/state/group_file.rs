@@ -1,4 +1,4 @@
-//! The `GROUP` file in a state store directory, which holds the id of the group that built it.
+//! The `GROUP` file in a state store directory: the id of the broker group that built the store.
 //!
 //! It stops a node from using another group's state after a wrong mount or copy. Snapshots include
 //! it, so it reaches peers and backups. It is a file rather than a key so that it can be read
@@ -12,7 +12,7 @@ use raftmq_env::fs;
 use crate::files;
 
 const NAME: &str = "GROUP";
-/// The id has a fixed width because the snapshot manifest records each file's size.
+/// The number of hex digits in the file. A file of any other size counts as missing.
 const DIGITS: usize = 16;
 
 fn format_id(group_id: u64) -> String {
@@ -40,8 +40,8 @@ pub(crate) fn write(state_dir: &Path, group_id: u64) -> io::Result<()> {
     files::write_durably(&state_dir.join(NAME), format_id(group_id).as_bytes())
 }
 
-/// Writes the group id into each live state store that lacks one. The file is not synced; if it is
-/// lost, the next call writes it again.
+/// Writes the group id into each state store in `directory` that lacks one. The file is not synced;
+/// if it is lost, the next call writes it again.
 pub(crate) fn write_if_missing(directory: &Path, group_id: u64) {
     for path in live_state_dirs(directory).iter().map(|state_dir| state_dir.join(NAME)) {
         if group_id != 0
@@ -53,7 +53,7 @@ pub(crate) fn write_if_missing(directory: &Path, group_id: u64) {
     }
 }
 
-/// Returns the live state store directories, or none if `directory` cannot be read.
+/// Returns the state stores (numbered subdirectories) in `directory`, or none if it is unreadable.
 pub(crate) fn live_state_dirs(directory: &Path) -> Vec<PathBuf> {
     let generations = super::generations(directory).unwrap_or_default();
     generations.into_iter().map(|number| super::generation_path(directory, number)).collect()

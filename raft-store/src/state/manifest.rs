@@ -5,10 +5,10 @@
 //!             ^ first_index()                          ^ Applied::open_segment
 //! ```
 //!
-//! Applying an entry that seals (ends) a segment adds a row in state `Local`. Commands move a row
-//! to `Remote`, `Lost` or `Expired`, never back. The manifest also lists the entry ranges whose
-//! loss an operator has accepted because no copy exists; a segment is `Lost` if one range covers it
-//! completely.
+//! Applying an entry that seals (ends) the open segment adds a row in state `Local`. Commands move
+//! it to `Remote` (in the object store), `Lost` or `Expired`, never back. The manifest also lists
+//! the entry ranges whose loss an operator has accepted because no copy exists; a segment is `Lost`
+//! if one range covers it completely.
 //!
 //! Invariant: the rows are consecutive, and end where the open segment begins.
 
@@ -83,14 +83,14 @@ impl Manifest<'_> {
         self.0.get(&FIRST_INDEX).map_or(0, |value| number(&value))
     }
 
-    /// Returns the first index of the first local segment, starting the search at `index`.
+    /// Returns the start of the first local or open segment that holds or follows `index`.
     pub fn first_local(self, index: u64) -> u64 {
         let open = self.0.applied().open_segment.first_index;
         self.find(index, |segment| segment.state() == State::Local)
             .map_or(open, |segment| segment.first_index)
     }
 
-    /// Returns whether any messages are in the object store. Segments move there oldest first.
+    /// Returns whether any segment is `Remote`. Segments move to the object store oldest first.
     pub fn has_remote(self) -> bool {
         let first = self.find(0, |segment| matches!(segment.state(), State::Local | State::Remote));
         first.is_some_and(|segment| segment.state() == State::Remote)
@@ -200,7 +200,7 @@ impl Editor<'_> {
     }
 
     fn mark_lost(&mut self, mut range: Range<u64>, batch: &mut Batch) {
-        // Ranges that overlap or touch are merged, so that a lookup finds the only candidate.
+        // Merge ranges that overlap or touch, so that each index lies in at most one stored range.
         let Range { start, end } = range;
         let first = self.manifest.next_lost(start.saturating_sub(1));
         let stored = std::iter::successors(first, |lost| self.manifest.next_lost(lost.end));
@@ -261,7 +261,7 @@ mod tests {
         let rows = change(&store, |batch| {
             batch.update_manifest(upload(0, 10));
             batch.update_manifest(wire::UpdateManifest { expire_before: 25, ..Default::default() });
-            // The first upload is for an expired segment, and the second for half a segment.
+            // The next two uploads are ignored: an expired segment, and half a segment.
             batch.update_manifest(upload(10, 20));
             batch.update_manifest(upload(20, 25));
         });

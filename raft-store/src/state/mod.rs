@@ -28,8 +28,8 @@ use raftmq_env::{KvBatch, KvStore, fs};
 
 const APPLIED_KEY: &[u8] = &[0, 0];
 const MEMBERSHIP_KEY: &[u8] = &[0, 1];
-/// The entry count and byte count that force a flush. Startup replays every entry since the last
-/// flush, and the changes alone would take too long to fill a memtable.
+/// The number and size of applied entries that force a flush. Startup replays every entry since the
+/// last flush, and entries with few state changes would take too long to fill a memtable.
 const UNFLUSHED_ENTRIES_MAX: u64 = 4096;
 const UNFLUSHED_BYTES_MAX: u64 = 32 << 20;
 /// The extension of an unusable state directory that awaits deletion.
@@ -112,7 +112,7 @@ impl Batch {
         keys.iter().for_each(|key| self.writes.delete(key));
     }
 
-    /// Removes `key` without changing the state hash. No command may read the key any more.
+    /// Removes `key`, which no later log entry may read, without changing the state hash.
     pub fn delete_unhashed(&mut self, key: &[u8]) {
         self.writes.delete(key);
     }
@@ -156,7 +156,7 @@ impl Batch {
 }
 
 impl StateStore {
-    /// Opens the newest generation of the store in `directory`, or creates an empty store.
+    /// Opens the newest generation (numbered subdirectory) in `directory`, or creates a store.
     pub fn open(directory: &Path) -> io::Result<Self> {
         remove_if_exists(&directory.with_extension(DISCARDED_EXTENSION))?;
         fs::create_dir_all(directory)?;
@@ -358,7 +358,7 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise the process would exit at its next snapshot without restarting automatically.
+    /// Only a `CorruptStateStore` panic makes the process restart itself and rebuild the store.
     #[test]
     fn checkpoint_reports_a_missing_sst_file_as_corruption() {
         let directory = tempfile::tempdir().unwrap();

@@ -31,12 +31,12 @@ pub trait Apply: Send + Sync + 'static {
     /// snapshot is installed.
     fn load(&mut self, store: &StateStore);
 
-    /// Returns the leader's timestamp in `body`, as Unix time in milliseconds. The timestamp of a
-    /// segment's last entry is recorded as the time of the segment.
+    /// Returns the leader's timestamp in `body`, as Unix time in milliseconds. A log segment is
+    /// dated by the timestamp of its last entry.
     fn time_ms(&self, _body: &Bytes) -> u64 {
         0
     }
 
-    /// Notifies the state machine that a batch of entries has been applied.
+    /// Notifies the state machine that a run of consecutive entries has been applied.
     fn on_batch_applied(&mut self) {}
 }

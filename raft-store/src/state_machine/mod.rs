@@ -32,10 +32,10 @@ use crate::{feature_level, files, types};
 use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
 
-/// The maximum number of entries applied before waiters are notified.
+/// The maximum number of entries applied between two calls of `Apply::on_batch_applied`.
 const APPLY_ENTRIES_MAX: usize = 64;
 
-/// The number of recent state hashes that a node keeps for comparison with its peers.
+/// The number of state hashes (running hashes of all writes) kept for comparison with peers.
 const HASHES_MAX: usize = 1 << 16;
 
 /// The state that the state machine shares with readers.
@@ -112,8 +112,8 @@ impl SharedState {
     }
 }
 
-/// Applies entries to the state store, for Raft, state rebuilds and offline recovery (building a
-/// new broker group from a backup or from stopped nodes).
+/// Applies entries to the state store. It is used by Raft, to rebuild a corrupt or diverged store,
+/// and to build a new broker group offline from a backup or from stopped nodes.
 pub(crate) struct Replica<M: ?Sized = dyn Apply> {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) machine: Box<M>,
@@ -176,7 +176,7 @@ impl<M: Apply + ?Sized> Replica<M> {
 /// The state machine that openraft drives.
 pub struct StateMachine {
     shared: Arc<SharedState>,
-    /// The lock is contended only during a state rebuild.
+    /// The lock is contended only while a corrupt or diverged state store is rebuilt.
     pub(crate) replica: Arc<tokio::sync::Mutex<Replica>>,
     snapshots: SnapshotDirectory,
     log: Option<CommitLog>,
@@ -203,8 +203,8 @@ impl StateMachine {
         Self { log: Some(log), ..self }
     }
 
-    /// Stops at a membership whose feature level (format version) exceeds the level of `node`, and
-    /// stores the reason in `exit_reason`.
+    /// Makes applying fail at a membership that requires a higher feature level (format version)
+    /// than `node` supports. The reason is then stored in `exit_reason`.
     pub(crate) fn for_node(
         self,
         node_id: NodeId,
@@ -223,7 +223,7 @@ impl StateMachine {
         })
     }
 
-    /// Applies a batch of entries, then notifies the waiters.
+    /// Applies `entries` and sends their replies, then lets the broker wake waiting consumers.
     fn apply_chunk(
         &self,
         replica: &mut Replica,
@@ -238,7 +238,7 @@ impl StateMachine {
                 entry.log_id
             );
             match (&entry.payload, &self.log) {
-                // Each leader starts its term with a blank entry; the group id is known by then.
+                // Tag the store with the Raft group's id, which is known once a term has begun.
                 (EntryPayload::Blank, Some(log)) => {
                     group_file::write_if_missing(&self.shared.directory, log.identity().group_id)
                 }
@@ -375,7 +375,7 @@ mod tests {
         assert_eq!(snapshot.meta.last_log_id, last.map(types::from_position));
     }
 
-    /// Otherwise the leader would stop as soon as a follower needs a snapshot.
+    /// Without a usable snapshot, Raft stops the leader when a follower needs purged entries.
     #[tokio::test]
     async fn missing_or_corrupt_snapshot_is_rebuilt() {
         let directory = tempfile::tempdir().unwrap();

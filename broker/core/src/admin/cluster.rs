@@ -12,8 +12,8 @@ use crate::node::Node;
 
 /// The timeout of a status request to a member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The shorter timeout for a member that the leader considers unreachable. Console pages wait for
-/// it to elapse.
+/// The timeout for a member that the leader considers unreachable. It is shorter because the
+/// cluster status, and any web console page that shows it, waits for every member.
 const UNREACHABLE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects the status of all members of the broker group concurrently.
@@ -146,8 +146,8 @@ pub async fn add_node(
     let added = node.raft.add_node(&request.peer_address, replaced, request.has_begun).await;
     let AddNodeProgress { node_id, done, lag_entries, log_entries } =
         added.map_err(|error| match error {
-            // The new node is busy or restarting. The membership change continues, so a retry is
-            // safe.
+            // The caller is polling an addition that has already begun, and the new node may only
+            // be busy or restarting. The addition continues, so the caller should retry.
             ChangeError::Unreachable(..) if request.has_begun => {
                 Status::unavailable(error.to_string())
             }

@@ -114,9 +114,9 @@ pub(crate) async fn purge(
 /// cursor.
 const DEAD_LETTER_QUEUE: QueueId = QueueId(0);
 
-/// Returns the queue to redrive a dead letter to: the topic that currently has the original name,
-/// and the queue that a new send would choose. In a dry run `lite` is `None`; the queue of a lite
-/// topic is then unknown and may not exist.
+/// Returns the queue to redrive a dead letter to: the queue that a new send would choose in the
+/// topic that currently has the original name. Returns `None` if the dead letter must be skipped.
+/// In a dry run `lite` is `None`, and queue 0 stands in for the queue of a lite topic.
 fn redrive_target(
     node: &Node,
     found: &MatchedDeadLetter,
@@ -224,7 +224,8 @@ async fn scan_page(
     .await
 }
 
-/// Reads a dead letter. Returns `None` if it is missing or does not match `topic` and `filter`.
+/// Reads a dead letter. Returns `None` if it is missing, does not match `filter`, or was not
+/// originally sent to `topic`. An empty `topic` matches all topics.
 fn read_if_matching(
     node: &Node,
     offset: QueueOffset,
@@ -259,8 +260,9 @@ impl Page {
         request: &wire::DeadLettersRequest,
         command: impl Fn(Vec<T>) -> Command,
     ) -> Result<wire::DeadLettersResponse, Status> {
-        // Each message is removed from its queue, may be added to another, and is removed from
-        // every consumer group that reads the dead-letter topic.
+        // A command may make at most `CHANGES_MAX` state changes. Each message costs one to remove
+        // it from its queue, up to one to add it to another, and one for each consumer group that
+        // reads the dead-letter topic.
         let changes = 2 + node.state.read().consumer_states.for_topic(self.topic_id).count();
         let mut done_count: u64 = 0;
         for batch in messages.chunks((CHANGES_MAX / changes).max(1)) {

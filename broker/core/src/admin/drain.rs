@@ -2,13 +2,13 @@
 //!
 //! Routes direct producers to other broker groups; messages that still arrive are stored as usual.
 //! A FIFO topic exists in only one broker group, and moves to another group once all its messages
-//! are consumed. New sends wait for the move and are then forwarded, so order is preserved and no
-//! send fails. Compacted topics do not move, because new consumers need all their messages.
+//! are consumed. New sends wait for the move and are then forwarded, so order is preserved.
+//! Compacted topics do not move, because new consumers need all their messages.
 //!
 //! A move has three steps: the source group closes the topic ([`MOVING`]), the target group takes
 //! it over, and the source group records the target. Sends wait until all three are done, even
-//! across a leader change. The next `drain-group` finishes an interrupted move, even with
-//! `--cancel`.
+//! across a leader change. The next `raftmq cluster drain-group` finishes an interrupted move, even
+//! with `--cancel`.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -41,8 +41,8 @@ const SEND_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The largest backlog, in messages, with which a move is attempted.
 const MOVE_BACKLOG_MAX: u64 = 1000;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum number of timers (delayed messages and transactions) to scan for their topics. While
-/// there are more, no new move starts.
+/// The maximum number of timers (delayed messages, transaction checks and tombstone expiries) to
+/// scan for their topics. While there are this many, no new move starts.
 const TIMER_SCAN_MAX: usize = 100_000;
 /// The maximum length of each list in a response.
 const LISTED_MAX: usize = 10;
@@ -60,7 +60,7 @@ pub async fn drain(
         let others = node.metadata_sync_targets().await;
         let others = others.map_err(Status::failed_precondition)?.into_iter();
         let others: Vec<_> = others.filter(|other| !other.is_draining).collect();
-        // Read the flag only now, because the name server request may have been slow.
+        // Read the flag only now: the drain may have been cancelled during the request above.
         let is_draining = node.state.read().is_draining;
         if request.has_begun && !is_draining {
             let text = "the drain of this broker group was cancelled with `--cancel`";
@@ -95,9 +95,10 @@ fn is_closed(node: &Node, topic_id: TopicId) -> bool {
     node.state.read().topics.get(&topic_id).is_some_and(|topic| topic.moved_to == MOVING)
 }
 
-/// Returns the IDs of topics with delayed messages or pending transactions, which remoting
-/// producers can send to any topic. These messages are enqueued in this broker group, so they would
-/// never be consumed after a move. Returns `None` if there are too many timers to scan.
+/// Returns the IDs of topics with pending timers, such as those of delayed and half messages, which
+/// remoting producers can send even to a FIFO topic. These messages are enqueued in this broker
+/// group, so they would never be consumed after a move. Returns `None` if there are too many timers
+/// to scan.
 fn topics_with_timers(node: &Node) -> Option<HashSet<TopicId>> {
     let next_due_ms = node.state.read().next_due_ms;
     let (mut topic_ids, mut count) = (HashSet::new(), 0);
@@ -109,8 +110,8 @@ fn topics_with_timers(node: &Node) -> Option<HashSet<TopicId>> {
     (count < TIMER_SCAN_MAX).then_some(topic_ids)
 }
 
-/// Selects the topics to move in one request. Smaller backlogs go first, so that topics whose
-/// consumers have left do not block the others.
+/// Selects the topics to move in one request. Smaller backlogs go first, so that topics that nobody
+/// consumes do not fill every batch of `MOVE_BATCH_MAX`.
 fn movable_topics(node: &Node, only_closed: bool) -> Vec<Arc<wire::TopicRecord>> {
     // Scan the timers only if a topic needs the result.
     let with_timers = LazyCell::new(|| topics_with_timers(node));
@@ -138,7 +139,8 @@ async fn move_topics(
 ) -> Result<(), Status> {
     let begin = |topic: &Arc<wire::TopicRecord>| node.cluster_view.begin_move(topic.id());
     let moving: Vec<_> = topics.iter().map(begin).collect();
-    // This command is also a barrier: sends that started before the pause are ordered before it.
+    // The guards above pause new sends to the topics. This command is also a barrier: sends that
+    // started before the pause are applied before it.
     propose(node, &Command::Drain(wire::Drain { draining, ..Default::default() })).await?;
     // Select the topics again, because an earlier send may have added a delayed message.
     let movable = run_blocking(node, move |node| Ok(movable_topics(node, !draining))).await?;
@@ -194,9 +196,9 @@ async fn record_topic_owner(
     propose(node, &drain).await.map(drop)
 }
 
-/// Chooses the target broker group for a topic. A previous leader may already have handed the topic
-/// over. Name servers report that shortly afterwards; until then, rendezvous hashing picks the same
-/// group.
+/// Chooses the target broker group for a topic. If a previous leader has already handed the topic
+/// over, the group that name servers list for it is chosen. Until they list one, rendezvous hashing
+/// picks the same group as that leader did.
 async fn choose_target(
     node: &Node,
     topic: &str,
@@ -209,9 +211,9 @@ async fn choose_target(
     Ok(owners.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
 }
 
-/// Counts the messages in all queues and lite topics of a topic that the consumer group has not
-/// started to read. Without a group, counts all messages. Releases the state lock between steps,
-/// because there may be millions of lite topics.
+/// Counts the messages in those queues and lite topics (named queues) of a topic for which the
+/// consumer group has no cursor yet. Without a group, counts all messages. Releases the state lock
+/// between steps, because there may be millions of lite topics.
 fn unread_count(node: &Node, topic_id: TopicId, group_id: Option<GroupId>) -> u64 {
     let (mut count, mut from) = (0, QueueId(0));
     loop {
@@ -231,8 +233,8 @@ fn unread_count(node: &Node, topic_id: TopicId, group_id: Option<GroupId>) -> u6
     }
 }
 
-/// Returns the due time of the next delayed message or transaction check, or 0 if there is none.
-/// Timers of deleted topics do not delay a drain, unless there are too many to scan.
+/// Returns the due time of the next timer, such as a delayed message or transaction check, or 0 if
+/// there is none. Timers of deleted topics do not delay a drain, unless there are too many to scan.
 fn first_due_ms(node: &Node) -> u64 {
     let from_ms = node.state.read().next_due_ms;
     let (mut due_ms, mut count) = (0, 0);

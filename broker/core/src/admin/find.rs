@@ -1,8 +1,8 @@
 //! Queries messages by message ID, key or store time.
 //!
-//! Message IDs and keys are indexed by hour, and can be found for as long as the hour in which the
-//! message was stored is retained. Dead letters and redriven messages are reported as copies of the
-//! original message.
+//! The indexes of message IDs and keys have one bucket per hour of store time, and retention
+//! deletes whole buckets. Dead letters and redriven messages (dead letters queued for redelivery)
+//! are reported as copies of the original message.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ pub async fn find(
         let topic = find_topic(&state, &request.topic)?;
         let needs_lite_topic = topic.is_lite() && request.lite_topic.is_empty();
         let queues = if needs_lite_topic && !matches!(request.by, Some(By::Stored(_))) {
-            // A query by ID or key searches all lite topics.
+            // A query by ID or key searches all lite topics (named queues of this topic).
             Vec::new()
         } else {
             lite::select_queues(topic, &request.lite_topic, queue_id)?
@@ -110,7 +110,7 @@ impl Search<'_> {
                     found.unwrap_or_else(|| deleted_message(queue_id, offset, dedup_entry.time_ms))
                 }
                 None if self.queue_id.is_some() => continue,
-                // A newer index entry has already provided the message's queue position.
+                // Entries come newest first, so the message's later state is already reported.
                 None if !found.is_empty() => continue,
                 None => self.describe_unqueued(id, &dedup_entry)?,
             };
@@ -223,7 +223,8 @@ impl Search<'_> {
         };
         let mut remaining: BTreeMap<QueueId, Queue> = self.queues.iter().map(from).collect();
         let (mut found, mut lost) = (Vec::new(), 0);
-        // Keep scanning past lost messages until enough messages are found.
+        // Keep scanning past messages whose records were deleted or lost, until enough messages are
+        // found.
         loop {
             let entries = self.oldest_entries(&remaining, range.to_ms);
             if entries.is_empty() {
@@ -325,8 +326,9 @@ impl Search<'_> {
     }
 
     /// Returns the delivery state of a message in each consumer group of the topic. Holds the state
-    /// lock while it reads the store for a group; otherwise a message delivered concurrently would
-    /// be found neither in the store nor in memory.
+    /// lock while it reads the store for a group; otherwise a message that moves concurrently from
+    /// the blocked FIFO messages (in the store) to the in-flight ones (in memory) would be found in
+    /// neither, and reported as consumed.
     fn group_states(
         &self,
         queue_id: QueueId,
@@ -378,8 +380,8 @@ fn has_key(found: &wire::FoundMessage, key: &str) -> bool {
 }
 
 /// Returns the other index entries that point to the same record as `entry`, such as dead letters
-/// and redriven messages. Only requeued entries (those created after the record was written) are
-/// found, not an entry created by the send itself.
+/// and redriven messages. Only index entries created after the record was written are found, not
+/// the one created by the send itself.
 pub(super) fn copies(
     node: &Node,
     own_position: (TopicId, QueueId, QueueOffset),

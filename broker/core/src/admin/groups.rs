@@ -195,7 +195,8 @@ pub async fn describe(
 }
 
 /// Returns a consumer group's progress in each queue of a topic, paired with the topic ID. Lite
-/// topics are summed into one item, because there may be millions.
+/// topics (lightweight subtopics with one queue each) are summed into one item, because there may
+/// be millions.
 fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProgress)> {
     let (mut queues, mut lite, mut from) = (Vec::new(), wire::QueueProgress::default(), QueueId(0));
     loop {
@@ -253,7 +254,8 @@ fn add_lite(total: &mut wire::QueueProgress, progress: &wire::QueueProgress) {
 }
 
 /// Fills in the age of the oldest unconsumed message of each queue, with one state store lookup per
-/// queue. Skips lite topics. Also returns whether any of these messages is in the object store.
+/// queue. Skips lite topics. Also returns whether any of these messages has left the local log, so
+/// that it must be read from tiered storage.
 fn with_lag(
     node: &Node,
     now_ms: u64,
@@ -348,6 +350,7 @@ mod tests {
         let (ids, mut states) =
             (GroupTopic::new(GroupId(1), TopicId(1)), ConsumerStates::default());
         states.get_or_insert(ids).cursor_or_insert(QueueId(0)).next_offset = QueueOffset(7);
+        // Attempt 0 marks a deferred message: one that was skipped and has not been delivered yet.
         for (offset, attempt) in [(3, 0), (4, 1), (5, 1), (6, 4), (2, 2)] {
             let offset = QueueOffset(offset);
             let record = wire::InflightRecord { attempt, ..Default::default() };

@@ -25,7 +25,8 @@ use raftmq_state::{IndexEntry, command};
 const ENTRIES_MAX: u64 = 2_000_000;
 /// The maximum number of log bytes to scan for one history.
 const BYTES_MAX: u64 = 2 << 30;
-/// The maximum duration of a scan. The admin request times out two seconds later.
+/// The maximum duration of a scan. It is below the admin client's default timeout of 10 s, so that
+/// the client still receives a partial history.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The number of bytes to read from the log at a time.
 const CHUNK_BYTES: usize = 4 << 20;
@@ -139,8 +140,9 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
     }
 }
 
-/// Returns the queue position that the send created: `known` itself, or the original position if
-/// `known` was requeued (enqueued by a later log entry, as for a dead letter).
+/// Returns the queue position that the send created, or `None` if it created none or the position
+/// no longer exists. This is `known` itself, unless a later log entry enqueued `known`, as for a
+/// dead letter. The queues of the topic are then searched for the send's record.
 fn original_position(
     node: &Node,
     topic_id: TopicId,
@@ -234,7 +236,7 @@ mod tests {
         occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
     };
 
-    /// Otherwise cancelling and retrying a request would start ever more concurrent scans.
+    /// If cancellation released the permit, retries could start ever more concurrent scans.
     #[test]
     fn cancelled_request_holds_its_permit_until_the_scan_ends() {
         with_one_blocking_thread(async {

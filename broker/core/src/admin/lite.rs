@@ -1,4 +1,5 @@
-//! Lists lite topics page by page, and resolves the queues that an admin request refers to.
+//! Lists lite topics page by page, and resolves the queues that an admin request refers to. A lite
+//! topic is a named queue within a topic of type LITE.
 
 use raftmq_proto::ids::QueueId;
 use raftmq_proto::names::shell_quote;

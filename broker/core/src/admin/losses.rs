@@ -11,9 +11,10 @@ use raftmq_state as state;
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
 
-/// The maximum number of loss records in a response.
+/// The maximum number of records of accepted losses in a response.
 const RECORDS_MAX: usize = 10_000;
-/// The maximum number of messages that one command removes. Bounds how long it blocks the applier.
+/// The maximum number of messages that one command removes. It bounds how long the command blocks
+/// the state machine.
 const REMOVED_MAX: u32 = 5_000;
 
 pub(crate) async fn list(

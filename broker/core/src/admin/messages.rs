@@ -63,7 +63,8 @@ fn read(
                 let queued = QueuedMessage::new(message, queue_id, offset, &entry);
                 messages.push(api_types::queued(queued, &api_types::resource(&request.topic)));
             }
-            // Keep scanning past lost messages until enough messages are found.
+            // Unreadable messages were skipped, so a peek from an offset continues until it has
+            // enough. A peek at the end of the queue makes only one pass.
             if next.is_none() || remaining == 0 {
                 break;
             }

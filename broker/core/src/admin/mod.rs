@@ -37,7 +37,8 @@ use raftmq_state::{ApplyError, CommandReply, IndexEntry, State, Topic};
 
 /// The maximum total size of the messages in one response.
 const MESSAGE_BYTES_MAX: usize = 60 << 20;
-/// The maximum number of lost messages that one request skips. Each may cost a disk access.
+/// The maximum number of lost messages (whose log entries no longer exist) that one request skips.
+/// Each may cost a disk access.
 const LOST_MAX: usize = 100_000;
 
 /// Proposes `command` on this node, which must be the leader, and waits for it to be applied.
@@ -48,8 +49,10 @@ async fn propose(node: &Node, command: &Command) -> Result<CommandReply, Status>
     }
 }
 
-/// Proposes a command that creates, updates or deletes a topic, consumer group or user. The change
-/// is versioned with the current time, and with a new ID for the resource that it may create.
+/// Proposes a command that creates, updates or deletes a topic, consumer group or user. Broker
+/// groups synchronize these resources by version. The version here has a new cluster-wide ID, for a
+/// resource that the command may create, and zero timestamps, which are filled in when the command
+/// is applied.
 async fn propose_metadata_change(node: &Node, command: &Command) -> Result<CommandReply, Status> {
     let version = wire::MetadataVersion { id: new_id(), ..Default::default() };
     propose(node, &Command::Versioned(Box::new(command.clone()), version)).await

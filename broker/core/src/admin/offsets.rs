@@ -43,7 +43,8 @@ pub async fn reset(
             topic_id: ids.topic.get(),
             queues: queues.iter().map(target).collect(),
         };
-        // Discard offset commits buffered from pulls, which would be applied after the reset.
+        // Pull requests carry offset commits, which the leader buffers. Discard them, because they
+        // would be applied after the reset and undo it.
         node.pull_commits.take(ids);
         propose(node, &Command::SetOffsets(reset)).await?;
         notify_members(node, &request, &queues).await;
@@ -59,7 +60,8 @@ async fn notify_members(
     request: &wire::ResetOffsetRequest,
     queues: &[wire::ResetQueue],
 ) {
-    // An error means that leadership has changed. Still notify the members known to this node.
+    // Wait until the other nodes have reported their connected clients. An error means that this
+    // node is no longer the leader; still notify the members that it knows.
     let _ = node.wait_for_client_lists().await;
     // Pop consumers need no notification, because the broker tracks their position.
     if !node.clients.uses_client_rebalance(&request.group) {
@@ -84,8 +86,8 @@ fn current_cursors(
 ) -> Result<(GroupTopic, Vec<Cursor>), Status> {
     let state = node.state.read();
     let group = state.group(&request.group).ok_or_else(|| group_not_found(&request.group))?;
-    // Reject a topic that has moved to another broker group: the messages left here would never be
-    // redelivered.
+    // Reject a topic that has moved to another broker group. Consumers now receive from that group,
+    // so a reset here would not redeliver anything.
     let topic = state.topic(&request.topic).filter(|topic| topic.is_local());
     let topic = topic.ok_or_else(|| topic_not_found(&request.topic))?;
     let ids = GroupTopic::new(group.id(), topic.id());

@@ -35,7 +35,8 @@ pub async fn list(
     .await
 }
 
-/// Returns the `count` oldest half messages and the total number of half messages.
+/// Returns the `count` oldest half messages of a topic, or of all topics if `topic_id` is `None`,
+/// and the total number found.
 fn oldest_half_messages(
     node: &Node,
     topic_id: Option<TopicId>,
@@ -44,7 +45,7 @@ fn oldest_half_messages(
     let mut total_count = 0;
     let mut oldest = HalfMessages::new();
     state::half_messages(node.raft.store(), topic_id, |topic_id, transaction_id, half| {
-        // A deleted topic keeps its half messages, in case it is restored.
+        // Skip the half messages of deleted topics, which are kept in case the topic is restored.
         if !node.state.read().topics.contains_key(&topic_id) {
             return true;
         }

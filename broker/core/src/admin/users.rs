@@ -75,7 +75,7 @@ pub async fn update_policies(
         let resource = validate_resource(resource).map_err(Status::invalid_argument)?;
         let count = user.policies.len();
         user.policies.retain(|policy| policy.resource != resource);
-        // A request that also adds policies may remove policies that do not exist.
+        // A missing policy is an error only if the request adds no policies.
         if request.added.is_empty() && user.policies.len() == count {
             let text = format!("user {} has no policy for {resource}", user.name);
             return Err(Status::not_found(text));
@@ -95,14 +95,14 @@ pub async fn update_policies(
     put(node, user).await
 }
 
-/// Returns the access control list from the state, which includes all applied changes. `node.acl`
-/// may lag behind briefly.
+/// Returns the access control list from the replicated state, which includes all applied changes.
+/// The copy in `node.acl` may lag behind briefly.
 fn current_acl(node: &Node) -> Arc<AccessControl> {
     node.state.read().acl.clone()
 }
 
-/// Rejects the removal of the last super user. Without one, any process on a broker's host could
-/// create a super user.
+/// Fails if authentication is required and `name` is the only enabled super user. While no super
+/// user exists, any process on a broker's host may create one without credentials.
 fn check_not_last_super_user(node: &Node, name: &str) -> Result<(), Status> {
     let rules = current_acl(node);
     let mut super_users = rules.users().filter(|user| user.is_super && !user.disabled);

@@ -1,4 +1,4 @@
-//! Rate limiting of audit log entries for denied requests. `service::access` denies the requests.
+//! Rate limiting of audit log entries for requests that access control denies.
 
 use raftmq_env::sync::Mutex;
 

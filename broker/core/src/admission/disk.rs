@@ -1,19 +1,20 @@
 //! Admission control based on the free disk space of the broker group.
 //!
 //! A full disk is not fatal: the leader rejects sends early and keeps serving other requests. Each
-//! disk has a reserve of free space. When the leader's disk, or the disk of a follower that the
-//! quorum needs, reaches its reserve:
+//! disk has a reserve of free space. As the disks fill up:
 //!
-//! 1. If other nodes have free space, the leader first transfers leadership. Sends may use half of
-//!    the reserve during the transfer.
-//! 2. Otherwise the leader rejects sends.
-//! 3. Once half of the reserve is used, the leader also stops deliveries, because each delivery
-//!    writes a record of its owner.
+//! 1. Shortly before only the reserve is left on its own disk, the leader transfers leadership if a
+//!    quorum of other nodes has free space. Sends may use half of the reserve during the transfer.
+//! 2. The leader rejects sends when only the reserve is left on its own disk, or on the disk of a
+//!    follower that the quorum needs.
+//! 3. Once half of that reserve is used, the leader also stops deliveries, because they too are
+//!    written to the log.
 //!
 //! The other half stays available for acknowledgements, elections, deletion of topics and groups,
 //! retention, and a flush and a compaction of the state store.
 //!
-//! Invariant: between two disk checks, no more is stored than was free at the earlier check.
+//! A periodic *disk check* measures the free space. Every send admitted since the last check is
+//! deducted from its result, so that a burst of sends cannot fill a disk between two checks.
 //!
 //! `tasks::disk` checks the disks, and `tasks::retention` frees space.
 
@@ -97,9 +98,9 @@ pub struct DiskBudget {
     /// The cumulative size of the admitted messages whose writes have finished. A disk check
     /// reflects all writes that finished before it began, and possibly later ones.
     written_bytes: AtomicI64,
-    /// The disk with the least spare space.
+    /// The disk with the least free space above its reserve, among those that the quorum needs.
     fullest_disk: RwLock<DiskUsage>,
-    /// Whether the start of send rejection has been logged.
+    /// Whether the last `update` left sends rejected, so that each transition is logged only once.
     is_logged: AtomicBool,
 }
 
@@ -165,15 +166,16 @@ impl DiskBudget {
         (disk.spare_bytes() < -disk.reserve_bytes() / 2).then(|| disk.to_string())
     }
 
-    /// Returns the number of bytes that the fullest disk must free to have twice its reserve
-    /// available.
+    /// Returns the number of bytes that must be freed on the fullest disk for its free space to
+    /// reach twice its reserve.
     pub(crate) fn shortfall_bytes(&self) -> u64 {
         let disk = self.fullest_disk.read();
         u64::try_from(disk.reserve_bytes().saturating_sub(disk.spare_bytes())).unwrap_or(0)
     }
 
-    /// Returns the number of bytes that may be relocated (copied to the tail of the log) before the
-    /// originals are deleted, or zero if less than a quarter of the reserve is left.
+    /// Returns the number of bytes of still-needed records that retention may relocate (copy to the
+    /// tail of the log) before it deletes their old segments. This is a quarter of the free space,
+    /// or zero if less than a quarter of the reserve is left.
     pub(crate) fn relocation_bytes_max(&self) -> u64 {
         let disk = self.fullest_disk.read();
         match disk.total_bytes {
@@ -188,7 +190,8 @@ impl DiskBudget {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the spare space of `disk`, minus the writes that the disk check may have missed.
+    /// Returns the free space of `disk` above its reserve, minus the writes that the disk check may
+    /// have missed: those that had not finished when `written_bytes` was read.
     fn remaining_bytes(&self, disk: &DiskUsage, written_bytes: i64) -> i64 {
         disk.spare_bytes()
             .saturating_sub(self.admitted_bytes.load(Ordering::Relaxed) - written_bytes)
@@ -275,7 +278,7 @@ mod tests {
         assert_eq!(budget.shortfall_bytes(), 0);
     }
 
-    /// A check can take long: an unreachable node delays it by half a second.
+    /// Many writes can happen during a disk check: an unreachable node delays it by half a second.
     #[test]
     fn writes_during_a_disk_check_count_against_the_budget() {
         let budget = DiskBudget::default();

@@ -3,9 +3,10 @@
 //! Requests that exceed the budget are rejected. Small requests have a separate reserve, so that
 //! heartbeats and acknowledgements still pass while large sends wait for a leader.
 //!
-//! A client that does not read its responses gets no further responses, before it can exhaust the
-//! shared budget. Because clients choose their IDs, each source IP is also limited: it may use no
-//! more than it leaves free for other addresses, and its connections share that amount.
+//! A client that does not read its responses gets no further responses, so it cannot exhaust the
+//! shared budget. Because a client could evade that limit by changing its ID, each source IP is
+//! also limited: it may use no more than it leaves free for other addresses, and its connections
+//! share that amount.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,13 +30,14 @@ pub const MESSAGE_OVERHEAD_BYTES: usize = 1 << 10;
 /// The decoded size up to which a request is not charged, because the fixed cost of any request is
 /// higher.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
-/// The budget for all responses that are not fully sent. Each admitted response may overshoot it by
-/// up to 7 MiB.
+/// The budget for all responses that are not fully sent. It is checked before a response is
+/// charged, so each admitted response can overshoot it by its own size.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// The response budget of one client.
 const CLIENT_RESPONSE_BYTES_MAX: usize = 32 << 20;
-/// The budget for response bytes left unread in the connections to the leader because their clients
-/// are over budget. All forwarded requests share these connections.
+/// A follower forwards requests to the leader, and stops reading a response while its client is
+/// over budget. This limits the bytes left unread in that way, because they occupy connections that
+/// all forwarded requests share.
 pub(crate) const UNREAD_BYTES_MAX: usize = 32 << 20;
 /// The size up to which a response is not charged: its request costs more, and a connection has few
 /// requests in flight.
@@ -49,8 +51,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct MemoryBudget {
     requests: Arc<RequestBudget>,
     responses: Mutex<ResponseUsage>,
-    /// The budget for forwarded requests whose responses are unread in the connections to the
-    /// leader.
+    /// The budget for response bytes left unread in the connections to the leader.
     unread: Arc<RequestBudget>,
 }
 
@@ -90,8 +91,8 @@ impl MemoryBudget {
         self.requests.begin(connection)
     }
 
-    /// Charges the decoding overhead of a request from `address` until the returned permit is
-    /// dropped. Returns `None` if the overhead is too small to charge.
+    /// Charges the extra `bytes` that a request from `address` occupies after decoding, until the
+    /// returned permit is dropped. Returns `None` if they are too few to charge.
     ///
     /// # Errors
     /// Returns [`Limit::RequestBytes`] if the budget is exhausted.
@@ -147,10 +148,10 @@ impl ResponsePermit {
         }
     }
 
-    /// Waits for capacity and charges `bytes` for the first chunk of a forwarded response. During
-    /// the wait, up to as many bytes stay unread in the connection to the leader. Returns `false`
-    /// immediately if that would exceed the unread budget; the caller must then abandon the
-    /// response.
+    /// Waits for capacity and charges `bytes` for the first chunk of a response from the leader.
+    /// During the wait, up to as many bytes again stay unread in the connection to the leader.
+    /// Returns `false` immediately if `UNREAD_BYTES_MAX` does not allow that; the caller must then
+    /// abandon the response.
     pub(crate) async fn reserve_forwarded(&self, bytes: usize) -> bool {
         if self.try_reserve(bytes) {
             return true;
@@ -166,7 +167,8 @@ impl ResponsePermit {
     /// Waits for capacity and charges the complete response. Returns `None` if the response is too
     /// small to charge.
     pub async fn reserve_unless_small(self: Arc<Self>, bytes: usize) -> Option<Arc<Self>> {
-        // Release the charge for the forwarded response from which this response was built.
+        // If the request was forwarded, the permit still holds the charge for the leader's
+        // response, which this response replaces.
         self.resize(0);
         if bytes <= SMALL_RESPONSE_BYTES {
             return None;

@@ -17,8 +17,8 @@ use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupId, TopicId};
 
-/// The bucket count at which full buckets are first evicted. A full bucket is equivalent to a new
-/// one.
+/// The minimum bucket count that triggers a sweep, which evicts the full buckets. This loses
+/// nothing, because a full bucket is equivalent to a new one.
 const SWEEP_THRESHOLD_MIN: usize = 1024;
 
 /// The token buckets for sends, by topic ID, and for receives, by consumer group ID.

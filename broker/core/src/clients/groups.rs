@@ -29,8 +29,9 @@ impl ClientRegistry {
         self.member_ids(group).into_iter().filter_map(client).collect()
     }
 
-    /// Returns the IDs and profiles of a group's consumers, restricted to that group. All members
-    /// have the same subscriptions, so only the first profile includes the filters.
+    /// Returns the IDs and profiles of a group's consumers, each profile restricted to that group.
+    /// RocketMQ requires all members to have the same subscriptions, so filters are included only
+    /// for the first member that has any.
     pub fn consumers(&self, group: &str) -> Vec<(String, Profile)> {
         let mut has_filters = false;
         let copy = |id: String| {
@@ -49,8 +50,8 @@ impl ClientRegistry {
     /// groups in which no member uses client-side rebalancing.
     pub(crate) fn groups_of_topic(&self, topic: &str) -> Vec<String> {
         let mut groups: Vec<_> = self.index.lock().rebalancing_by_group.0.keys().cloned().collect();
-        // Lock once per group to limit contention. All members of a group have the same
-        // subscriptions, so checking one is enough.
+        // Lock once per group to limit contention. RocketMQ requires all members of a group to have
+        // the same subscriptions, so checking one is enough.
         groups.retain(|group| {
             let index = self.index.lock();
             let member = index.remoting_members(group).next();
@@ -97,8 +98,8 @@ impl ClientRegistry {
     }
 
     /// Returns the client's start position for a queue without a committed offset. Returns `None`
-    /// for broadcasting and non-push consumers, which do not share the queues or do not commit
-    /// their offsets.
+    /// for a broadcasting consumer, which does not share its offsets with the group, and for a
+    /// non-push consumer, which may never commit any.
     pub(crate) fn consume_from(&self, id: &str, group: &str) -> Option<ConsumeFrom> {
         let index = self.index.lock();
         let member = index.by_id.peek(id)?.profile.groups.get(group)?;
@@ -121,7 +122,7 @@ impl ClientRegistry {
         self.index.lock().filter(group, topic)
     }
 
-    /// Waits until the group's registered filter for `topic` differs from `previous`.
+    /// Waits until the group has a filter for `topic` whose expression differs from `previous`.
     pub async fn wait_for_filter_change(&self, group: &str, topic: &str, previous: &TopicFilter) {
         let mut changes = self.filter_signal(group).subscribe();
         while self.filter(group, topic).is_none_or(|current| current.has_same_expression(previous))
@@ -268,7 +269,8 @@ mod tests {
         pop_profile.groups.get_mut("g").unwrap().receives = true;
         clients.register("c", pop_profile, Some(2)).unwrap();
         assert_eq!(modes(), (false, true));
-        // A heartbeat through another node lacks the pop flag and must not clear it.
+        // `receives` marks a pop consumer. A heartbeat through another node lacks this flag and
+        // must not clear it.
         clients.register("c", test_profile(ClientKind::Classic, &["g"]), Some(3)).unwrap();
         assert_eq!((modes(), clients.rebalancing_members("g").len()), ((false, true), 0));
     }

@@ -2,8 +2,9 @@
 //! group.
 //!
 //! Invariant: the registry holds at most [`CLIENTS_MAX`] clients and [`PROFILE_BYTES_MAX`] bytes,
-//! and a host uses no more bytes than it leaves free for other hosts. Dead clients are evicted to
-//! free capacity. If that is not enough, the new client is rejected.
+//! and a host may not grow beyond the number of bytes that it leaves free for other hosts. To make
+//! room for a new client, the least recently seen clients are evicted as long as they are dead. If
+//! that is not enough, the new client is rejected.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
@@ -21,9 +22,11 @@ use super::sources::{HEARTBEAT_TTL, HeartbeatSource, HeartbeatSources};
 
 /// The maximum number of registered clients. An entry takes a few hundred bytes.
 const CLIENTS_MAX: usize = 100_000;
-/// The memory budget for all client profiles.
+/// The memory budget for all clients, mostly for their profiles: the groups and subscriptions that
+/// they report.
 pub(super) const PROFILE_BYTES_MAX: usize = 256 << 20;
-/// The fixed charge per client, so that a host with many small clients cannot fill the registry.
+/// The fixed number of bytes charged per client. It makes a host with many small clients reach its
+/// memory limit before it can fill the registry to `CLIENTS_MAX`.
 const CLIENT_OVERHEAD_BYTES: usize = 2 << 10;
 /// The maximum number of entries copied per acquisition of the registry lock.
 const BATCH_SIZE: usize = 1000;
@@ -38,7 +41,8 @@ pub struct Client {
     pub(crate) last_seen: Instant,
     /// The open notification streams, each with its stream ID.
     pub(super) streams: Vec<(u64, mpsc::Sender<QueuedNotification>)>,
-    /// The other nodes that the client is connected to, with the time of each node's last report.
+    /// The other nodes that the client is connected to, by node ID, with the time at which each
+    /// last reported that connection.
     pub(super) peer_reports: BTreeMap<u64, Instant>,
     /// The topics that the client has declared or has been seen publishing to.
     pub(super) published_topics: BTreeSet<String>,
@@ -60,8 +64,8 @@ impl Client {
     }
 
     /// Returns whether the client belongs to a user other than `user`. Returns `false` if either
-    /// user is absent, because access control is then disabled, possibly only on the forwarding
-    /// node.
+    /// user is absent, which means that the node that the client contacted has access control
+    /// disabled.
     pub(super) fn is_foreign(&self, user: Option<&str>) -> bool {
         self.profile.user.as_deref().zip(user).is_some_and(|(owner, user)| owner != user)
     }
@@ -113,8 +117,8 @@ pub(super) struct ClientIndex {
     pub(super) by_producer_group: IdIndex,
     /// The number of clients for each set of metric labels.
     connections: BTreeMap<ConnectionLabels, usize>,
-    /// A lazily filled cache of the newest filter among a group's remoting members, by consumer
-    /// group and topic.
+    /// A lazily filled cache of the newest filter (the one with the highest subscription version)
+    /// among a group's remoting members, by consumer group and topic.
     pub(super) filters: HashMap<String, HashMap<String, TopicFilter>>,
 }
 
@@ -126,13 +130,14 @@ pub(super) fn index_entry_bytes(id: &str, topic: &str) -> usize {
 /// Returns the estimated total memory usage of a client.
 fn client_bytes(id: &str, Client { profile, published_topics, .. }: &Client) -> usize {
     let published = published_topics.iter().map(|topic| index_entry_bytes(id, topic));
-    // The indexes store each name twice more, together with the client ID.
+    // Each consumer group and producer group of the client also needs an entry in an index.
     let names = profile.groups.keys().chain(&profile.producer_groups);
     let indexed = names.map(|name| index_entry_bytes(id, name));
     CLIENT_OVERHEAD_BYTES + profile.bytes() + indexed.sum::<usize>() + published.sum::<usize>()
 }
 
-/// Returns whether the host of `client` may use `more` additional bytes.
+/// Returns whether the host of `client` may use `more` additional bytes. Its current usage counts
+/// twice, so that it leaves as much free for other hosts.
 pub(super) fn has_capacity(usage: &BytesByOwner<String>, client: &Profile, more: usize) -> bool {
     usage.bytes + usage.get(&host(&client.address).to_owned()) + more <= PROFILE_BYTES_MAX
 }
@@ -179,8 +184,8 @@ impl ClientIndex {
         Some(client)
     }
 
-    /// Records a disconnect and removes the client unless it is still alive. See
-    /// [`super::ClientRegistry::disconnected`].
+    /// Records that a client disconnected from node `via_node`, or from this node if `None`, and
+    /// removes it unless it is still alive. Returns the consumer groups that lose it as a member.
     pub(super) fn disconnected(&mut self, id: &str, via_node: Option<u64>) -> BTreeSet<String> {
         let Some(client) = self.by_id.peek_mut(id) else { return BTreeSet::new() };
         if let Some(node_id) = via_node {
@@ -336,8 +341,8 @@ impl ClientIndex {
         let grpc = self.members_in(&self.grpc_by_group, group);
         let candidates = grpc.chain(self.members_in(&self.pop_by_group, group));
         let pop_members = candidates.filter(|(_, client)| client.uses_pop(group));
-        // The search walks the members of the mode that joined later, which usually has few or
-        // none.
+        // Look for a pop member that joined before every rebalancing member. In the common case, in
+        // which one of the two modes has no members, this ends immediately.
         let mut rebalancing =
             self.rebalancing_members(group).map(|(_, client)| client.joined_ms(group)).peekable();
         pop_members.map(|(_, client)| client.joined_ms(group)).any(|pop_joined_ms| {

@@ -1,8 +1,9 @@
 //! The client registry: each client's profile, notification streams and liveness.
 //!
-//! Each node registers the clients that are connected to it. Followers also report their clients to
-//! the leader (`service::members`), which decides which members share the queues of a consumer
-//! group and whose in-flight messages stay invisible.
+//! Each node registers the clients that are connected to it. Followers also *report* their clients
+//! to the leader (`service::members`), which decides which members share the queues of a consumer
+//! group and whose in-flight messages stay invisible. After an election, each node sends the new
+//! leader its *client list*: reports of all its clients.
 //!
 //! A client ID belongs to the user that registered it for as long as the client is alive. Without
 //! access control, a client can be terminated only from a host that has sent settings or a
@@ -43,18 +44,18 @@ use crate::log::clock;
 
 /// The idle time after which a client is evicted from the registry.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The maximum number of source hosts recorded per client.
+/// The maximum number of hosts recorded per client as allowed to terminate it.
 const HOSTS_MAX: usize = 16;
-/// The maximum number of topics recorded per producer, equal to the limit for its settings. The
-/// producer gets no transaction checks for further topics.
+/// The maximum number of topics recorded per producer, which is also the most that its gRPC
+/// settings may list. The producer gets no transaction checks for further topics.
 const TOPICS_MAX: usize = 4096;
 /// The period after an election in which the new leader assumes that clients are alive.
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(30);
 /// The time for which the client reports of an unreachable node stay valid. Its clients send
 /// heartbeats to other nodes within 30 s.
 const UNREACHABLE_REPORT_TTL: Duration = Duration::from_secs(35);
-/// The number of filter change signals that consumer groups are hashed onto. A signal wakes all
-/// pulls that wait on it.
+/// The number of watch channels that announce subscription filter changes to waiting pulls.
+/// Consumer groups are hashed onto them, so a change also wakes the pulls of groups that collide.
 const FILTER_SIGNALS: usize = 1024;
 
 /// The registry of all clients known to this node.
@@ -64,7 +65,7 @@ pub struct ClientRegistry {
     started: Instant,
     /// The counter for stream IDs, client query IDs and round-robin selection of producers.
     next_id: AtomicU64,
-    /// The filter change signals. See [`Self::filter_signal`].
+    /// The channels that wake waiting pulls when a consumer group's subscription filters change.
     filter_signals: Vec<watch::Sender<()>>,
     /// The consumer groups whose members have not been notified of a membership change yet.
     changed: watch::Sender<BTreeSet<String>>,
@@ -122,7 +123,7 @@ impl ClientRegistry {
     }
 
     /// Registers or updates a remoting client from its heartbeat. Several processes may share the
-    /// client ID, so the groups of the other processes are preserved.
+    /// client ID, so groups that only its other connections or other nodes have listed are kept.
     ///
     /// # Errors
     /// See [`Self::register`].
@@ -181,7 +182,8 @@ impl ClientRegistry {
                 member.since_ms = clock::now_ms();
             }
             if let Some(existing) = previous.and_then(|client| client.profile.groups.get(group)) {
-                // A client reveals that it uses pop only once, to one node, so the flag is sticky.
+                // `receives` means that the client uses pop. Only the node that got a pop request
+                // knows this, so an update without the flag must not clear it.
                 member.receives |= existing.receives;
                 member.since_ms = member.since_ms.min(existing.since_ms);
             }
@@ -247,7 +249,7 @@ impl ClientRegistry {
         Ok(())
     }
 
-    /// Records the source of a heartbeat, which allows that host to terminate the client.
+    /// Records the host that sent a heartbeat, which allows that host to terminate the client.
     pub fn record_host(&self, id: &str, address: &str) {
         if let Some(client) = self.index.lock().by_id.get_mut(id) {
             add_host(&mut client.hosts, address);
@@ -351,9 +353,9 @@ impl ClientRegistry {
         self.client_lists.borrow().since
     }
 
-    /// Records that a node has sent its complete client list to the leader of `term`. Reports left
-    /// from an earlier term of this leader are expired, because those clients have disconnected
-    /// since. Returns the consumer groups that lose a member.
+    /// Records that a node has sent its complete client list to the leader of `term`. Its reports
+    /// from before this term are expired, because a client that is missing from the list has
+    /// disconnected. Returns the consumer groups that lose a member.
     pub(crate) fn complete_client_list(&self, term: u64, node_id: u64) -> BTreeSet<String> {
         let changed_groups = self.expire_reports(node_id, self.begin_client_lists(term));
         self.client_lists.send_modify(|progress| {
@@ -380,7 +382,7 @@ impl ClientRegistry {
         let since = self.client_lists.borrow().since;
         match self.index.lock().by_id.peek(id) {
             Some(client) if client.is_alive() => true,
-            // The client was seen during this leadership, so its expiry can be trusted.
+            // The client was seen since this node became the leader, so it has really expired.
             Some(client) if client.last_seen >= since => false,
             // The client may have been sending heartbeats to the previous leader.
             _ => since.elapsed() < NEW_LEADER_GRACE,
@@ -388,8 +390,8 @@ impl ClientRegistry {
     }
 
     /// Advances the last-seen time of all clients after this process stalled for `pause`, so that
-    /// heartbeats missed during the stall do not count against them. The reports of other nodes,
-    /// which keep their remoting clients alive, are not extended.
+    /// heartbeats missed during the stall do not count against them. This does not help remoting
+    /// clients of other nodes, whose liveness depends on the time of the last report.
     pub(crate) fn compensate_stall(&self, pause: Duration) {
         let (mut index, now) = (self.index.lock(), Instant::now());
         for (_, client) in index.by_id.iter_mut() {

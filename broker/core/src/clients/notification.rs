@@ -17,8 +17,8 @@ pub enum Notification {
         /// The half message, which is not visible to consumers yet.
         message: Box<Record>,
     },
-    /// Another client has taken over the named lite topic, so the recipient must not request it
-    /// again.
+    /// Another client has taken over the recipient's subscription to the named lite topic (a named
+    /// queue within a parent topic), so the recipient must not subscribe to it again.
     LiteTopicTaken(String),
     /// The members or subscriptions of the named consumer group have changed.
     MembersChanged(String),

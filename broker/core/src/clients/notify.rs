@@ -1,4 +1,5 @@
-//! Delivery of notifications and admin queries to clients that are connected to this node.
+//! Delivery of notifications and admin queries to clients that are connected to this node. A stream
+//! is the channel that queues notifications for one connection of a client.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +23,9 @@ type Target = (String, String, mpsc::Sender<QueuedNotification>);
 
 /// The maximum number of producers of a topic or group that are tried for one notification.
 const CANDIDATES_MAX: usize = 16;
-/// The modulus for round-robin selection among a remoting producer's streams. It is prime, so that
-/// a fixed number of interleaved notifications never skips a stream.
+/// The modulus for round-robin selection among a remoting producer's streams. The counter is
+/// shared, so it may advance by a fixed step between two notifications to one producer. With a
+/// prime modulus, every step that is not a multiple of it still reaches all streams.
 const STREAM_ROTATION: usize = 31;
 
 impl ClientRegistry {
@@ -52,8 +54,8 @@ impl ClientRegistry {
         let stream = |id: &String| {
             let client = index.by_id.peek(id)?;
             let (_, stream) = match recipient {
-                // Rotate through the streams: they may lead to several processes, only one of which
-                // runs the producer.
+                // Rotate through the streams: several processes may share a client ID, and perhaps
+                // only one of them runs the producer.
                 Recipient::ProducerIn(_) => {
                     client.streams.iter().cycle().nth(first % STREAM_ROTATION)?
                 }

@@ -61,7 +61,7 @@ pub struct Profile {
     pub language: String,
     /// The `ip:port` of the client's connection.
     pub address: String,
-    /// The numeric release of a remoting client.
+    /// The RocketMQ version number that a remoting client sends in its request headers.
     pub version: i32,
     /// The library version of a gRPC client.
     pub release: String,
@@ -115,8 +115,8 @@ pub struct Member {
     pub start: ConsumeFrom,
     /// The subscription filters, by topic.
     pub filters: BTreeMap<String, TopicFilter>,
-    /// Whether the client consumes with pop instead of owning queues. Once set, the flag stays set
-    /// while the client is alive.
+    /// Whether a remoting client consumes with pop instead of pulling from its assigned queues. Its
+    /// first pop sets the flag, and later heartbeats do not clear it.
     pub receives: bool,
     /// The join time as Unix time in milliseconds, or 0 if no node has recorded it yet.
     pub since_ms: u64,

@@ -1,8 +1,9 @@
-//! Tracks the groups that each connection of a remoting client has reported.
+//! Tracks which consumer and producer groups each source has reported for a remoting client ID. A
+//! source is a connection to this node, or another node that forwards the client's heartbeats.
 //!
 //! Processes on one machine share a client ID if they have the same instance name, which is the
-//! default for broadcasting consumers. RocketMQ distinguishes them by their groups. A heartbeat
-//! therefore does not remove groups that only other sources have reported.
+//! default for broadcasting consumers. Each lists only its own groups in its heartbeats, so a
+//! heartbeat must not remove groups that only other sources have reported.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::profile::Profile;
 
-/// The validity of a remoting client's heartbeat, including one reported by another node. Clients
-/// send a heartbeat every 30 s.
+/// The time for which a remoting client's heartbeat stays valid, whether it arrived directly or
+/// through another node. Clients send a heartbeat every 30 s.
 pub(super) const HEARTBEAT_TTL: Duration = Duration::from_secs(75);
 
 /// The maximum number of sources tracked per client ID. A process has up to three connections to a
@@ -35,8 +36,9 @@ pub(super) enum HeartbeatSource {
 pub(super) struct HeartbeatSources(Vec<(HeartbeatSource, Instant, BTreeSet<u64>)>);
 
 impl HeartbeatSources {
-    /// Records a heartbeat and adds to `profile` the groups of `registered` that only other sources
-    /// have reported.
+    /// Records the heartbeat `profile` from `source`, and adds to it those groups of the client's
+    /// current profile (`registered`) that only other sources have reported. A group that `source`
+    /// listed last time but omits now is dropped, even if other sources still list it.
     pub(super) fn merge(
         &mut self,
         source: HeartbeatSource,

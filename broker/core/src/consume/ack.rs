@@ -1,7 +1,8 @@
 //! Requests that settle in-flight deliveries: acknowledge, change the invisible time, dead-letter,
 //! and release on client shutdown.
 //!
-//! Each request is replicated as commands. Repeating a request that succeeded succeeds again.
+//! Each request takes effect through commands in the Raft log. A client that missed the response
+//! can safely retry.
 
 use std::time::Duration;
 
@@ -33,8 +34,8 @@ impl BrokerRequest for Ack {
     type Response = Vec<Result<(), RequestError>>;
 
     fn is_multiplexed(&self) -> bool {
-        // Even a tiny handle can produce a full error message, so only small batches are sure to
-        // have a small response.
+        // Only requests with a small response may share one stream to the leader. Even a tiny
+        // handle can produce a full error message, so the size of the batch is limited.
         self.receipt_handles.len() <= 32
     }
 
@@ -145,8 +146,8 @@ impl BrokerRequest for ForwardToDeadLetter {
     }
 }
 
-/// A notification that the client is shutting down. The deliveries that it owns become visible, and
-/// its lite topic subscriptions are removed.
+/// A notification that the client is shutting down. The in-flight messages that it received as a
+/// push consumer become visible, and its lite topic subscriptions are removed.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ClientTermination;
 
@@ -169,8 +170,8 @@ impl BrokerRequest for ClientTermination {
             visible_at_ms: clock::now_ms(),
         });
         loop {
-            // Avoid a log entry if the client holds nothing. That is the usual case, and many
-            // clients may shut down at once.
+            // Avoid a log entry if the client has no delivery or subscription to release. That is
+            // the usual case, and many clients may shut down at once.
             let count = node.state.read().consumer_states.releasable_count(client_id);
             if count == 0 {
                 return Ok(());
@@ -193,8 +194,9 @@ fn resolve_ids(node: &Node, group: &str, topic: &str) -> Result<GroupTopic, Requ
     Ok(GroupTopic::new(node.group_id(group)?, topic_id))
 }
 
-/// Decodes a receipt handle and checks that it belongs to this group, topic and broker group.
-/// Another broker group may use the same group and topic ids.
+/// Decodes a receipt handle and checks that it belongs to this consumer group and topic, and that
+/// this broker group (Raft group) issued it. Another broker group may use the same consumer group
+/// and topic ids.
 fn decode_receipt(
     node: &Node,
     ids: GroupTopic,

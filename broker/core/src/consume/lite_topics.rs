@@ -4,8 +4,9 @@
 //! leader knows them immediately. Clients resend their complete subscription set every 30 s; only
 //! the difference is written, split into several commands if it is large.
 //!
-//! The dispatcher selects the messages for each subscriber, and `state::apply` makes the
-//! authoritative quota checks.
+//! The leader periodically runs a sweep, which removes the subscriptions of departed clients (those
+//! that are no longer alive) and expires idle lite topics. The `dispatch` module selects the
+//! messages for each subscriber, and `state::apply` makes the authoritative quota checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,8 +35,8 @@ const EXPIRED_MAX: usize = 10_000;
 const EXPIRE_COMMANDS_MAX: usize = 100;
 /// The maximum number of added subscriptions per command. The same limit applies to removed ones.
 const NAMES_MAX: usize = CHANGES_MAX / 2;
-/// The size in bytes of added names above which a request must reserve disk space, like a send. The
-/// disk reserve is meant only for small commands.
+/// The size in bytes of added names above which a request is rejected, like a send, if a disk is
+/// nearly full. The remaining space is kept for small commands such as acknowledgements.
 const NAMES_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of subscriptions across all clients. Each takes memory on every node, and a
 /// client can invent any number of client ids.
@@ -176,8 +177,9 @@ impl BrokerRequest for SubscribeLite {
 
 /// Computes the subscriptions to add and remove so that the state matches the request.
 ///
-/// The state lock is released between steps, because a request can name many lite topics. The
-/// client's next periodic sync corrects the effects of a concurrent change.
+/// The state lock is released periodically, because a request can name many lite topics. The
+/// client's next periodic full sync (a request with `complete` set) corrects the effects of a
+/// concurrent change.
 ///
 /// # Errors
 /// Fails if the topic or group does not exist, if the topic is not a lite parent, or if the whole
@@ -218,8 +220,9 @@ fn diff_subscriptions(
             return None;
         };
         to_remove.remove(&queue_id);
-        // In an exclusive group, a full sync must not reclaim a lite topic. The client may not yet
-        // know that another client has taken it over.
+        // In an exclusive consumer group, only the latest subscriber of a lite topic receives from
+        // it. A full sync must not take the lite topic back, because the client may not yet know
+        // that another client has taken it over.
         let is_taken = is_exclusive
             && request.complete
             && state
@@ -355,7 +358,8 @@ fn find_idle(node: &Node) -> Vec<(TopicId, Vec<QueueId>)> {
     let parents = node.state.filter_map_topics(|topic| topic.is_lite().then_some(topic.id()));
     let mut idle = Vec::new();
     for topic_id in parents {
-        // Expiring a lite topic also deletes every group's cursor in it.
+        // A command may make at most `CHANGES_MAX` changes. Expiring a lite topic takes one for the
+        // lite topic itself, and one to delete each consumer group's position in it.
         let changes = 1 + node.state.read().consumer_states.for_topic(topic_id).count();
         let count = (CHANGES_MAX / changes).max(1);
         let queue_ids = find_idle_in_topic(node, topic_id);

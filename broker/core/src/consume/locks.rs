@@ -16,7 +16,8 @@ use raftmq_state::command::Command;
 /// last renewal, so no other client may get the queue before then. The remaining time allows for
 /// the response latency.
 const LOCK_TTL: Duration = Duration::from_secs(40);
-/// The maximum number of queues per command. Each queue is a write that delays other commands.
+/// The maximum number of queues per Raft command. Applying the command writes one lock per queue,
+/// which delays later commands.
 const QUEUES_MAX: usize = 256;
 
 /// A request to acquire, renew or release a client's exclusive locks on queues.
@@ -55,7 +56,7 @@ impl BrokerRequest for LockQueues {
         let queues: Vec<wire::QueueId> = {
             let state = node.state.read();
             let id = |(topic, queue_id): &(String, QueueId)| wire::QueueId {
-                // No topic has id 0.
+                // An unknown topic gets the unused id 0, so that only its own locks fail.
                 topic_id: state.topic(topic).map_or(0, |topic| topic.record.id),
                 queue_id: queue_id.get(),
             };

@@ -122,7 +122,8 @@ fn record_delivery_metrics(
 /// local failures.
 fn map_read_error(error: &ReadError, offset: QueueOffset) -> RequestError {
     if let ReadError::Remote(text) = error {
-        // The node reports an object store failure once, rather than for every message.
+        // The object store or a peer is unavailable. That is not a fault of this message, so it is
+        // not logged or counted as unreadable.
         return RequestError::Unavailable(text.clone());
     }
     tracing::error!(%error, offset = offset.get(), "failed to read a message");

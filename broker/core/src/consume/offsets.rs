@@ -114,7 +114,7 @@ impl BrokerRequest for GetOffset {
 impl GetOffset {
     /// Stores the group's initial offsets in all queues of the topic before any remoting member
     /// reads one. A member that takes over a queue before the first commit then starts at the same
-    /// offset.
+    /// offset as the previous owner, even if the end of the queue has moved since.
     async fn store_initial_offsets(
         &self,
         node: &Node,
@@ -127,12 +127,12 @@ impl GetOffset {
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
         let ids = initial.ids();
         let dispatcher = node.dispatchers.get_or_create(term, ids);
-        // Serialize with other members that are doing the same. Acquiring fails only if the
-        // semaphore is closed, which never happens.
+        // The dispatcher's permit serves as a lock, so that only one member stores the offsets.
+        // Acquiring fails only if the semaphore is closed, which never happens.
         let _permit = dispatcher.index_read_permit.acquire().await;
         if let Some(offsets) = self.initial_offsets(node, start) {
             node.proposer.propose(&Command::SetOffsets(offsets)).await?;
-            // Pull consumers do not need the dispatcher.
+            // The dispatcher was needed only for its permit, because pull consumers do not use it.
             node.dispatchers.remove(ids);
         }
         Ok(())
@@ -141,7 +141,8 @@ impl GetOffset {
     /// Returns the initial offsets for the queues in which the group has none. Returns `None` if
     /// the requested queue already has an offset, if the group, topic or queue does not exist, if
     /// the topic is a parent of lite topics, or if the group starts at a timestamp that only the
-    /// client knows.
+    /// client knows. A topic that is not older than the group is always consumed from its first
+    /// message, whatever `start` is.
     fn initial_offsets(&self, node: &Node, start: ConsumeFrom) -> Option<wire::SetOffsets> {
         let state = node.state.read();
         let (group, topic) = (state.group(&self.group)?, state.topic(&self.topic)?);
@@ -207,8 +208,9 @@ impl BrokerRequest for CommitOffset {
 }
 
 impl CommitOffset {
-    /// Returns whether the commit must be ignored: either another member now holds the queue lock,
-    /// or the caller has left the group and would rewind the remaining members.
+    /// Returns whether the commit must be ignored: either the caller is a member and another client
+    /// holds the queue lock, or the caller has left the group and would rewind the remaining
+    /// members.
     fn is_stale(&self, node: &Node, caller: &RequestContext) -> bool {
         let state = node.state.read();
         let consumer = find_consumer(&state, &self.group, &self.topic);

@@ -4,8 +4,8 @@
 //! A pull creates no in-flight deliveries. Any number of consumers may read the same messages, and
 //! only an offset commit moves a group's cursor. Broadcast consumption relies on this.
 //!
-//! A follower serves a backlog from its local log and only reports the read to the leader
-//! ([`ReportPull`]).
+//! If a consumer is far behind, a follower serves its pulls from the local log, and only reports
+//! the reads to the leader ([`ReportPull`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +56,7 @@ pub struct Pull {
     pub offset: i64,
     /// The filter that messages must match. The pull skips other messages.
     pub filter: Filter,
-    /// The maximum number of messages, from 1 to 32.
+    /// The maximum number of messages, at least 1.
     pub count: usize,
     /// The maximum time to wait for the first message.
     pub wait: Duration,
@@ -91,8 +91,8 @@ impl Pulled {
 }
 
 /// A follower's report to the leader of the messages that it read for a pull. The response is
-/// whether the follower may deliver them, since it may not yet know that the topic was recreated or
-/// that the group has a rate limit.
+/// whether the follower may deliver them. It may not if, unknown to the follower, the topic was
+/// recreated or the group was given a rate limit, which only the leader enforces.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReportPull {
     pull: Pull,
@@ -272,7 +272,8 @@ impl Pull {
         caller: &RequestContext,
     ) -> Option<(Pulled, ReportPull)> {
         let is_follower = matches!(*node.leadership.borrow(), Leadership::Remote { .. });
-        // SQL92 filters are evaluated on the leader, whose dispatchers limit their concurrency.
+        // Only the leader evaluates SQL92 filters, because it limits how many run at once. A
+        // quarantined node has diverged from the other replicas and must not serve reads.
         if !is_follower || self.filter.needs_properties() || node.raft.is_quarantined() {
             return None;
         }
@@ -296,8 +297,8 @@ impl Pull {
         let pulled = pulled.ok()?;
         let sizes = pulled.sizes().collect::<Vec<_>>();
         caller.response_permit.resize(sizes.iter().sum::<u64>() as usize);
-        // Drop the filter to keep the report small, so that the response memory stays accounted for
-        // while the report is forwarded.
+        // Drop the filter to keep the report small. A large request is forwarded in a dedicated
+        // call, which would resize the caller's permit and so release the charge for `pulled`.
         let pull = Self { filter: Filter::All, ..self.clone() };
         let report = ReportPull { pull, topic_id: found.topic_id, sizes };
         (!report.sizes.is_empty() && pulled.next_offset < found.queue.max)
@@ -311,12 +312,14 @@ impl Pull {
         Some((group_id, offsets::find_queue(node, &self.topic, self.queue_id).ok()?))
     }
 
-    /// Returns the offset that this pull commits: the piggybacked offset, or the pull's start
-    /// offset if the group has no offset in the queue yet.
+    /// Returns the offset that this pull commits, if any. A piggybacked offset is committed unless
+    /// the group's offsets were reset after the pull arrived.
     ///
-    /// `GetOffset` normally stores the initial offset, but cannot if the group starts at a
-    /// timestamp that only its members know. Storing it before the first commit prevents a member
-    /// that takes over the queue from starting at a later timestamp and skipping messages.
+    /// A pull without one commits its start offset if it comes from a non-broadcasting push
+    /// consumer whose group has no offset in the queue yet. `GetOffset` normally stores that
+    /// initial offset, but cannot if the group starts at a timestamp that only its members know.
+    /// Without it, a member that takes over the queue before the first commit could start at a
+    /// later timestamp and skip messages.
     fn offset_to_commit(&self, node: &Node, caller: &RequestContext) -> Option<QueueOffset> {
         let reset_at = find_consumer(&node.state.read(), &self.group, &self.topic)
             .filter(|consumer| consumer.cursor(QueueId(self.queue_id as u32)).is_some())
@@ -377,8 +380,9 @@ impl Pull {
         node.look_up_all(look_up).await
     }
 
-    /// Reads and filters at most `count` messages. A SQL92 filter first waits for a permit from
-    /// `filter_dispatcher`, and may process fewer messages within its time budget.
+    /// Reads and filters at most `count` messages. The evaluation of a SQL92 filter waits for a
+    /// concurrency permit from `filter_dispatcher`. If it runs out of time, the remaining messages
+    /// are left for the next read.
     async fn read(
         &self,
         node: &Node,
@@ -581,7 +585,7 @@ mod tests {
             node.proposer.propose(&command).await.unwrap();
         }
         // Wait for the clock to advance, because a group that is not newer than the topic starts at
-        // its beginning.
+        // offset 0 regardless of its `ConsumeFrom`.
         let filled_ms = node.state.read().time_ms;
         while clock::now_ms() <= filled_ms {
             tokio::task::yield_now().await;

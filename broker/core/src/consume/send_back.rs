@@ -77,12 +77,13 @@ impl BrokerRequest for SendBack {
             // Compaction replaced the message with a newer one that has the same key.
             return Ok(());
         }
-        // If retention has deleted the message, the client sends it to the retry topic itself.
+        // If retention has deleted the message, fail. The client then sends its own copy to the
+        // retry topic.
         let entry = entry.ok_or(RequestError::Unreadable(self.offset))?;
         let read = node.read_one(&entry).await;
         let message = read.map_err(|_| RequestError::Unreadable(self.offset))?.into_message();
-        // Ignore the count outside retry topics: a redriven message still has the count from before
-        // it was dead-lettered.
+        // Ignore the retry count outside retry topics: a dead letter that was redriven (moved back
+        // to its topic) still has its old count.
         let previous_retries =
             if self.topic.starts_with(names::RETRY_PREFIX) { message.retries } else { 0 };
         let retries = previous_retries.saturating_add(1);
@@ -97,9 +98,10 @@ impl BrokerRequest for SendBack {
         let visibility = delay.map_or(Visibility::Immediate, |delay| {
             Visibility::Delayed(now_ms + delay.as_millis() as u64)
         });
-        // The id deduplicates repeated requests for the same attempt, and changes after an offset
-        // reset. `reset_at` differs on nodes that have restarted, so a request that is retried on
-        // the next leader may add a second retry. That is less harmful than losing the retry.
+        // The id deduplicates repeated requests for the same message. It includes `reset_at`, so
+        // that a message that fails again after an offset reset is retried again. `reset_at` is not
+        // persisted and differs on a node that has restarted, so a request that is repeated on the
+        // next leader may add a second retry. That is less harmful than losing the retry.
         let (queue_id, offset) = (self.queue_id, self.offset);
         let message_id = format!("{topic_id}-{queue_id}-{offset}-{reset_at}").into();
         let record = Record::new(wire::Message { retries, ..message });

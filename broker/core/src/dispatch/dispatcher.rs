@@ -1,9 +1,9 @@
 //! The dispatcher, which assigns the messages of one topic to the members of one consumer group.
 //!
-//! A dispatcher selects messages from small copies of the state (`PopReader`) and never reads from
-//! disk. It proposes the selection as a pop command, and only the messages that the command grants
-//! are delivered. The selected messages stay reserved until the outcome is known, so concurrent
-//! receive requests select different messages and several pops can be pending.
+//! A dispatcher selects messages from the in-memory replicated state and never reads from disk. It
+//! proposes the selection to the Raft log as a pop command, and only the messages that the applied
+//! command grants are delivered. The selected messages stay reserved until the outcome is known, so
+//! concurrent receive requests select different messages and several pops can be pending.
 //!
 //! A dispatcher is valid for one leader term.
 
@@ -28,8 +28,8 @@ use crate::error::RequestError;
 use crate::log::proposer::Slot;
 use raftmq_state::{CommandReply, SharedState};
 
-/// The number of confirmed deliveries that cleanup checks per batch. Batches are small because
-/// receive requests need the same lock.
+/// The number of entries of `Dispatcher::confirmed` that `prune` checks per batch. Batches are
+/// small because receive requests need the lock on that map.
 const CLEANUP_BATCH_SIZE: usize = 1024;
 
 /// The leader's dispatch state for one consumer group in one topic.
@@ -39,14 +39,17 @@ const CLEANUP_BATCH_SIZE: usize = 1024;
 pub(crate) struct Dispatcher {
     pub(crate) queues: Arc<QueueSelector>,
     pub(super) lite: Arc<LiteSelector>,
-    /// A single permit for reading index entries. Other receive requests need the same entries, so
-    /// they wait for the holder to finish its selection and then select again. In a group of
-    /// remoting clients, the member that stores the group's initial offsets holds the permit.
+    /// A single permit for reading queue index entries from disk. Other receive requests probably
+    /// need the same entries, so they wait for the holder to finish its selection and then select
+    /// again. The permit also serializes the requests that store a pull consumer group's initial
+    /// offsets.
     pub(crate) index_read_permit: Semaphore,
     /// The nonces (unique receipt numbers) of the deliveries that were sent to their client in this
-    /// term, by (queue id, offset).
+    /// term, by (queue id, offset). The leader auto-renews a delivery's invisible time only if it
+    /// knows that the delivery was sent.
     confirmed: Mutex<BTreeMap<(QueueId, QueueOffset), u64>>,
-    /// A single permit for evaluating SQL92 filters. See `Dispatchers::acquire_filter_permits`.
+    /// A single permit for evaluating SQL92 filters, so that a consumer group with many requests
+    /// cannot take all the CPU time available for filtering.
     pub(crate) filter_permit: Arc<Semaphore>,
 }
 
@@ -78,8 +81,8 @@ impl Dispatcher {
         self.confirmed.lock().get(&(receipt.queue_id(), receipt.offset())) == Some(&receipt.nonce)
     }
 
-    /// Drops completed deliveries, stale filters, departed lite topic clients and the read-ahead
-    /// entries, which may no longer be needed.
+    /// Frees memory: the nonces of deliveries that are no longer in flight, the filters of removed
+    /// subscriptions, lite topic clients without subscriptions, and cached index entries.
     pub(crate) fn prune(&self, state: &SharedState, ids: GroupTopic) {
         self.queues.prune(state, ids);
         self.lite.remove_inactive(state, ids);
@@ -119,7 +122,8 @@ pub(crate) enum Selector {
 }
 
 impl Selector {
-    /// Registers a receive request for one poll, and returns the notifier that wakes it.
+    /// Marks a receive request's subscription or client as active, and returns the notifier that
+    /// wakes the request when there may be messages for it.
     pub(crate) fn register(
         &self,
         client_id: &str,
@@ -134,7 +138,8 @@ impl Selector {
         }
     }
 
-    /// Returns whether a receive request that was not woken should poll for messages.
+    /// Returns whether a receive request that was not woken should look for messages anyway. In a
+    /// regular topic, only one of the requests that share `notifier` does so per `interval`.
     pub(crate) fn should_poll(&self, notifier: &Arc<Notify>, interval: Duration) -> bool {
         match self {
             Self::Queues(queues) => queues.should_poll(notifier, interval),
@@ -156,7 +161,8 @@ impl Selector {
         queues.acquire_waiter_permit(group, topic).map(Some)
     }
 
-    /// Selects up to `request.count` messages and submits their pop to `slot`.
+    /// Selects up to `request.count` messages and proposes their pop through `slot`, which is
+    /// reserved capacity for one Raft command.
     pub(crate) fn select_and_pop(
         &self,
         state: &SharedState,
@@ -169,8 +175,9 @@ impl Selector {
         }
     }
 
-    /// Keeps the index entries of new messages that one receive request read for the following
-    /// requests, if `budget` allows. Lite topics have no read-ahead.
+    /// Keeps the index entries of undelivered messages that one receive request read from disk, so
+    /// that later requests need not read them again. Each entry takes one permit from `budget`.
+    /// Does nothing for lite topics.
     pub(crate) fn store_read_ahead(&self, cache: IndexCache, budget: &Arc<Semaphore>) {
         if let Self::Queues(queues) = self {
             queues.store_read_ahead(cache, budget);
@@ -208,7 +215,8 @@ impl Selector {
         }
     }
 
-    /// Wakes waiting requests that can continue where this client's completed pop stopped.
+    /// Wakes a waiting request after this client's pop has completed, because more messages may be
+    /// available. For lite topics, the request is one of the same client.
     pub(crate) fn wake_next(&self, client_id: &str) {
         match self {
             Self::Queues(queues) => queues.wake(),
@@ -224,7 +232,8 @@ impl Selector {
         }
     }
 
-    /// Wakes other requests in place of one that abandons its selection.
+    /// Wakes other requests when one gives up before it has selected, so that the messages it was
+    /// woken for do not wait.
     pub(crate) fn abandon_selection(&self, client_id: &str) {
         match self {
             Self::Queues(queues) => queues.wake(),
@@ -232,7 +241,8 @@ impl Selector {
         }
     }
 
-    /// Forwards the unhandled lite topic wakeups of a request that ends to other subscribers.
+    /// Wakes another subscriber of each lite topic that an ending request was woken for but has not
+    /// polled.
     pub(crate) fn end_request(&self, client_id: &str) {
         if let Self::Lite(lite) = self {
             lite.forward_wakeups(client_id);

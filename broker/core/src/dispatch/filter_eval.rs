@@ -1,7 +1,9 @@
-//! Filter evaluation for messages whose tag hash does not decide the match.
+//! Filter evaluation for messages whose index entry, which holds a hash of the tag, does not decide
+//! the match.
 //!
-//! SQL92 conditions can be slow, so they are evaluated in time-limited rounds on a blocking thread,
-//! never during selection.
+//! SQL92 conditions can be slow, so they are evaluated in time-limited rounds on a blocking thread.
+//! Selection, in which the leader chooses the messages for a receive request, only looks up the
+//! results.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -19,11 +21,11 @@ pub(super) const ROUND_MESSAGES_MAX: usize = 256;
 pub(super) const ROUND_BYTES_MAX: u64 = 4 << 20;
 /// The time budget of one evaluation round. A condition can take milliseconds per message.
 const ROUND_TIME_BUDGET: Duration = Duration::from_millis(50);
-/// The maximum number of concurrent slow evaluations. Some conditions are expensive, and one CPU
-/// core must stay free for other work.
+/// The maximum number of concurrent evaluations that exceed `QUICK_COST_MAX`. Each occupies a CPU
+/// core, which other requests also need.
 pub(super) const SLOW_EVALUATIONS_MAX: usize = 1;
-/// The maximum cost (condition bytes times message bytes) of a quick evaluation, which takes up to
-/// about a millisecond.
+/// The maximum cost of a quick evaluation, which takes up to about a millisecond. The cost is the
+/// size of the conditions times the size of the messages without their bodies.
 const QUICK_COST_MAX: usize = 100_000_000;
 /// The fixed cost of evaluating a message without properties, expressed in message bytes.
 const MESSAGE_BASE_COST: usize = 512;
@@ -43,8 +45,8 @@ pub(crate) fn is_quick<'a>(
 /// Evaluates `filter` on each message in order, and returns the messages with whether they match.
 ///
 /// The flag in the input marks a dead letter. An unreadable message counts as a match. The result
-/// covers only a prefix of `messages` if the time budget runs out. `permits` comes from
-/// [`super::Dispatchers::acquire_filter_permits`].
+/// covers only a prefix of `messages` if the time budget runs out. `permits` limit the number of
+/// concurrent evaluations, and are held until this one ends, even if the caller is cancelled.
 pub(crate) async fn evaluate_all<E: Send + 'static>(
     filter: &Filter,
     messages: Vec<(bool, Result<Record, E>)>,
@@ -79,8 +81,8 @@ pub(crate) struct FilterResults {
     pub(super) other_filters: Vec<Filter>,
     /// The results, by (queue id, offset).
     pub(super) matches: HashMap<(QueueId, QueueOffset), FilterMatch>,
-    /// Messages that could not be read and so were not evaluated. They may be selected, but must
-    /// not be delivered.
+    /// Messages that could not be read and so were not evaluated. They count as matches during
+    /// selection, but must not be delivered, because the filter may not match them.
     pub(crate) unreadable: HashSet<(QueueId, QueueOffset)>,
     /// The message at which the last round stopped, and the number of filters that had already
     /// rejected it.
@@ -135,8 +137,8 @@ impl FilterResults {
                     return;
                 }
                 has_evaluated = true;
-                // An unreadable message counts as a match. The caller pops it but postpones its
-                // delivery.
+                // An unreadable message counts as a match, so that it is not skipped as consumed.
+                // The caller finds it in `unreadable` and postpones its delivery.
                 let is_match = |record| filter.matches_message(record, entry.dead_letter);
                 if message.as_deref().is_none_or(is_match) {
                     filter_match =

@@ -1,19 +1,23 @@
 //! Message selection for lite topics, which are named queues inside a parent topic.
 //!
-//! A member receives only from the lite topics that it subscribes to. It may subscribe to
-//! thousands, so they are not scanned for each message. Instead, an event on a lite topic marks it
-//! as ready for a member, and the member polls its ready lite topics round-robin. Only one
-//! subscriber can get the next messages of a lite topic, so only one waiting subscriber is woken.
+//! A member (a client in the consumer group) receives only from the lite topics that it subscribes
+//! to. It may subscribe to thousands, so they are not scanned for each message. Instead, a new
+//! message or an expired delivery marks its lite topic as ready for a member, and the member polls
+//! its ready lite topics round-robin. Only one subscriber can get the next messages of a lite
+//! topic, so only one waiting subscriber is woken.
+//!
+//! The selected messages are delivered by a *pop*, a Raft command that is pending until it is
+//! applied.
 //!
 //! Invariants:
 //!
-//! - The messages of a lite topic are delivered in order, and no further ones are delivered while
-//!   any is in flight.
+//! - The messages of a lite topic are delivered in order, and no new ones are delivered while any
+//!   is in flight.
 //! - A lite topic has at most one pending pop. Pops of different lite topics may overlap.
-//! - A shared lite topic is marked as ready for every subscriber that is not in
+//! - A lite topic with several subscribers is marked as ready for each of them that is not in
 //!   [`SharedLiteTopic::unnotified`].
 //!
-//! Lock order: the member table first, then the state.
+//! Lock order: `Members` first, then `SharedState`.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::{Bound, Range};
@@ -36,11 +40,11 @@ use raftmq_state::{
 /// The interval between full scans of a client's subscriptions. Between scans, events on its lite
 /// topics wake the client.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval between full scans while deliveries are expiring. If many expire at once, not every
-/// eligible subscriber is woken.
+/// The interval between full scans if a delivery has recently expired. Wakeups for expired
+/// deliveries are limited in number, so a subscriber may miss one if many expire at once.
 const EXPIRED_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A dispatcher's state for the lite topics of its parent topic.
+/// The selection state of one consumer group for the lite topics of one parent topic.
 #[derive(Default)]
 pub(crate) struct LiteSelector(Mutex<Members>);
 
@@ -133,7 +137,8 @@ impl LiteSelector {
         }
     }
 
-    /// Selects messages from the client's lite topics and submits their pop to `slot`.
+    /// Selects messages from the client's lite topics and submits their pop through `slot`, which
+    /// is reserved capacity for one Raft command.
     pub(super) fn select_and_pop(
         &self,
         state: &SharedState,
@@ -172,8 +177,8 @@ impl LiteSelector {
         self.0.lock().forward_wakeups(client_id);
     }
 
-    /// Releases these lite topics after their pop has completed, and wakes the clients that waited
-    /// for it.
+    /// Releases these lite topics after their pop has completed, and wakes the client that
+    /// submitted it and the clients that found the lite topics busy.
     pub(super) fn complete_pop(&self, queue_ids: &[QueueId]) {
         let Members { by_client, busy, .. } = &mut *self.0.lock();
         for queue_id in queue_ids {
@@ -250,7 +255,8 @@ impl Members {
             let first = state.with_cursor(queue_id, QueueCursor::commit_offset);
             let in_order =
                 first.is_some_and(|head| head == offset || positions.contains(&(queue_id, head)));
-            // A position without a delivery is a stale entry that an offset reset left behind.
+            // An offset reset deletes deliveries but can leave their positions listed under the
+            // attempt id. Such a position has the status `None`.
             if status == DeliveryStatus::None || !in_order || self.busy.contains_key(&queue_id) {
                 continue;
             }
@@ -297,8 +303,8 @@ impl Members {
             }
         }
         if let Some(member) = self.by_client.get_mut(request.client_id) {
-            // The next selection starts with the lite topics whose index entries must be read
-            // first.
+            // Resume at the lite topics whose index entries were not cached. The caller reads those
+            // entries before the next selection.
             member.first = uncached.first().copied().unwrap_or(member.first);
             member.ready.extend(uncached);
             selection.has_more |= !member.ready.is_empty();
@@ -377,8 +383,8 @@ impl Deliverable {
     }
 }
 
-/// Selects the deliverable messages of one lite topic. Returns `false` if its index entries must be
-/// read first.
+/// Selects the deliverable messages of one lite topic. Returns `false` if nothing could be selected
+/// because its index entries must first be read from the state store.
 fn select_deliverable(
     state: PopReader<'_>,
     request: &SelectQuery<'_>,

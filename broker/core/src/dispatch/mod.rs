@@ -1,8 +1,9 @@
 //! Message dispatch: decides which messages each receive request gets.
 //!
 //! The leader keeps one dispatcher per consumer group and topic, and discards them when a later
-//! term begins. A dispatcher selects messages for a receive request, reserves them, and proposes a
-//! pop command. Only the messages that the applied command grants are delivered.
+//! term begins. A dispatcher selects messages for a receive request, reserves them so that no other
+//! request selects them, and proposes a pop, the Raft command that marks them as in flight. Only
+//! the messages that the state machine accepts when it applies the pop are delivered.
 //!
 //! - [`Dispatchers`] holds every `Dispatcher` and the budgets that they share.
 //! - `Selector` is a receive request's interface to its dispatcher. It hides whether messages come

@@ -1,6 +1,6 @@
 //! Wake-ups for long-polling pulls, and a buffer for the offset commits that pull requests carry.
 //!
-//! `consume::pull` reads the messages. Pop receives wait in their dispatcher instead.
+//! `consume::pull` reads the messages. Long-polling pop requests do not use this module.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -57,7 +57,8 @@ pub(crate) struct PullCommitBuffer(Mutex<BTreeMap<GroupTopic, BufferedOffsets>>)
 /// The pending offset commits of one consumer group in one topic.
 #[derive(Debug, Default)]
 pub(crate) struct BufferedOffsets {
-    /// The group's most recent offset reset when these commits were recorded.
+    /// The log index of the group's last offset reset when these commits were recorded. They are
+    /// discarded if another reset follows, because they would undo it.
     pub(crate) reset_at: LogIndex,
     /// The offsets to commit, by queue ID.
     pub offsets: BTreeMap<QueueId, QueueOffset>,

@@ -1,4 +1,10 @@
-//! The dispatchers of the current leader term, and the budgets that they share.
+//! The dispatchers of the current leader term, and the budgets that they share. A dispatcher
+//! selects the messages for the receive requests of one consumer group on one topic.
+//!
+//! This module also tracks deliveries until their first renewal. For a client that requests
+//! automatic renewal, the leader extends the invisible time of a delivery only if it is confirmed,
+//! meaning that it was sent to the client. Later leaders learn of the confirmation from the first
+//! renewal in the log.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -17,13 +23,14 @@ use crate::error::{Limit, RequestError};
 use raftmq_filter::SHORT_BYTES_MAX;
 use raftmq_state::{Delivery, Inflight, SharedState};
 
-/// The maximum number of read-ahead index entries across all dispatchers, at about 100 bytes each.
+/// The maximum number of queue index entries that all dispatchers together have read ahead for
+/// later receive requests, at about 100 bytes each.
 const READ_AHEAD_MAX: usize = 131_072;
 /// The maximum number of tracked deliveries that await their first renewal, at 48 bytes each. The
 /// oldest are evicted first, and are then renewed shortly before their invisible time expires.
 const AWAITING_RENEWAL_MAX: usize = 65_536;
-/// The byte budget for the long filters of all dispatchers. Every node stores these filters, and
-/// the leader stores several copies.
+/// The byte budget for all filter expressions that are longer than `SHORT_BYTES_MAX`. Every node
+/// stores these filters, and the leader stores several copies.
 const FILTER_BYTES_MAX: usize = 64 << 20;
 
 /// Returns the bytes that a subscription counts against [`FILTER_BYTES_MAX`], or 0 for a short
@@ -38,14 +45,14 @@ pub struct Dispatchers {
     /// Limits concurrent slow filter evaluations across dispatchers. See
     /// [`Self::acquire_filter_permits`].
     filter_permits: Arc<Semaphore>,
-    /// One permit per read-ahead index entry. See `Selector::store_read_ahead`.
+    /// Has one permit for each of the `READ_AHEAD_MAX` index entries that dispatchers may cache.
     pub(crate) read_ahead_budget: Arc<Semaphore>,
-    /// Deliveries that were sent to their client and await their first renewal, with the time,
-    /// oldest first. See [`Self::take_unrenewed`]. A follower records the deliveries that it
-    /// forwarded, because the next leader may not know about them.
+    /// The confirmed deliveries that await their first renewal, each with the time at which it was
+    /// queued, oldest first. A follower also records the deliveries that it passes to its clients,
+    /// so that it can report them to the next leader.
     awaiting_renewal: Mutex<VecDeque<(Instant, wire::Receipt)>>,
     /// The sum of [`long_filter_bytes`] over all subscriptions, maintained while this node is the
-    /// leader. Each cleanup recomputes it.
+    /// leader. A new subscription adds to it, and a periodic task recomputes it from the state.
     pub(crate) filter_bytes: AtomicUsize,
 }
 
@@ -114,8 +121,8 @@ impl Dispatchers {
     ///
     /// The request first acquires [`Dispatcher::filter_permit`], unless it passes that permit in
     /// `dispatcher_permit`. Only one request per dispatcher then queues for the global permit, so a
-    /// consumer group with many requests cannot starve other groups. A quick evaluation needs no
-    /// global permit.
+    /// consumer group with many requests cannot starve other groups. An evaluation that is
+    /// estimated to take at most about a millisecond (`is_quick`) needs no global permit.
     ///
     /// The evaluation task must own the returned permits, because it keeps running after the client
     /// disconnects.
@@ -157,8 +164,9 @@ impl Dispatchers {
         recent.map(|(_, receipt)| *receipt).collect()
     }
 
-    /// Returns about `count` deliveries that were confirmed at least `age` ago, are still owned by
-    /// their client and were never renewed. Scans at most `16 * count` deliveries.
+    /// Returns about `count` deliveries that were confirmed at least `age` ago, are still in flight
+    /// with automatic renewal and were never renewed. Scans at most `16 * count` deliveries, and
+    /// stops tracking the scanned ones that it does not return.
     ///
     /// The returned deliveries stay tracked until they are renewed, so that this node can report
     /// them to the next leader if it loses leadership first.

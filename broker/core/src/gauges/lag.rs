@@ -1,4 +1,7 @@
 //! Consumer lag gauges.
+//!
+//! A consumer group has a cursor in each queue, which marks the offset at which it reads new
+//! messages.
 
 use crate::log::clock::now_ms;
 use crate::metrics::{MetricsPage, SERIES_MAX};
@@ -7,8 +10,8 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_state as state;
 use raftmq_state::{Queue, QueueCursor};
 
-/// The maximum number of lagging queues per group and topic that are inspected for the time lag.
-/// With more queues, as with many lite topics, only the first ones count.
+/// The maximum number of lagging queues per group and topic whose message ages are read. If more
+/// queues lag, those with higher IDs do not affect the latency gauges.
 const LAGGING_QUEUES_MAX: usize = 256;
 
 /// The lag of a consumer group in one topic.
@@ -16,23 +19,25 @@ const LAGGING_QUEUES_MAX: usize = 256;
 pub struct Lag {
     pub(crate) group: String,
     pub(crate) topic: String,
-    /// An upper bound on the number of messages that the queue cursors have not reached yet.
+    /// The number of messages that the cursors have not reached yet. This is an upper bound,
+    /// because some offsets may have no message.
     pub ready: u64,
-    /// The number of messages that the cursors have passed but that are not acknowledged yet,
-    /// including deferred ones, which are not delivered yet.
+    /// The number of messages that the cursors have passed but that are not acknowledged yet. It
+    /// includes messages that were skipped for later delivery, such as a FIFO message that waits
+    /// for its predecessor.
     pub inflight: u64,
     /// The number of messages that the queue cursors have passed.
     pub passed: u64,
     /// The number of messages that retention deleted before the group consumed them, since this
     /// node became the leader.
     expired: u64,
-    /// The lagging queues, as `(queue ID, first unconsumed offset, first undelivered offset)`.
+    /// The lagging queues, as `(queue ID, first unconsumed offset, offset of the cursor)`.
     queues: Vec<(QueueId, QueueOffset, QueueOffset)>,
 }
 
 impl Lag {
-    /// Computes the lag of a group on a topic. Releases the state lock between batches, because
-    /// there may be millions of lite topics.
+    /// Computes the lag of a group on a topic. Releases the state lock between batches of queues,
+    /// because a topic may have millions of lite topics, each with its own queue.
     pub fn compute(node: &Node, ids: GroupTopic) -> Option<Self> {
         let (mut lag, mut from) = (Self::default(), QueueId(0));
         let term = node.leading_term().unwrap_or_default();
@@ -88,8 +93,8 @@ fn max_age_ms(
     entries.map(|entry| now_ms.saturating_sub(entry.stored_ms)).max().unwrap_or(0)
 }
 
-/// Writes the lag gauges. If there are more than [`SERIES_MAX`] group and topic pairs, the pairs
-/// without lag are omitted first.
+/// Writes the lag gauges for at most [`SERIES_MAX`] group and topic pairs. If there are more pairs,
+/// all those without lag are omitted.
 pub(super) fn write(node: &Node, page: &mut MetricsPage) {
     let now_ms = now_ms();
     let all = node.state.consumer_state_ids();

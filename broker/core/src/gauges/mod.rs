@@ -1,9 +1,10 @@
 //! Gauges that are computed from the node's state on each scrape.
 //!
 //! Every node reports its process, Raft, storage and connection gauges. Only the leader reports
-//! consumer lag and pending timers. The state lock is never held while the state store is read.
+//! consumer lag and the pending delayed and half messages. The lock on the in-memory state is never
+//! held while the state store is read from disk.
 //!
-//! Counters and histograms are recorded where the events occur; see `metrics`.
+//! Counters and histograms are not computed here, but recorded where the events occur.
 
 mod lag;
 mod timers;
@@ -19,8 +20,8 @@ use crate::log::clock::now_ms;
 use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 
-/// Renders all series that the global recorder does not hold, in the Prometheus text format. Blocks
-/// on reads of the state store.
+/// Renders all series except those in the `metrics` crate's global recorder, in the Prometheus text
+/// format. Blocks on reads of the state store.
 pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
     let labels = node.common_labels();
     let mut page =
@@ -32,8 +33,8 @@ pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
     write_lite_topics(node, &mut page);
     write_connections(node, &mut page);
     node.counters.write(&node.state, &mut page);
-    // Only the leader reports group-wide gauges, so that a sum over all nodes counts each message
-    // once.
+    // All replicas hold the same messages. Only the leader reports these gauges, so that a sum over
+    // all nodes counts each message once.
     if node.leading_term().is_some() {
         lag::write(node, &mut page);
         timers::write(node, timers, &mut page);
@@ -82,7 +83,8 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
         let survivable = reachable.saturating_sub(voters / 2 + 1);
         page.add_gauge("raftmq_raft_failures_survivable", &[], survivable as u64);
     }
-    // This gauge lets alerts distinguish a decommissioned broker group from an outage.
+    // A draining broker group sends producers elsewhere before it is decommissioned. This gauge
+    // lets alerts distinguish its later shutdown from an outage.
     page.add_gauge("raftmq_draining", &[], node.state.read().is_draining.into());
     for (follower, matched) in &status.matched_index {
         let lag = status.last_log_index.saturating_sub(*matched);
@@ -103,7 +105,8 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
         let state = node.state.read();
         (state.topics.len(), state.groups.len(), state.oldest_message_ms(), state.backup)
     };
-    // A group restored from a backup has a new ID, and the original group's backups do not count.
+    // A broker group that was restored from a backup has a new ID, and the backups of the original
+    // broker group do not count for it.
     if backup.begun_ms > 0 && backup.broker_group_id == node.raft.broker_group_id() {
         let age_s = now_ms().saturating_sub(backup.begun_ms) / 1000;
         page.add_gauge("raftmq_backup_age_seconds", &[], age_s);
@@ -139,7 +142,7 @@ fn write_connections(node: &Node, page: &mut MetricsPage) {
             consumers.push(((group, language, protocol), count as u64));
         }
     }
-    // Clients may report groups that do not exist, which must not create series.
+    // Clients may report consumer groups that do not exist, which must not create series.
     consumers.retain(|((group, ..), _)| node.state.read().group(group).is_some());
     page.set_truncated("rocketmq_consumer_connections", consumers.len() > SERIES_MAX);
     for ((group, language, protocol), count) in consumers.into_iter().take(SERIES_MAX) {

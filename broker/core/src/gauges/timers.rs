@@ -1,4 +1,7 @@
 //! Gauges for delayed messages and for the half messages of open transactions.
+//!
+//! Each such message has a timer in the state store, for its delivery or its next transaction
+//! check. The gauges count these timers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +16,8 @@ use raftmq_state as state;
 
 /// The maximum number of timers read per scrape, earliest due time first.
 const TIMERS_MAX: usize = 100_000;
-/// The cache lifetime as a multiple of the scan duration. With few timers, every scrape therefore
-/// gets fresh counts.
+/// The time for which the counts of a scan are cached, as a multiple of the scan's duration. A scan
+/// of few timers is fast, so its counts expire before the next scrape.
 const CACHE_TTL_FACTOR: u32 = 1000;
 const CACHE_TTL_MAX: Duration = Duration::from_secs(60);
 

@@ -6,12 +6,12 @@
 //! set and includes suspension. It slews towards the wall clock by at most 0.5%: a 10 s delay lasts
 //! at least 9.95 s, and a one-minute offset takes 200 minutes to correct.
 //!
-//! A process starts at the wall clock's time, so a restart corrects a large error. If that time is
-//! far ahead of the other nodes' clocks, the process uses their time instead (see
-//! `clock_ahead_ms`).
+//! A process starts at the wall clock's time, so a restart corrects a large error. If that time
+//! turns out to be more than a minute ahead of the other nodes' clocks, the clock steps back by the
+//! difference, which is called the startup skew.
 //!
-//! A new leader continues from the last timestamp in its log, so time never goes backwards across
-//! leader changes. The clocks of followers do not affect the state.
+//! A new leader advances its clock to at least the last timestamp in its log, so timestamps never
+//! go backwards across leader changes. Followers apply entries with the leader's timestamps.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -76,8 +76,8 @@ impl Clock {
         let slew_max_us = elapsed_us / SLEW_DIVISOR;
         let expected_us = self.time_us + elapsed_us;
         let ahead_us = wall_us - expected_us;
-        // The wall clock still has its startup skew, unless it has been fixed since. Assume
-        // whichever case is closer.
+        // The wall clock may still include the startup skew, or may have been fixed since. Slew
+        // towards its time with or without the skew subtracted, whichever is closer to this clock.
         let corrected_us = ahead_us - self.correction_us;
         let ahead_us = if corrected_us.abs() < ahead_us.abs() { corrected_us } else { ahead_us };
         self.time_us = expected_us + ahead_us.clamp(-slew_max_us, slew_max_us);
@@ -134,7 +134,8 @@ mod tests {
         assert_eq!(clock.time_us, HOUR_US / 2);
     }
 
-    /// Otherwise delayed messages would be delivered several minutes earlier each day.
+    /// If the clock slewed back towards the skewed wall clock, it would gain 7 minutes a day, and
+    /// delayed messages would be delivered early.
     #[test]
     fn slewing_does_not_undo_the_skew_correction() {
         let (mut clock, ahead_us) = (clock(), HOUR_US / 2);

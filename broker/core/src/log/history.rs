@@ -1,12 +1,12 @@
 //! Reconstructs the delivery history of one message by replaying commands.
 //!
-//! A command records what the leader decided or a client requested; whether it took effect is known
-//! only when it is applied. This module therefore applies the rules of [`Delivery`] to a
-//! single message. `admin::history` reads the log.
+//! A command in the Raft log records what the leader decided or a client requested; whether it took
+//! effect is known only when the state machine applies it. This module therefore repeats the state
+//! machine's rules, which [`Delivery`] implements, for a single message. The caller reads the log.
 //!
-//! The replay has one blind spot: the leader may select a FIFO message that the applier then defers
-//! (leaves for later delivery), because another leader has already delivered from the same message
-//! group.
+//! The replay does not see other messages. It therefore wrongly reports a delivery if the leader
+//! selected a FIFO message that the state machine then deferred (left for later delivery), because
+//! an earlier message of the same message group was still unconsumed.
 
 use std::collections::BTreeMap;
 
@@ -112,7 +112,8 @@ impl History {
     }
 
     /// Replays the next log entry. Each command is paired with its ordinal in the entry; sends may
-    /// be omitted.
+    /// be omitted. The log index and the ordinal form the nonce that identifies a delivery in its
+    /// receipt.
     pub(crate) fn replay_entry(
         &mut self,
         log_index: LogIndex,
@@ -137,7 +138,8 @@ impl History {
             Command::ReleaseClient(release) => self.release_client(release),
             Command::SetOffsets(reset) => self.move_cursors(reset.ids(), &reset.queues, false),
             Command::CommitOffsets(commit) => self.move_cursors(commit.ids(), &commit.queues, true),
-            // A trim moves cursors past the deleted messages, so their positions become unknown.
+            // Retention moves cursors past the messages that it deletes. The replay does not know
+            // how far, so it forgets all cursors.
             Command::Trim(_) | Command::TrimQueues(_) => {
                 self.group_states.values_mut().for_each(|state| state.cursor = None);
             }
@@ -146,7 +148,8 @@ impl History {
     }
 
     /// Adds an event for each position at which the current entry requeued the message, that is,
-    /// enqueued its existing record.
+    /// added the already stored message to a queue: as a dead letter, when a dead letter is resent
+    /// (redriven), when its transaction commits, or when its delay ends.
     fn record_requeues(&mut self, commands: &[(u64, Command)]) {
         for position in &self.positions {
             if position.entry.requeued_index != Some(self.log_index) {
@@ -184,8 +187,9 @@ impl History {
         }
     }
 
-    /// Replays a pop for one queue, in the same order as the applier: dropped messages, repeated
-    /// responses, redeliveries, first deliveries.
+    /// Replays a pop for one queue, in the same order as the state machine: deferred messages that
+    /// are discarded (`dropped`), deliveries repeated after a lost response (`reread`), deliveries
+    /// of expired or deferred messages (`again`), and finally new messages at the cursor.
     fn pop_queue(&mut self, nonce: u64, pop: &wire::Pop, part: &wire::QueuePop, index: usize) {
         let (time_ms, offset) = (self.time_ms, self.positions[index].offset.get());
         let state = self.group_states.entry((index, pop.group_id())).or_default();
@@ -211,7 +215,8 @@ impl History {
             events.push((Kind::HandedOut, record.attempt));
             state.delivery = Some(record.into());
         }
-        // If the pop starts at a different cursor, a leader change made it stale.
+        // A pop that does not start at the group's cursor is stale, for example after a leader
+        // change, and delivers no new messages.
         let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset());
         if part.next_offset != part.from_offset && at_cursor {
             state.cursor = Some(part.next_offset());
@@ -277,7 +282,8 @@ impl History {
             state.delivery = None;
             Kind::DeadLettered
         } else if command.exhausted {
-            // A newer delivery made the leader's command stale, so it had no effect.
+            // The leader issued this command because the message had used up its attempts, but the
+            // delivery has changed since. No client made a late request, so add no event.
             return;
         } else {
             Kind::TooLate

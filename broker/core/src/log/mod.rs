@@ -5,7 +5,7 @@
 //! - `record` holds a message together with its stored encoding.
 //! - `history` reconstructs the deliveries of one message from past entries.
 //!
-//! The `raftmq-state` crate defines the commands and their effects. The `raft-store` crate
+//! The `raftmq-state` crate defines the commands and their effects. The `raftmq-raft-store` crate
 //! implements the log itself.
 
 pub mod clock;

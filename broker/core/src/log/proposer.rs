@@ -1,15 +1,16 @@
 //! Batches commands into Raft log entries.
 //!
 //! New commands accumulate while entries are in flight; when none is, a command is proposed
-//! immediately. An entry costs far more CPU time on all nodes than an extra command in it, so only
-//! one small entry is in flight at a time.
+//! immediately. An entry costs far more CPU time on all nodes than an extra command in it, so
+//! entries are pipelined only after a large entry.
 //!
 //! When the backlog exceeds one entry, clients are served by fair queuing, and large commands wait
 //! in a separate queue. A client that sends little therefore does not wait behind heavy senders.
 //!
 //! # Invariants
 //!
-//! - All pops enter the log in submission order, and so do the other small commands of one client.
+//! - All pops (commands that deliver messages to a consumer) enter the log in submission order, and
+//!   so do the other small commands of one client.
 //! - An entry has at most `ENTRY_BYTES_MAX` bytes and makes at most `ENTRY_CHANGES_MAX` changes,
 //!   unless a single command exceeds these limits.
 //! - Entry timestamps never decrease within a term.
@@ -30,11 +31,11 @@ use raftmq_state::{CommandReply, SharedState, command};
 
 /// The maximum total size of the commands in one entry.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of messages, deliveries or names that one entry changes. Each takes up to 10
-/// µs to apply, during which all other requests wait.
+/// The maximum number of changes in one entry. A change is one message, delivery or name that a
+/// command modifies. Each takes up to 10 µs to apply, during which all other requests wait.
 const ENTRY_CHANGES_MAX: usize = COMMANDS_MAX / 2;
-/// The maximum number of large entries in flight. The disk does one flush at a time, so a higher
-/// limit would only make the entries smaller.
+/// The maximum number of entries in flight after a large entry. The disk does one flush at a time,
+/// so a higher limit would only make the entries smaller.
 const INFLIGHT_ENTRIES_MAX: usize = 3;
 /// The capacity of each queue, in commands. When it is full, callers wait in FIFO order. It exceeds
 /// the number of client requests that can be in flight.
@@ -44,9 +45,10 @@ const QUEUE_LENGTH: usize = 65_536;
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 /// The cost at which a command counts as large. A command's cost is its size or a fixed number of
 /// bytes per change, whichever is greater. An entry counts as large at this size, or when it has
-/// half the maximum number of changes (messages, deliveries or names that it modifies).
+/// half of `ENTRY_CHANGES_MAX` changes.
 const LARGE_BYTES: usize = 64 << 10;
-/// The head start, in bytes, that each client gets over commands that are not assigned to a client.
+/// The head start, in bytes of cost, that fair queuing gives each client over commands without a
+/// client, such as pops and admin commands.
 const CLIENT_HEAD_START_BYTES: u64 = 16 << 10;
 
 /// The result of a proposal: the state machine's reply, or the reason why there is none.
@@ -67,7 +69,7 @@ pub(crate) fn for_client<F: Future>(
 }
 
 struct Proposal {
-    /// The fair queuing key. Commands with `None` bypass fair queuing but keep their relative
+    /// The fair queuing key. Commands with `None` are charged to no client and keep their relative
     /// order.
     client: Option<u64>,
     command: EncodedCommand,
@@ -126,8 +128,8 @@ impl Slot {
     /// Queues `command` and returns a handle to its result.
     pub fn submit(self, command: &Command) -> Submitted {
         let client = match command {
-            // A pop depends on all earlier pops, including other clients', so it must not be
-            // reordered.
+            // A pop continues at the queue offsets where earlier pops ended, including those of
+            // other clients, so fair queuing must not reorder pops.
             Command::Pop(_) => None,
             _ => current_client(),
         };
@@ -254,8 +256,8 @@ async fn run(raft: RaftHandle, state: Arc<SharedState>, mut batcher: Batcher) {
 }
 
 /// Waits until at least one in-flight entry completes, and removes the completed ones.
-/// `FuturesOrdered` would wake this task again after each full poll, and Tokio wakes another thread
-/// for a task that is woken while it runs.
+/// `FuturesOrdered` is avoided because it wakes its own task after polling all its futures, which
+/// makes Tokio wake another thread.
 async fn wait_for_completion<F: Future<Output = ()>>(inflight: &mut Vec<Pin<Box<F>>>) {
     let count = inflight.len();
     poll_fn(|context| {
@@ -346,8 +348,8 @@ impl Batcher {
     /// Waits for the first command of the next entry. Returns `None` once all senders have been
     /// dropped.
     async fn next(&mut self) -> Option<Proposal> {
-        // Let a large command overtake a small leftover. Otherwise large commands would starve for
-        // as long as every entry leaves a small command behind.
+        // Let a large command overtake a small command in `overflow`. Otherwise large commands
+        // would starve for as long as every entry leaves a small command behind.
         let is_small = |proposal: &Proposal| proposal.command.cost() < LARGE_BYTES;
         let may_overtake = self.large_first && self.overflow.as_ref().is_some_and(is_small);
         let large = if may_overtake { self.large.try_next() } else { None };

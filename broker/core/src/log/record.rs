@@ -8,7 +8,8 @@ use raftmq_proto::raftmq as wire;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The size from which a record shares its body with its encoding instead of keeping two copies.
+/// The encoded size at and above which `Record::new` makes the message body a slice of the encoding
+/// instead of keeping two copies.
 const LARGE_BYTES: usize = 64 << 10;
 /// The number of keys and properties in a typical message.
 const TYPICAL_ENTRY_COUNT: usize = 16;
@@ -54,8 +55,9 @@ impl Record {
         (self.keys.len() + self.properties.len()).saturating_sub(TYPICAL_ENTRY_COUNT) * ENTRY_BYTES
     }
 
-    /// Iterates over `items`. Records with nonzero `decoded_bytes` keep only their encoding
-    /// until they are yielded.
+    /// Iterates over `items`, each of which contains the record that `record` returns. To save
+    /// memory, a record with more keys and properties than is typical drops its decoded message
+    /// now, and decodes it again when it is yielded.
     pub fn decode_lazily<T>(
         mut items: Vec<T>,
         record: fn(&mut T) -> &mut Self,

@@ -1,8 +1,8 @@
 //! Per-topic and per-group counters. The first scrape after a topic or group is deleted removes its
 //! series.
 //!
-//! Every send and receive updates these counters, so updates never wait for a scrape and are keyed
-//! by ID. The scrape resolves the IDs to names.
+//! Every send and receive updates these counters, so they are keyed by ID, and a scrape holds their
+//! lock only briefly. The scrape resolves the IDs to names.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

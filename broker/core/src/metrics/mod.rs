@@ -2,8 +2,8 @@
 //! `raftmq_`.
 //!
 //! Counters and histograms are recorded where the events occur. `Counters` holds the per-topic
-//! and per-group series, and the global `metrics` recorder holds all other series. The `gauges`
-//! module computes gauges at scrape time, and `MetricsPage` renders the output.
+//! and per-group series, and the global `metrics` recorder holds all other series. `crate::gauges`
+//! computes gauges at scrape time, and `MetricsPage` renders the output.
 
 mod counters;
 mod page;
@@ -12,6 +12,6 @@ pub mod throughput;
 pub(crate) use self::counters::{Counters, SeriesKey};
 pub(crate) use self::page::MetricsPage;
 
-/// The maximum number of per-topic, per-group or per-client series in one metric. More would make
-/// Prometheus scrapes too slow.
+/// The maximum number of per-topic or per-group series in one metric. More would make Prometheus
+/// scrapes too slow.
 pub(crate) const SERIES_MAX: usize = 2000;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 /// The output of one scrape. It is rebuilt each time, so the series of a deleted topic, group or
-/// client disappear, whereas the global recorder would keep them forever.
+/// client disappear, whereas the recorder of the `metrics` crate would keep them forever.
 #[derive(Debug)]
 pub(crate) struct MetricsPage {
     /// The formatted labels common to all series.
@@ -24,8 +24,8 @@ impl MetricsPage {
         self.add_sample((name, "gauge"), "", labels, value);
     }
 
-    /// Reports whether a limit caused topics, groups or messages to be omitted from `metric` or
-    /// aggregated.
+    /// Adds a gauge that tells whether `metric` is incomplete, because a cap on the number of its
+    /// series or of the messages scanned for it was reached.
     pub(crate) fn set_truncated(&mut self, metric: &str, is_truncated: bool) {
         self.add_gauge("raftmq_metrics_cut", &[("metric", metric)], is_truncated.into());
     }

@@ -9,7 +9,7 @@ use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use serde::{Deserialize, Serialize};
 
-/// The windows over which rates are averaged.
+/// The periods over which rates are averaged.
 const PERIODS: [Duration; 3] =
     [Duration::from_secs(10), Duration::from_secs(60), Duration::from_secs(600)];
 /// The number of samples that covers ten minutes at one sample every 10 s.
@@ -57,7 +57,7 @@ impl MinuteWindow {
 /// Message counters and their periodic samples.
 #[derive(Debug, Default)]
 pub struct Throughput {
-    /// The windows with deliveries in the last two minutes.
+    /// The recent deliveries of each consumer group from each topic.
     consumed: Mutex<BTreeMap<GroupTopic, MinuteWindow>>,
     stored: AtomicU64,
     delivered: AtomicU64,
@@ -142,7 +142,8 @@ impl Throughput {
         }
     }
 
-    /// Takes a sample and evicts idle windows. Must be called every 10 s.
+    /// Takes a sample, and evicts the entries of `consumed` whose current minute started at least
+    /// two minutes ago. Must be called every 10 s.
     pub fn sample(&self) {
         let mut samples = self.samples.lock();
         let sample = self.snapshot();

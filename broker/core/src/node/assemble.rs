@@ -19,7 +19,7 @@ use crate::log::proposer::Proposer;
 use crate::peers::PeerPool;
 
 /// Builds a node without binding any port. The node participates in Raft once the caller serves the
-/// peer port.
+/// peer port, to which the other nodes connect.
 ///
 /// # Errors
 /// Returns a [`StartError`] if the data directory cannot be opened or Raft fails to start.
@@ -80,8 +80,8 @@ fn waker(
             pulls.wake(stored);
         }
         if !lite_topics.is_empty() {
-            // Use a separate task, because this may block on a receive that is scanning for
-            // messages.
+            // Use a separate task, so that applying the log does not wait: `wake_lite` needs a lock
+            // that a receive holds while it scans for messages.
             let (state, dispatchers, lite_topics) =
                 (state.clone(), dispatchers.clone(), lite_topics.to_vec());
             runtime.spawn(async move { dispatchers.wake_lite(&state, &lite_topics) });

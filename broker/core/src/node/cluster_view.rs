@@ -47,9 +47,9 @@ pub(crate) struct TopicMoveGuard<'a> {
 }
 
 impl ClusterView {
-    /// Records a metadata sync (of topics, consumer groups and users with the other broker groups),
-    /// which allows the leader of `term` to register routes and accept sends to shared topics for
-    /// `valid_for`.
+    /// Records that the leader of `term` has synced topics, consumer groups and users with the
+    /// other broker groups. For `valid_for`, it may then register routes and accept sends to topics
+    /// that all groups share.
     pub(crate) fn record_synced(&self, term: u64, valid_for: Duration) {
         self.synced.send_replace(Some((term, Instant::now() + valid_for)));
     }
@@ -173,8 +173,7 @@ impl Node {
     }
 
     /// Returns the other broker groups that match `request`, according to the first name server
-    /// with a usable response. The list is empty if no name server responds; the registrar reports
-    /// that condition.
+    /// with a usable response. The list is empty if no name server responds.
     ///
     /// # Errors
     /// Fails if other groups exist but [`Self::trusts_broker_groups`] is `false`.
@@ -188,15 +187,16 @@ impl Node {
     /// Returns the broker groups that receive this group's metadata changes.
     ///
     /// The list is empty unless the name server lists this group with one of its members as the
-    /// leader. Otherwise a test broker that reuses a group name could delete topics across the
-    /// whole cluster.
+    /// leader. Without this check, a test broker that reuses the name of a production group could
+    /// delete topics across the whole cluster.
     ///
     /// # Errors
     /// See [`Self::other_broker_groups`].
     pub(crate) async fn metadata_sync_targets(&self) -> Result<Vec<wire::BrokerGroup>, String> {
         let (own, others) = self.broker_groups(Default::default()).await?;
         let is_own = |own: wire::BrokerGroup| {
-            // The broker group ID is not enough, because a copy of the group has the same ID.
+            // The broker group ID is not enough, because a group that was started from copied data
+            // directories has the same ID.
             let mut members = self.raft.members().into_iter();
             own.group_id == self.raft.broker_group_id()
                 && members.any(|member| member.peer_address == own.leader_peer_address)
@@ -214,9 +214,10 @@ impl Node {
             let broker_groups = listed.groups.into_iter();
             let (mut own, others): (Vec<_>, Vec<_>) =
                 broker_groups.partition(|group| group.name == self.config.broker_group);
-            // Try the next name server if this response may be incomplete: a freshly started name
-            // server lists at most this group, and another name server may know the owner of an
-            // ordered topic. An empty response to a query for newer metadata (`unlike`) is normal.
+            // Try the next name server if this one lists no other group and may lack some. It has
+            // probably just started if it does not list this group either. A query for the owner of
+            // a topic (`ordered_topic`) omits all other groups, so it gives no such hint. An empty
+            // response to a query for groups with different metadata (`unlike`) is normal.
             let is_complete = !own.is_empty() && request.ordered_topic.is_empty();
             if others.is_empty() && !is_complete && request.unlike.is_none() {
                 continue;
@@ -230,9 +231,10 @@ impl Node {
         Ok((None, Vec::new()))
     }
 
-    /// Waits until a name server lists this group as the owner of an ordered topic. RocketMQ's
-    /// tools create a topic in one broker group after another, and the next group checks the name
-    /// server for an existing owner.
+    /// Waits, for at most `TOPIC_LISTING_TIMEOUT`, until a name server lists this group as the
+    /// owner of an ordered (FIFO or compacted) topic. Only one group may have such a topic, but
+    /// RocketMQ's tools create it in one group after another, so the next group must be able to
+    /// find the owner.
     pub(crate) async fn wait_for_topic_listed(&self, ordered_topic: &str) {
         let request = wire::ListClusterRequest {
             ordered_topic: ordered_topic.to_owned(),
@@ -437,7 +439,8 @@ mod tests {
             leader_peer_address,
             ..Default::default()
         };
-        // The first name server request looks up the owner of the topic.
+        // The first response says that no other group owns the topic. The second lets the node find
+        // the target group, which no longer has the topic.
         let name_servers = vec![serve(vec![vec![], vec![other]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };

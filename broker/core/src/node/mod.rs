@@ -53,10 +53,12 @@ use raftmq_state::acl::AccessControl;
 use raftmq_state::{IndexEntry, SharedState, State};
 
 /// The maximum number of placeholder retry topics, which a route lists although they do not exist.
-/// They make consumer groups without retries visible to RocketMQ's tools. Name servers store a
-/// limited number of topics in total, and every broker group lists every consumer group.
+/// They make consumer groups without retries visible to RocketMQ's tools. The limit is needed
+/// because name servers store a limited number of topics in total, and every broker group (Raft
+/// group) lists every consumer group.
 const RETRY_PLACEHOLDERS_MAX: usize = 1000;
-/// The time that a new leader waits for the client lists of reachable nodes.
+/// The time that a new leader waits for the client lists of reachable nodes. Each node sends the
+/// leader a list of the clients that are connected to it.
 pub(crate) const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a new leader waits for the client lists of all nodes, including unreachable ones.
 /// Every live node has contacted the leader by then.
@@ -82,8 +84,8 @@ pub struct Node {
     pub(crate) pull_commits: Arc<PullCommitBuffer>,
     /// The last time that this node, as a follower, took too long to read messages for a pull.
     pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
-    /// The content hashes of message copies that are being stored, by topic ID and message ID. See
-    /// `produce::copies`.
+    /// The content hashes, by topic ID and message ID, of the messages from another cluster that
+    /// are being stored for a migration or mirror. They reveal concurrent copies that share an ID.
     pub(crate) pending_copies: Arc<Mutex<HashMap<(TopicId, String), u64>>>,
     pub(crate) rate_limiter: Arc<RateLimiter>,
     pub(crate) throughput: Arc<Throughput>,
@@ -96,7 +98,8 @@ pub struct Node {
     pub(crate) cluster_view: Arc<ClusterView>,
     /// Signals each change to a topic or consumer group.
     pub metadata: watch::Receiver<()>,
-    /// The due time of the next timer as Unix time in milliseconds, or `u64::MAX` if there is none.
+    /// The due time of the next timer (such as a delayed message or a transaction check) as Unix
+    /// time in milliseconds, or `u64::MAX` if there is none.
     pub(crate) next_due: watch::Receiver<u64>,
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
@@ -156,8 +159,8 @@ impl Node {
     }
 
     fn route_with_topics(&self) -> GroupRoute {
-        // Read the revision before the topics. A concurrent change then produces a higher revision,
-        // which causes all topics to be sent again.
+        // Read the revision (the version of the topic list) before the topics. A concurrent change
+        // then produces a higher revision, which causes all topics to be registered again.
         let route = self.route_without_topics();
         // A topic that has moved is listed in the route of its new broker group.
         let mut topics = self
@@ -189,9 +192,9 @@ impl Node {
         let leader = members.iter().find(|member| member.node_id == leader_id);
         let leader_peer_address =
             leader.map_or_else(String::new, |member| member.peer_address.clone());
-        // A route with fewer than two reachable nodes lists all nodes, even a dead one. A draining
-        // node (one that is about to stop) is therefore hidden only if at least two other nodes
-        // remain.
+        // Name servers hide `is_silent` nodes from clients, but if fewer than two nodes would
+        // remain, they list all nodes, even a dead one. A draining node (one that is about to stop)
+        // is therefore marked only if at least two other nodes remain.
         let staying = members
             .iter()
             .filter(|member| member.voter && !member.unreachable && !member.draining)
@@ -242,7 +245,7 @@ impl Node {
         id.ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
     }
 
-    /// Returns a pair for each topic that a consumer group consumes.
+    /// Returns the group ID and topic ID for each topic that a consumer group consumes.
     ///
     /// # Errors
     /// Returns [`RequestError::GroupNotFound`] if the group does not exist.
@@ -352,8 +355,8 @@ impl Node {
         }
     }
 
-    /// Waits until the other nodes have sent their client lists to this leader, or until the wait
-    /// times out. Fails if this node is not the leader.
+    /// Waits until the other nodes have sent this leader the lists of their connected clients, or
+    /// until the wait times out. Fails if this node is not the leader.
     pub(crate) async fn wait_for_client_lists(&self) -> Result<(), HandleError> {
         let term = self.leading_term().ok_or(ProposeError::NotLeader)?;
         let peer_ids = |with_unreachable: bool| {

@@ -24,8 +24,8 @@ use tonic::{Code, Request, Status};
 use self::request_stream::PeerRequestStream;
 use crate::admission::memory::UNREAD_BYTES_MAX;
 
-/// The header that names the target broker group of a request, because an address may have been
-/// reassigned to a node of another group.
+/// The header that names the broker group (Raft group) for which a request is meant. The receiver
+/// checks it, because an address may have been reassigned to a node of another group.
 const BROKER_GROUP_ID_HEADER: &str = "raftmq-group";
 /// The number of connections per node, so that requests do not all share one TCP stream.
 const CHANNELS_PER_PEER: usize = 2;
@@ -136,9 +136,9 @@ impl PeerPool {
                 .tcp_nodelay(true)
                 .http2_keep_alive_interval(Duration::from_secs(2))
                 .keep_alive_timeout(Duration::from_secs(2))
-                // Requests share the connection's flow control window. Responses that this node has
-                // no memory for fill at most half of it, because their number is limited and the
-                // leader buffers the rest of each.
+                // All requests share the connection's flow control window. A node stops reading the
+                // response to a forwarded request while it has no memory for it. It leaves at most
+                // `UNREAD_BYTES_MAX` unread, so half of the window remains for other requests.
                 .initial_stream_window_size(256 << 10)
                 .initial_connection_window_size(2 * UNREAD_BYTES_MAX as u32);
             let connect = || net::connect_checked(&endpoint);
@@ -174,8 +174,8 @@ impl Interceptor for BrokerGroupTag {
 #[derive(Clone)]
 pub(crate) struct BrokerGroupCheck {
     pub(crate) raft: RaftHandle,
-    /// Whether the caller's connection is protected from eviction when the port is at its
-    /// connection limit.
+    /// Whether an accepted request protects its connection. A listener at its connection limit
+    /// closes connections to admit new ones, but not a protected one with a request in flight.
     pub(crate) protects_connections: bool,
 }
 

@@ -1,8 +1,9 @@
-//! Multiplexes small forwarded requests over one bidirectional gRPC stream to the leader.
+//! Multiplexes the small client requests that a follower forwards to the leader over one
+//! bidirectional gRPC stream.
 //!
-//! A separate gRPC call costs more than the small send that it forwards. On the shared stream,
-//! requests that are ready together leave in one frame, and so do their responses. Nothing is
-//! delayed to fill a frame.
+//! For a small request, the overhead of a separate gRPC call exceeds the cost of the request
+//! itself. On the shared stream, requests that are ready together leave in one HTTP/2 frame, and so
+//! do their responses. Nothing is delayed to fill a frame.
 //!
 //! `service::forward` implements the leader's side.
 
@@ -23,7 +24,7 @@ use crate::peers::Peer;
 /// The maximum size of a request on the stream. A larger one would cause head-of-line blocking.
 pub const STREAMED_BYTES_MAX: usize = 16 << 10;
 /// The capacity of the outgoing request queue, and of the leader's response queue. When a queue is
-/// full, further items wait in their callers, which account for their memory.
+/// full, the tasks that add to it wait.
 pub(crate) const STREAM_QUEUE_CAPACITY: usize = 256;
 
 /// The response channels of pending requests by request number, or the error that closed the
@@ -86,8 +87,9 @@ impl PeerRequestStream {
     }
 }
 
-/// Returns whether the caller is still waiting for request `number`. A cancelled request is
-/// removed, because its client may have retried through another node.
+/// Returns whether the caller is still waiting for request `number`, and removes the request from
+/// `pending` if not. A cancelled request must not be sent, because its client may have retried it
+/// through another node.
 fn is_awaited(pending: &PendingRequests, number: u64) -> bool {
     let Ok(pending) = &mut *pending.lock() else { return false };
     let is_awaited = pending.get(&number).is_some_and(|reply| !reply.is_closed());
@@ -103,8 +105,8 @@ async fn run(
     mut queue: mpsc::Receiver<wire::ForwardedRequest>,
     pending: &Arc<PendingRequests>,
 ) -> Result<Infallible, Status> {
-    // Close the request stream together with the response stream. Otherwise the connection would
-    // keep accepting requests that never get a response.
+    // Returning drops `_open`, which ends the request stream. Otherwise the connection would keep
+    // accepting requests that never get a response.
     let (_open, closed) = oneshot::channel::<()>();
     let requests = futures::stream::poll_fn(move |context| queue.poll_recv(context));
     let shared = pending.clone();

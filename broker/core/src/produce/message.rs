@@ -1,6 +1,4 @@
-//! Protocol-independent helpers that derive a message's type and properties from its fields.
-//!
-//! Message validation is in `send`.
+//! Derives a message's type and properties from its fields.
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;

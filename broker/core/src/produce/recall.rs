@@ -9,8 +9,9 @@ use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, R
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
 
-/// A request to cancel the delayed message that a recall handle identifies. It is idempotent, and
-/// is rejected if the message was already delivered or never existed.
+/// A request to cancel the delayed message that a recall handle identifies. It is rejected if the
+/// message was already delivered or never existed. Repeating a successful recall succeeds too, at
+/// least until the message would have been due.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Recall {
     /// The topic that the message was sent to.

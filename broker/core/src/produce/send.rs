@@ -44,11 +44,12 @@ static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
 pub struct SendMessages {
     /// The topic that receives all messages of the request.
     pub topic: String,
-    /// The messages, at least one. A message that a remoting client sends to its group's retry
-    /// topic names its original topic.
+    /// The messages, at least one. Each message's own `topic` field equals `topic`, except that a
+    /// message that a remoting client sends to its group's retry topic names its original topic.
     pub messages: Vec<Record>,
     /// The queue that a remoting client chose, or `None` for a gRPC client. An id that the topic
-    /// does not have is mapped to an existing queue. Remoting clients are unaware of topic types.
+    /// does not have is mapped to an existing queue. If this is set, the message type is checked
+    /// only for lite and compacted topics, because remoting clients are unaware of topic types.
     pub queue_id: Option<QueueId>,
     /// The queue id of each message if several remoting requests were merged. Empty otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -170,8 +171,8 @@ impl SendMessages {
         }
     }
 
-    /// Stores the messages that were wrongly deduplicated under new ids, and returns these ids by
-    /// index in the request.
+    /// Assigns new ids to the messages that were wrongly deduplicated, and stores them. Returns the
+    /// new ids by index in the request.
     ///
     /// A remoting client keeps the message id in an object that the application may refill and send
     /// again. A message whose content differs from the first message with its id is therefore a new
@@ -183,9 +184,9 @@ impl SendMessages {
         sent: &mut [Sent],
     ) -> Result<BTreeMap<usize, String>, HandleError> {
         let mut new_ids = BTreeMap::<usize, String>::new();
-        // Derive the new id from the content hash, so that a retry is deduplicated. If the message
-        // with that id is gone too, retries cannot be recognized, so the second pass uses the
-        // current time.
+        // Derive the new id from the content hash, so that a retry is deduplicated. If that id is
+        // also a duplicate of a message that differs or no longer exists, a retry cannot be
+        // recognized, so the second pass uses the current time.
         for is_second_pass in [false, true] {
             let mut changed = BTreeMap::new();
             for (index, (message, sent)) in self.messages.iter().zip(&*sent).enumerate() {
@@ -228,7 +229,8 @@ async fn differs_from_stored(
 ) -> bool {
     let store = node.raft.store();
     let timer = match sent.timer {
-        // This is a half message, which has a timer unless it was rolled back.
+        // A timer tracks each stored message that is not in a queue yet. This is a half message,
+        // which has one unless it was rolled back.
         None if sent.offset == state::NO_OFFSET => {
             let half = key_index::half_message(store, topic_id, id.as_bytes());
             half.and_then(|half| half.timer)
@@ -241,8 +243,8 @@ async fn differs_from_stored(
         None => node.index_entry(topic_id, sent.queue_id, sent.offset).await,
     };
     let Some(entry) = entry else {
-        // Without a timer, the message was rolled back, compacted away or deleted. With a timer, it
-        // has just been moved to its queue.
+        // If no timer was found above, the message was rolled back, compacted away or deleted.
+        // Otherwise the timer has just been removed because the message moved to its queue.
         return timer.is_none();
     };
     let first = node.read_one(&entry).await;
@@ -257,8 +259,8 @@ async fn store(
     let command = Command::Send(command::Send { topic_id, messages });
     match node.proposer.propose(&command).await? {
         CommandReply::Sent(sent) => Ok(sent),
-        // The lite topic expired or the topic moved. A retry recreates the lite topic or finds the
-        // topic's new broker group.
+        // The lite topic (a named queue that is created on first use) expired, or the topic moved
+        // to another broker group. A retry recreates the lite topic or finds the new broker group.
         CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved) => {
             Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
         }
@@ -284,13 +286,14 @@ async fn choose_queues(
         let order = key.or(record.message_group.as_ref()).or(record.lite_topic.as_ref());
         let message_group_hash = command::message_group_hash(order.map(String::as_str));
         let lite_id = record.lite_topic.as_ref().and_then(|name| lite_ids.get(name));
-        // A migrated copy must stay in its queue, because consumer offsets are copied per queue.
+        // A message that `raftmq migrate` or `raftmq mirror` copied from another cluster must stay
+        // in its queue, because consumer offsets are copied per queue.
         let is_copy = !topic.compacted && copies::is_copy(record);
         NewMessage {
             queue_id: match (lite_id, send.queue_ids.get(index).copied().or(send.queue_id)) {
                 (Some(queue_id), _) => *queue_id,
-                // Honor the client's queue unless the message is ordered. An ordered message goes
-                // to the queue of its message group, as for gRPC producers.
+                // Honor the client's queue, except that in a FIFO-only or compacted topic a message
+                // goes to the queue of its message group or key, as for gRPC producers.
                 (None, Some(queue_id)) if !is_ordered || message_group_hash == 0 || is_copy => {
                     RemotingQueue::from_queue_id(queue_id).queue_id_within(topic.queue_count)
                 }
@@ -658,7 +661,8 @@ mod tests {
         };
         assert_eq!(put("v"), None);
         assert_eq!(put("\u{7}"), Some(InvalidMessage::Property));
-        // Each space stands for a separator byte.
+        // The message id also counts, as the property `UNIQ_KEY`. Each space in this string stands
+        // for a separator byte.
         let max_length = PROPERTY_BYTES_MAX - "UNIQ_KEY 01 k  ".len();
         assert_eq!(put(&"v".repeat(max_length)), None);
         let large = Some(InvalidMessage::LargeProperties(PROPERTY_BYTES_MAX + 1));

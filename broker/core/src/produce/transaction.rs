@@ -22,8 +22,8 @@ use raftmq_state::{CommandReply, TransactionCheck};
 /// The property that holds the producer group of a remoting client's half message. Any producer in
 /// that group can resolve a transaction check.
 const PRODUCER_GROUP: &str = "PGROUP";
-/// The maximum number of concurrent transaction checks. An unresponsive node stalls each check for
-/// a while.
+/// The maximum number of concurrent transaction checks. A check may ask the other nodes for a
+/// producer, and then waits for a timeout if one of them is unresponsive.
 const CONCURRENT_CHECKS_MAX: usize = 32;
 
 /// A request to commit or roll back a transaction. It is rejected if the transaction is unknown or

@@ -31,10 +31,11 @@ const SETUP_COST_BYTES: u64 = 8 << 10;
 /// The LZ4 frame header that Java clients write, which declares blocks of up to 4 MiB. The decoder
 /// first zeroes a whole block buffer, which dominates the decoding time.
 const LZ4_JAVA_HEADER: &[u8] = b"\x04\x22\x4d\x18\x60\x70\x73";
-/// An equivalent LZ4 frame header that declares blocks of up to 64 KiB.
+/// The same header, but declaring blocks of up to 64 KiB. Inline validation substitutes it, so that
+/// the decoder zeroes a smaller buffer.
 const LZ4_SMALL_BLOCK_HEADER: &[u8] = b"\x04\x22\x4d\x18\x60\x40\x82";
 
-/// Limits the validation of large bodies to one at a time, which leaves CPU time for other
+/// Lets only one body at a time be validated on a blocking thread, which leaves CPU time for other
 /// requests.
 static VALIDATION_PERMIT: Semaphore = Semaphore::const_new(1);
 
@@ -122,7 +123,7 @@ pub(crate) fn decompressed_body(message: &Message) -> io::Result<Bytes> {
 /// large bodies are recompressed with zlib.
 ///
 /// # Errors
-/// See `decompressed_body`.
+/// Fails if the body is invalid for its encoding or expands beyond the size limit.
 pub fn transcode_gzip(message: &Message) -> io::Result<(Encoding, Bytes)> {
     let plain = decompressed_body(message)?;
     if plain.len() <= UNCOMPRESSED_DELIVERY_MAX {

@@ -1,8 +1,8 @@
 //! Receipt handles and recall handles: opaque strings that clients echo back to the broker.
 //!
-//! A handle consists of hexadecimal numbers joined by `-`, followed by a checksum that
-//! distinguishes a corrupt handle from an expired one. In a receipt, `group_id` is the consumer
-//! group, and `nonce` identifies the delivery:
+//! A handle consists of hexadecimal numbers joined by `-`. The last is a checksum, so that a
+//! corrupt handle is rejected as invalid instead of being mistaken for an expired one. In a
+//! receipt, `group_id` is the consumer group, and `nonce` identifies the delivery:
 //!
 //! ```text
 //! receipt: <group_id>-<topic_id>-<queue_id>-<offset>-<nonce>-<broker_group_id>-<checksum>

@@ -62,20 +62,22 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
         0
     }
 
-    /// Returns whether the request may be multiplexed on the shared stream to the leader. This
-    /// suits high-volume requests whose response is small when the request is small.
+    /// Returns whether a follower may forward the request on one stream that many requests share,
+    /// instead of in an RPC of its own. This suits high-volume requests whose response is small
+    /// when the request is small.
     fn is_multiplexed(&self) -> bool {
         false
     }
 
-    /// Returns the empty response if the request is a long poll, and `None` otherwise. Long polls
-    /// have a separate concurrency limit.
+    /// Returns `None` unless the request is a long poll. For a long poll, returns the empty
+    /// response with which it ends if the node stops. Long polls have a separate concurrency limit.
     fn empty_response(&self) -> Option<Self::Response> {
         None
     }
 
-    /// Returns the receipt handles of the deliveries to confirm once the response has been sent.
-    /// The broker renews only confirmed deliveries while their client is alive.
+    /// Returns the receipt handles of the messages in the response. Once the response has been
+    /// sent, the broker uses them to keep extending the messages' invisible time while the client
+    /// is alive. If it is never sent, the invisible time expires and the messages are redelivered.
     fn receipt_handles(&self, _response: &Self::Response) -> Vec<String> {
         Vec::new()
     }
@@ -138,7 +140,7 @@ impl fmt::Display for RequestName {
     }
 }
 
-/// The identity and request name that authorization is based on. See `service::access`.
+/// The identity and request name that authorization is based on.
 #[derive(Clone, Debug)]
 pub struct AuthContext {
     /// The user that signed the request. `None` if access control is disabled or the request is
@@ -166,7 +168,8 @@ impl Default for AuthContext {
 pub struct RequestContext {
     /// The ID that the client chose.
     pub client_id: String,
-    /// A recognized language name or `unknown`, because the value is used as a metric label.
+    /// The client's programming language, or empty if there is none. The value is a metric label,
+    /// so an unrecognized name is replaced with `unknown`.
     pub language: String,
     /// The default namespace for the topic and group names of a gRPC client.
     pub namespace: String,
@@ -174,7 +177,7 @@ pub struct RequestContext {
     pub address: String,
     /// The time after which the client no longer waits for a response.
     pub deadline: Instant,
-    /// The permit that accounts for the memory of the response.
+    /// The permit that charges the response against the node's memory budget.
     pub response_permit: Arc<ResponsePermit>,
     /// The identity against which the request is authorized.
     pub access: AuthContext,

@@ -26,8 +26,8 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the request is unsigned, the signature is invalid or the user is disabled. A node
-    /// that is not a member of its broker group may lack users, so it reports an unknown user or a
-    /// wrong key as [`RequestError::Unavailable`].
+    /// that has not joined its broker group may not have replicated all users yet, so it reports an
+    /// unknown user or a wrong key as [`RequestError::Unavailable`].
     pub fn authenticate<'a>(
         &self,
         request: RequestName,
@@ -79,8 +79,8 @@ impl Node {
         }
     }
 
-    /// Checks that the user is authorized to perform the request on the given resources. A denial
-    /// is written to the audit log.
+    /// Checks that the user is authorized to perform the request on the given resources. Denials
+    /// are written to the audit log, subject to a rate limit.
     ///
     /// # Errors
     /// Fails if the user lacks the permission, is disabled, or is no longer validly authenticated.
@@ -160,8 +160,9 @@ impl Node {
     }
 }
 
-/// Maps a topic to the ACL resource and actions to check. Retry and dead-letter topics belong to
-/// their consumer group: its members read them, and remoting members also publish to them.
+/// Maps a topic to the ACL resource and actions to check. Retry and dead-letter topics are checked
+/// as their consumer group. Remoting consumers publish failed messages to them, so publishing needs
+/// only the `Sub` permission on the group.
 fn topic_resource<'a>(
     name: &'a str,
     actions: &'static [Action],

@@ -1,9 +1,9 @@
 //! Automatic creation of topics and consumer groups on first use, if the configuration enables it.
 //!
-//! The leader performs the creation. When two creations race, the later one succeeds because the
-//! resource exists. Topics that the broker manages (the trace topic, the cluster's reply topic, and
-//! the retry and dead-letter topics of existing groups) and the consumer group of RocketMQ's admin
-//! tools are created regardless of the configuration. Other reserved names are rejected.
+//! The leader performs the creation. When two requests race to create a resource, both succeed.
+//! Topics that the broker manages (the trace topic, the cluster's reply topic, and the retry and
+//! dead-letter topics of existing groups) and the consumer group of RocketMQ's admin tools are
+//! created regardless of the configuration. Other reserved names are rejected.
 //!
 //! Name servers synthesize the routes of topics that do not exist yet (see `raftmq-namesrv`).
 
@@ -29,7 +29,9 @@ const AUTO_CREATE_MAX: usize = 100_000;
 /// The maximum wait for this node to apply a creation that the leader has made.
 const APPLIED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request whose only effect is the automatic creation of its topic and consumer group.
+/// A request whose only effect is the automatic creation of its topic and consumer group. Its
+/// handler is empty, because `AUTO_CREATE` makes the leader create them before it calls the
+/// handler.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct AutoCreate {
     topic: Option<String>,
@@ -64,7 +66,8 @@ impl Service {
         self.node.authorize(&context.access, resources)?;
         super::validate_names(resources)?;
         let Some(missing) = self.find_missing(resources) else { return Ok(()) };
-        // Always go through the leader, which also has resources that were created a moment ago.
+        // Ask the leader even if automatic creation is disabled, because the resources may already
+        // exist without this node having applied their creation.
         self.call(context, &missing).await?;
         // Wait for the local apply, so that later responses from this node include the resources.
         let applied = self.node.wait_for_applied(|state| {

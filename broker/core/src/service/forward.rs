@@ -1,5 +1,5 @@
-//! Forwarding over the peer port: client requests to the leader, and notifications to the node that
-//! a client is connected to.
+//! Forwarding between nodes: client requests go to the leader, and notifications go to the node
+//! that their client is connected to.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -237,7 +237,8 @@ impl Relay for ForwardService {
     }
 }
 
-/// Charges a forwarded request to the memory budget. All peers together count as one connection.
+/// Charges a forwarded request to the memory budget. The budget is accounted per connection, and
+/// all forwarded requests count as coming from the same one.
 fn reserve_memory(node: &Node, request: &wire::ForwardedRequest) -> Result<RequestPermit, Status> {
     let permit = node.memory.request_permit(None);
     let text = "request memory limit reached for this node; retry with backoff";
@@ -275,7 +276,8 @@ async fn serve_stream(
     }
 }
 
-/// An encoded response, with the receipt handles to confirm once it is sent.
+/// An encoded response, with the receipt handles of the messages that it delivers. Once it is sent,
+/// these deliveries are confirmed, which allows the broker to keep extending their invisible time.
 struct EncodedResponse {
     bytes: Bytes,
     receipt_handles: Vec<String>,
@@ -306,8 +308,8 @@ async fn handle_forwarded(
     request: wire::ForwardedRequest,
 ) -> Result<EncodedResponse, Status> {
     let user = Some(request.user).filter(|user| !user.is_empty());
-    // Check the owner of the client ID again, because the forwarding node may not have the client
-    // registered.
+    // Check that the client ID does not belong to another user. The forwarding node cannot tell if
+    // the client is not registered there.
     let owner_check = node.clients.touch(&request.client_id, user.as_deref());
     let timeout = Duration::from_millis(request.timeout_ms);
     // The context needs no namespace, because topic and group names are already qualified.
@@ -342,8 +344,7 @@ macro_rules! forwarded_requests {
             }
         }
 
-        /// Decodes `bytes` as every message type that peers exchange. See
-        /// `raftmq_broker::fuzzing::relayed`.
+        /// Decodes `bytes` as a notification and as every forwarded request and response type.
         #[cfg(feature = "fuzzing")]
         pub fn fuzz(bytes: &[u8]) {
             let _ = decode::<(Recipient, Notification)>(bytes);
@@ -363,8 +364,7 @@ forwarded_requests! {
     GetConsumed, GetThroughput, GetSendLatency,
 }
 
-/// Handles an encoded request of type `C`. The future is boxed to reduce compile time, as in
-/// [`super::Service::call`].
+/// Handles an encoded request of type `C`. The future is boxed to reduce compile time.
 fn handle_as<'a, C: BrokerRequest>(
     node: &'a Node,
     context: RequestContext,
@@ -431,7 +431,8 @@ mod tests {
         address
     }
 
-    /// Returns a request that uses the shared stream and fails with an error that contains `name`.
+    /// Returns a request that uses the multiplexed stream and fails with an error containing
+    /// `name`.
     fn ack(name: &str) -> Ack {
         Ack { topic: name.to_owned(), group: name.to_owned(), receipt_handles: Vec::new() }
     }
@@ -475,7 +476,8 @@ mod tests {
                 outcomes = futures::future::join_all(requests) => outcomes,
                 outcomes = drop_connections => outcomes,
             };
-            // The service recognizes a failed leader by the presence of an error source.
+            // Callers of `forward_to_leader` recognize a broken connection by the status having an
+            // `Error::source`.
             for status in outcomes.into_iter().map(Result::unwrap_err) {
                 assert!(std::error::Error::source(&status).is_some(), "{status}");
             }
@@ -486,7 +488,7 @@ mod tests {
     /// A byte that is never a valid MessagePack marker.
     const INVALID_MARKER: u8 = 0xc1;
 
-    /// A mock leader that returns large responses.
+    /// A mock leader whose responses have four full chunks and cannot be decoded.
     struct LargeResponseLeader;
 
     #[tonic::async_trait]

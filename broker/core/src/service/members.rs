@@ -1,13 +1,16 @@
 //! Consumer group membership. The leader tracks it, so that every node returns the same members.
 //!
-//! Each node reports the profiles and disconnects of its clients to the leader. After an election,
-//! all nodes send their client lists to the new leader. Membership queries wait for these lists,
-//! because a client that is missing from a response releases all its queues.
+//! Each node reports the profiles (identity, groups and subscriptions) and disconnects of its
+//! clients to the leader. After an election, each follower sends the new leader its client list,
+//! which is one registration per connected remoting client, and then a completion marker.
+//! Membership queries wait for these markers, because a client that is missing from a response
+//! releases all its queues.
 //!
-//! Nodes also report the deliveries that recently reached their clients, because the previous
-//! leader may have crashed before renewing them.
+//! The leader renews (extends) the invisible time of a delivery only if it knows that the delivery
+//! reached its client. Nodes therefore also report such recent deliveries to a new leader, because
+//! the previous leader may have crashed before renewing them.
 //!
-//! The `clients` module stores the clients.
+//! The `clients` module holds the registry of clients and their profiles.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -30,8 +33,8 @@ use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, R
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(200);
 /// The maximum number of concurrent client registrations sent to a new leader.
 const REGISTRATION_CONCURRENCY: usize = 32;
-/// The maximum age of the deliveries reported to a new leader. Older deliveries were renewed by the
-/// previous leader, even if the election was slow.
+/// The maximum age of the deliveries reported to a new leader. It is long enough that the previous
+/// leader has renewed any older delivery, even if the election was slow.
 const RECENT_DELIVERY_WINDOW: Duration = Duration::from_secs(5);
 /// The maximum number of deliveries reported to a new leader in one request.
 const DELIVERY_BATCH_MAX: usize = 1024;
@@ -41,7 +44,7 @@ const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout for reporting a client update to the leader.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for sending the client list to a new leader, which responds only after it has
-/// applied its backlog.
+/// applied the log entries of earlier terms.
 const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client update: the client's request context and its profile, or `None` after a disconnect.
@@ -80,8 +83,9 @@ impl Service {
 
     /// Registers a remoting client from a heartbeat, which lists the groups of one process.
     ///
-    /// `open_stream` runs after the client is registered and before its groups are notified. A new
-    /// member that missed the notification would wait 20 s for its queues.
+    /// `open_stream` opens the client's notification stream. It runs after the client is registered
+    /// and before its groups are notified of the change, because a new member that missed the
+    /// notification would get its queues only at its next periodic rebalance, up to 20 s later.
     ///
     /// # Errors
     /// See [`Self::register_client`].
@@ -179,8 +183,8 @@ fn with_owner(context: &RequestContext, profile: Profile) -> Profile {
 }
 
 /// Runs the membership task, which notifies members of group changes and sends the client list to
-/// each new leader. Returns on `stop`, or shortly afterwards if the leader does not have the list
-/// yet.
+/// each new leader. After `stop`, it returns once another node leads and has the list, or after
+/// `SHUTDOWN_GRACE`.
 pub async fn run(service: Service, stop: CancellationToken) {
     let stopped = async {
         stop.cancelled().await;
@@ -196,8 +200,8 @@ pub async fn run(service: Service, stop: CancellationToken) {
 async fn notify_changes(node: &Node) {
     loop {
         node.clients.wait_for_changes().await;
-        // The leader sends the notifications, unless it crashed before it learned of the change.
-        // Wait briefly in case this node becomes its successor.
+        // Only the leader notifies members, but it may crash before it learns of this change. Keep
+        // the change for a while, in case this node becomes its successor.
         let _ = tokio::time::timeout(REPORT_TIMEOUT, node.wait_for_leadership()).await;
         let groups = node.clients.take_changed();
         if node.leading_term().is_some() && !groups.is_empty() {
@@ -221,8 +225,8 @@ async fn send_client_lists(service: &Service, stop: &CancellationToken) {
         };
         tokio::select! {
             biased;
-            // Check for a leader change first, so that a new leader never receives the completion
-            // marker for a partial list.
+            // Check for a leader change first. Otherwise the rest of the list and its completion
+            // marker could go to a new leader that lacks the first part.
             () = super::wait_for_leader_change(&mut leadership, &leader) => (),
             () = sent, if matches!(leader, Leadership::Remote { .. }) => return,
         }
@@ -482,8 +486,8 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         let profile = test_profile(ClientKind::Classic, &["g"]);
         for context in [client_context(&node, "c", &profile), node_context(&node)] {
-            // With a short timeout the leader would omit these clients, and they would release
-            // their queues.
+            // With a short timeout, registrations would fail while a new leader catches up. It
+            // would omit these clients from their groups, and they would release their queues.
             assert!(context.remaining() > 10 * REPORT_TIMEOUT);
         }
         raft.shutdown().await;

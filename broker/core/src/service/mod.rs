@@ -9,7 +9,7 @@
 //! once `LEADER_FAILURES_MAX` leaders have failed while handling the request, because the request
 //! itself may be crashing them.
 //!
-//! Admin requests follow different rules; see [`admin_api`].
+//! Admin requests have their own entry point, [`admin_api`].
 
 pub(crate) mod access;
 pub mod admin_api;
@@ -68,7 +68,8 @@ pub struct Service {
     pub node: Node,
     request_permits: Arc<Semaphore>,
     long_poll_permits: Arc<Semaphore>,
-    /// The client registrations that this node is forwarding to the leader.
+    /// The clients whose connection or disconnection this node is currently reporting to the
+    /// leader.
     pending_registrations: Arc<PendingRegistrations>,
     /// The consumers whose pulls this follower may briefly serve without asking the leader.
     read_leases: Arc<ReadLeases>,
@@ -183,8 +184,8 @@ impl Service {
                         }
                         Err(status) => {
                             tracing::debug!(%status, "failed to forward the request");
-                            // Only transport errors have a source; a status from the leader has
-                            // none.
+                            // Count only broken connections. Their status wraps a transport error,
+                            // whereas a status that the leader sent has no `Error::source`.
                             if status.source().is_some() && !failed_leaders.contains(&leader) {
                                 failed_leaders.push(leader.clone());
                             }
@@ -340,8 +341,9 @@ mod tests {
         }
     }
 
-    /// Sends a request that any leader would reject while remote leaders crash, and returns the
-    /// error.
+    /// Sends a request for an unknown topic and returns its error. Every remote leader crashes on
+    /// the request. `next` gets the crash count and a new remote leader, and returns the leadership
+    /// that follows.
     async fn call_with_crashing_leaders(
         next: impl Fn(u64, Leadership) -> Leadership,
     ) -> RequestError {

@@ -21,8 +21,9 @@ pub fn peer_routes(node: &Node) -> Routes {
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let admin = AdminServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
     let metadata_sync = DefinitionsServer::new(MetadataSyncService(node.clone()));
-    // The leader of every other broker group may connect to sync topics, consumer groups and users.
-    // These are too many connections to protect from eviction.
+    // At its connection limit, the port evicts unprotected connections to admit new ones. The
+    // leader of every other broker group may connect to sync metadata, so these connections stay
+    // unprotected, or they could fill the port.
     let remote_check = BrokerGroupCheck { protects_connections: false, ..group_check.clone() };
     let metadata_sync = InterceptedService::new(metadata_sync, remote_check);
     Routes::new(net::bind_service_to_node(InterceptedService::new(forward, group_check.clone())))

@@ -1,7 +1,10 @@
 //! Follower reads for pulls: a follower serves a backlog from its local log instead of fetching it
 //! from the leader.
 //!
-//! The leader grants each reader a short lease, after which the follower reports how much was read.
+//! A reader is one client that reads one queue for one consumer group. The follower reports a
+//! reader's first pull to the leader. If the leader approves it, the reader holds a short lease,
+//! during which the follower serves it without asking again. When the lease ends, the follower
+//! reports those further reads for the leader's metrics.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,13 +18,13 @@ use crate::consume::{Pull, Pulled, ReportPull};
 use crate::request::{BrokerRequest, RequestContext, RequestError};
 
 /// The duration of a read lease. Checking with the leader on every pull would cost a catching-up
-/// consumer a third of its time. Offsets carried by pulls under a lease are not committed, because
-/// the next pull carries a later offset.
+/// consumer a third of its time. A commit offset that is piggybacked on a pull under a lease is
+/// ignored, because a later pull carries a newer one.
 const READ_LEASE_TTL: Duration = Duration::from_millis(100);
 /// The timeout for the report at the end of a lease. If the report is lost, the metrics undercount.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The key of a lease: the client's address and [`ReportPull::reader_key`].
+/// The key of a lease: the client's address, and the consumer group, topic ID and queue ID.
 type Reader = (String, (String, TopicId, i64));
 
 /// The readers that hold a lease, with the sizes of the messages that they have read but not yet
@@ -63,7 +66,8 @@ impl Service {
         }
         self.read_leases.lock().entry(reader.clone()).or_default();
         let service = self.clone();
-        // Use a new permit, so that the report does not keep the pull's response charged.
+        // Use a new permit, because sharing the pull's permit would keep its response counted
+        // against the memory budget until the report is done.
         let response_permit =
             self.node.memory.response_permit(&context.client_id, &context.address);
         let deadline = Instant::now() + READ_LEASE_TTL + REPORT_TIMEOUT;

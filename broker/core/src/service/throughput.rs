@@ -21,7 +21,8 @@ pub struct FlowStats {
     pub day_begins: [u64; 2],
 }
 
-/// A request for the `[inbound, outbound]` message statistics.
+/// A request for the statistics of the messages sent by producers and of those delivered to
+/// consumers, in that order.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetThroughput;
 
@@ -68,7 +69,7 @@ impl BrokerRequest for GetSendLatency {
 /// from all topics.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetConsumed {
-    /// The names of the consumer groups. The response has one volume for each, in the same order.
+    /// The names of the consumer groups. The response has one item for each, in the same order.
     pub groups: Vec<String>,
     /// The topic to count, or `None` to sum over all topics.
     pub topic: Option<String>,

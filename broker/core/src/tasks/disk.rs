@@ -1,5 +1,6 @@
-//! Monitors free disk space in the broker group and updates the disk budget (`admission::disk`). A
-//! leader whose disk is filling up transfers leadership to a follower with free space.
+//! Monitors free disk space in the broker group and updates the disk budget, the number of bytes
+//! that sends may still write. A leader whose disk is filling up transfers leadership to a follower
+//! with free space.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use crate::admission::disk::DiskUsage;
 use crate::node::Node;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of a status request. A slower follower is either not needed for the quorum, or the
-/// group has no quorum anyway.
+/// The timeout of a status request. A follower that misses it is ignored: either the quorum does
+/// not need that follower, or the group has no quorum anyway.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Checks the disks periodically until `stop` is cancelled.
@@ -34,7 +35,8 @@ pub(super) fn is_low_on_space(node: &Node) -> bool {
 }
 
 async fn check_disks(node: &Node) {
-    // Read this first, so that concurrent writes are counted twice instead of being missed.
+    // The budget subtracts all later writes from the measured free space. Read this before
+    // measuring, so that a concurrent write is counted twice instead of being missed.
     let finished_bytes = node.disk_budget.written_bytes();
     let local = DiskUsage::from_status(node.raft.status());
     if node.leading_term().is_none() {
@@ -49,7 +51,8 @@ async fn check_disks(node: &Node) {
             node.disk_budget.update(fullest.clone(), finished_bytes);
         }
         match node.raft.transfer_leader(Some(successor)).await {
-            // The next check updates the budget. Until then, sends that still arrive are accepted.
+            // Skip the update, so that sends that still arrive can use the borrowed reserve until
+            // the next check.
             Ok(()) => return,
             Err(error) => tracing::warn!(error, "failed to transfer leadership"),
         }

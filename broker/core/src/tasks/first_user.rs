@@ -13,8 +13,9 @@ use raftmq_state::metadata::{AUTO_CREATED_VERSION, Kind};
 
 /// The pause after each attempt to create the user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The ID of the initial user. It is equal in all broker groups, so that a new group cannot
-/// resurrect the user after its deletion.
+/// The ID of the initial user. Broker groups synchronize their users, and a deletion applies only
+/// to the ID that it names. With a fixed ID, an earlier deletion also applies to the user that a
+/// newly added broker group creates, so that group cannot resurrect the user.
 const USER_ID: u64 = 1;
 /// The remedy that is logged when there is no super user.
 const REMEDY: &str = "on this machine, run: raftmq user create NAME --super";
@@ -66,7 +67,8 @@ async fn create(node: &Node) -> Result<(), ProposeError> {
         ..Default::default()
     };
     let put = Command::PutUser(wire::PutUser { user: Some(user), replaces: 0 });
-    // Changes that another broker group made to this user take precedence.
+    // Use the oldest possible version that still follows the last known deletion. Synchronization
+    // is last-writer-wins, so changes that another broker group made to this user take precedence.
     let deleted_ms = node.state.read().catalog.get(Kind::User, &first.access_key).deleted_ms;
     let version = wire::MetadataVersion {
         created_ms: deleted_ms.saturating_add(1),

@@ -7,7 +7,8 @@
 //! - `retention` deletes old messages.
 //! - `tiering` moves old segments to the object store.
 //! - `timers` fires delayed messages and transaction checks.
-//! - `redelivery` renews, releases and dead-letters in-flight messages.
+//! - `redelivery` renews the invisible duration of in-flight messages, and redelivers or
+//!   dead-letters them when it ends.
 //!
 //! The tasks run on every node, but only the leader makes decisions. They change the replicated
 //! state only by proposing commands.

@@ -1,16 +1,17 @@
 //! Registers the broker group's route with the name servers while this node is the leader.
 //!
 //! Each name server has a dedicated task, so that an unreachable one does not delay the others.
-//! Connections are reused, and the host name is resolved again when one breaks. Changes to the
-//! leader, the members or the topics are sent immediately.
+//! Connections are reused, and the host name is resolved again when one breaks. A change to the
+//! leader, the members or the topics triggers a registration before the next heartbeat is due.
 //!
 //! The topic list is sent only when a name server requests it, so the cost of a heartbeat does not
 //! depend on the number of topics. Any topic change resends the whole list; with many topics,
 //! changes are batched.
 //!
 //! A new broker group adopts the cluster ID and the metadata of the other groups before it
-//! registers, so that clients routed to it find their topics and consumer groups. Any other leader
-//! waits a bounded time to sync its metadata with the other groups (see `metadata_sync`).
+//! registers, so that clients routed to it find their topics and consumer groups. The leader of an
+//! established group also syncs its metadata with the other groups first, but waits only a bounded
+//! time (see `metadata_sync`).
 
 use std::time::Duration;
 
@@ -25,11 +26,11 @@ use crate::node::{Node, cluster_view};
 use crate::peers::request_with_timeout;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// The time after which a name server drops the route without a heartbeat. Tolerates three lost
-/// heartbeats.
+/// The time after which a name server drops the route without a heartbeat. It spans four heartbeat
+/// intervals.
 const TTL: Duration = Duration::from_secs(8);
-/// The minimum pause, per existing topic, before a topic change triggers another registration. The
-/// pause scales because the whole topic list is sent.
+/// The pause, per existing topic and at most `HEARTBEAT_INTERVAL` in total, before a topic change
+/// triggers another registration. The pause scales because the whole topic list is sent.
 const PAUSE_PER_TOPIC: Duration = Duration::from_micros(50);
 
 /// Sends heartbeats to `name_server` until `stop` is cancelled.
@@ -74,14 +75,14 @@ async fn reserve_name(node: &Node, name_server: &str) {
         && node.raft.is_member()
         && let Some(mut client) = node.peers.name_server_client(name_server)
     {
-        // The next heartbeat retries.
+        // The caller retries after `HEARTBEAT_INTERVAL`.
         let _failed = send_route(&mut client, route).await;
     }
 }
 
 /// Registers the route. `was_accepted` stores the result of the previous registration, which is
-/// sent along because a restarted name server has lost the owner of each group name and its cluster
-/// ID.
+/// sent along. A restarted name server has forgotten which group owned each name and which cluster
+/// it served, and uses these results to prefer the previous ones.
 async fn register(
     node: &Node,
     name_server: &str,

@@ -1,25 +1,27 @@
 //! Retention: deletes old messages by age and by size, in whole segments. When a disk is nearly
 //! full, messages that all consumer groups have consumed are deleted early.
 //!
-//! The leader chooses a log index and proposes a trim, and every replica drops the index entries
-//! before it. The leader then marks the segments as expired in the segment manifest (the replicated
-//! list of segments), and every node deletes their files. A segment's age is based on the timestamp
-//! of its last entry. A message's age counts from when it was enqueued: from the due time for a
-//! delayed message, and from the dead-lettering for a dead letter.
+//! The leader chooses a log index and proposes a *trim*, which makes every replica drop the queue
+//! index entries of the messages enqueued before that index. The leader then marks the segments as
+//! expired in the segment manifest (the replicated list of segments), and every node deletes their
+//! files. A segment's age is based on the timestamp of its last entry. A message's age counts from
+//! when it was enqueued: from the due time for a delayed message, and from the dead-lettering for a
+//! dead letter.
 //!
 //! A topic may have a shorter retention time, in which case its index entries are dropped before
 //! their segments. With tiered storage (`tiering`), segments that exceed the disk limits are
-//! uploaded instead of deleted.
+//! uploaded instead of deleted, and become *remote* segments.
 //!
 //! Pending delayed and half messages may wait for years, so they are relocated (copied) to the tail
 //! of the log, as are the messages of compacted topics. Each of these messages has a timer in the
-//! state store, through which retention finds its record (a *timer record*). Any other message that
-//! is still needed keeps its segment for at most one more retention period.
+//! state store, through which retention finds its record (a *timer record*). Other messages are not
+//! relocated: a dead letter, for example, keeps the segment with its original record until the dead
+//! letter itself is trimmed.
 //!
 //! # Invariants
 //!
-//! - In-flight messages are pinned: they are never deleted. Neither are pending delayed and half
-//!   messages.
+//! - In-flight messages, whose invisible time has not ended, are pinned: they are never deleted.
+//!   Neither are pending delayed and half messages, unless their topic is deleted.
 //! - A message is deleted by age only if it was not in flight during the last retention period.
 //! - A reader that has opened a segment can read it to the end.
 
@@ -45,7 +47,7 @@ use raftmq_state::command::{CHANGES_MAX, Command, Relocate, RelocatedRecord};
 use raftmq_state::{CommandReply, QueueCursor, TrimBudget, TrimCandidate};
 
 /// The maximum number of records that one command relocates. Together with the byte limit, it
-/// bounds how long one entry blocks the applier.
+/// bounds how long one entry blocks the applier (the task that applies committed log entries).
 const RELOCATE_MAX: usize = CHANGES_MAX;
 const RELOCATE_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of bytes to relocate per round. They occupy the disk twice until the old
@@ -57,12 +59,13 @@ const CACHE_TTL_FACTOR: u32 = 20;
 /// The interval between rounds while a disk is nearly full.
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time within which a consumer group with live members receives a failed consumer's message
-/// again. After that, the message counts as abandoned.
+/// The time after the end of a message's invisible time within which a consumer group with live
+/// members receives the message again. After that, the message counts as abandoned.
 const REDELIVERY_WINDOW: Duration = Duration::from_secs(30);
 
-/// The share of a command's work limit, `CHANGES_MAX`, that trimming one queue uses. It covers one
-/// search and up to 64 key deletions; each consumer group of the topic adds 1.
+/// The share of a command's work limit, `CHANGES_MAX`, that trimming one queue uses. It covers
+/// finding the new first offset and deleting the index entries before it. Each consumer group of
+/// the topic adds 1.
 const QUEUE_TRIM_COST: usize = 10;
 /// The number of queues that one thread prefetches before a trim.
 const PREFETCH_BATCH_SIZE: usize = 8;
@@ -140,8 +143,8 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
             "retention is deleting old messages"
         );
         trim_queues(node, before_log_index, pinned_since_ms).await;
-        // Without a time limit, records about messages, such as their IDs, expire with the
-        // messages.
+        // Without a time limit, the indexes by message ID and by key are pruned up to the time of
+        // the last trimmed segment.
         let stored_before_ms = if has_time_limit {
             expired_ms
         } else {
@@ -224,9 +227,8 @@ async fn trim_before(
         let candidates = state::trim_candidates_by_index(&node.state.read(), step);
         read_ahead(node, step, &candidates).await;
         match node.proposer.propose(&Command::Trim(trim(step))).await {
-            // Repeat the command, because it removes a limited number of unacknowledged deliveries
-            // and requeued index entries. An entry is requeued if it was enqueued after its record
-            // was written, as for a delayed message.
+            // `Processed` means that the command reached its work limit before it finished, so
+            // repeat it.
             Ok(CommandReply::Processed { .. }) => continue,
             Ok(_) => (),
             Err(error) => {
@@ -234,8 +236,8 @@ async fn trim_before(
                 return;
             }
         }
-        // If the trim stopped short, a message has been pinned since. The next round recomputes the
-        // limit.
+        // If the trim stopped short of `step`, a message was pinned after `before_log_index` was
+        // chosen. The next round chooses a new index.
         if step == before_log_index || node.state.read().trimmed_before < step {
             return;
         }
@@ -255,8 +257,9 @@ async fn read_ahead(node: &Node, before: LogIndex, candidates: &[TrimCandidate])
 /// which the applier is blocked.
 fn next_cut(node: &Node, before: LogIndex) -> LogIndex {
     let state = node.state.read();
-    // Start where the last trim ended. A queue that still sorts before that point is empty: its
-    // messages were removed individually, not by a trim.
+    // Queues are sorted by the log index of their oldest message. Start where the last trim ended:
+    // a queue that sorts before that point has a stale position, because its oldest messages were
+    // removed individually, not by a trim.
     let mut queues =
         state.queues_older_than(before, (state.trimmed_before, TopicId(0), QueueId(0)));
     let mut budget = TrimBudget::default();
@@ -447,7 +450,7 @@ fn stored_by_ms(store: &StateStore, log_index: LogIndex) -> u64 {
 /// Returns the log index before which every message has been consumed by all consumer groups of its
 /// topic. Messages in lite topics, and in topics without a consumer group, count as unconsumed.
 fn consumed_before(node: &Node) -> LogIndex {
-    // Read the applied index before the state, which may already include later messages.
+    // Read the applied index first, so that the scan below sees every message up to that index.
     let before = LogIndex(node.raft.applied().position.map_or(0, |applied| applied.index + 1));
     first_enqueued(node, before, |topic_id, queue_id| unconsumed_offsets(node, topic_id, queue_id))
 }
@@ -562,7 +565,8 @@ fn next_relocation_batch(
         }
         true
     });
-    // When retention needs disk space, the records of deleted topics are dropped.
+    // A deleted topic can be restored, so its records are relocated too, unless retention (the only
+    // caller that sets `with_compacted`) needs disk space.
     let keeps_deleted = !with_compacted || node.disk_budget.shortfall_bytes() == 0;
     let state = node.state.read();
     let skip_if_deleted = |(timer, topic_id, location): (wire::Timer, TopicId, RecordLocation)| {

@@ -2,14 +2,17 @@
 //!
 //! The leader uploads sealed (closed) segments, oldest first, and marks each as remote in the
 //! segment manifest (the replicated list of segments). Every node then deletes its local file and
-//! reads the entries from the object store. A recovered broker group also copies the old group's
-//! objects into its own folder.
+//! reads the entries from the object store.
+//!
+//! Each broker group has its own folder in the object store. Disaster recovery creates a new group,
+//! which inherits the old group's remote segments and copies them into its own folder.
 //!
 //! Before an upload, pending delayed and half messages are normally relocated (copied) to the tail
 //! of the log, so that their delivery does not depend on the object store. Messages of compacted
-//! topics stay in the object store until retention relocates them.
+//! topics are not relocated here; retention does that before it deletes their segment.
 //!
-//! The leader also deletes the objects of expired segments, and orphans left by previous leaders.
+//! The leader also deletes the objects of expired segments, and orphans: objects that the manifest
+//! will never reference, such as the remains of an interrupted upload.
 //!
 //! The `raft-store` crate implements the uploads, reads and deletions.
 
@@ -61,8 +64,8 @@ async fn run_rounds(node: &Node) {
                 );
             }
         }
-        // Scan only after `upload_due_segments`, which redoes the uploads that the previous leader
-        // did not finish.
+        // Scan after the uploads: the remains of a previous leader's interrupted upload are not
+        // recognized as orphans while their segment is still local.
         if last_orphan_scan.is_none_or(|last_scan| last_scan.elapsed() >= ORPHAN_SCAN_INTERVAL) {
             last_orphan_scan = Some(Instant::now());
             if let Err(error) = node.raft.delete_orphans().await {
@@ -72,7 +75,8 @@ async fn run_rounds(node: &Node) {
     }
 }
 
-/// Uploads the segments that are due. No segment before `cursor` needs an upload.
+/// Uploads the segments that are due. `cursor` is a log index before which no segment needs an
+/// upload; it is advanced so that later rounds scan less of the manifest.
 async fn upload_due_segments(node: &Node, cursor: &mut u64) -> Result<(), String> {
     let from = *cursor;
     let Some((first, due)) = node.spawn_blocking(move |node| due_segments(node, from)).await else {
@@ -96,8 +100,8 @@ async fn upload_due_segments(node: &Node, cursor: &mut u64) -> Result<(), String
     Ok(())
 }
 
-/// Sets a node warning that an older broker group's folder is still needed. Clears it when `count`
-/// is 0.
+/// Warns in the node's status that `count` inherited segments still exist only in the old broker
+/// group's folder. Clears the warning if `count` is 0.
 fn report_inherited(node: &Node, count: usize) {
     let text = format!(
         "{count} segments are still being copied from an older group's folder in tier_to; keep \
@@ -107,8 +111,8 @@ fn report_inherited(node: &Node, count: usize) {
 }
 
 /// Returns the first log index at or after `from` that this broker group has not uploaded, and the
-/// segments to upload now. A segment is due if it is old enough, if the disks are over their limit,
-/// or if its objects belong to another group.
+/// segments to upload now. A segment is due if it is inherited or older than `tier_after`, if the
+/// local log exceeds `retention_bytes`, or if a node is short of disk space.
 fn due_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
     let (config, manifest) = (&node.config, node.raft.store().manifest());
     let mut first = node.raft.applied().open_segment.first_index;

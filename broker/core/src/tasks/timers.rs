@@ -20,10 +20,11 @@ use raftmq_state::{CommandReply, FiredTimers};
 
 /// The maximum time between two clock checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The usual number of timers per command. It is small, so that the command can share a log entry.
+/// The maximum number of timers per command when there is no backlog. It is small, so that the
+/// command can be batched with others into one log entry.
 const FIRE_DEFAULT: u32 = 50;
-/// The number of timers per command when the previous command left a backlog. Bounds how long one
-/// entry blocks the applier.
+/// The maximum number of timers per command when the previous command left due timers unfired. It
+/// bounds how long the state machine takes to apply one log entry.
 const FIRE_MAX: u32 = CHANGES_MAX as u32;
 /// The pause after a failed proposal, for example after a loss of leadership.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -67,8 +68,9 @@ async fn sleep_until_due(next_due_ms: u64, now_ms: u64) {
     tokio::time::sleep(pause(next_due_ms, now_ms)).await;
 }
 
-/// Returns the time to sleep before the next check. It is capped because `sleep` can drift from the
-/// log clock: it pauses while the machine is suspended, and ignores wall clock changes.
+/// Returns the time to sleep before the clock is read again. It is capped because `sleep` can drift
+/// from the clock that timestamps log entries: only that clock advances while the machine is
+/// suspended, and follows wall clock changes.
 fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(next_due_ms - now_ms).min(POLL_INTERVAL)
 }

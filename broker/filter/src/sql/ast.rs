@@ -80,7 +80,7 @@ pub(super) enum ValueType {
     Text,
     /// TRUE, FALSE or a predicate.
     Boolean,
-    /// A string that is coerced to the type of the other operand.
+    /// A message property, whose string value is coerced to the type that it is compared with.
     Property,
 }
 

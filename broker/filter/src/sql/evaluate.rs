@@ -21,8 +21,8 @@ enum Value<'a> {
     Text(Cow<'a, str>),
 }
 
-/// An ordering comparison of two strings that are not both numbers. It aborts the evaluation, so
-/// the message does not match.
+/// The error for applying `<`, `<=`, `>` or `>=` to two strings that are not both numbers. It
+/// aborts the evaluation, so the message does not match.
 #[derive(Debug)]
 struct NotComparable;
 
@@ -77,8 +77,8 @@ fn evaluate_value<'a>(
                 (Comparison::GreaterOrEqual, Comparison::LessOrEqual)
             };
             let low = compare(below, &operand, &evaluate_value(low, properties)?)?;
-            // BETWEEN is the AND of both comparisons and NOT BETWEEN is their OR, so either
-            // comparison can decide the result.
+            // BETWEEN is the AND of both comparisons, so a false one decides the result. NOT
+            // BETWEEN is their OR, so a true one decides it.
             if low == Some(*negated) {
                 low
             } else {

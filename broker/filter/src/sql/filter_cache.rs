@@ -1,8 +1,8 @@
-//! A process-wide LRU cache of the syntax trees of long conditions.
+//! A process-wide LRU cache of the syntax trees of long SQL92 filter conditions.
 //!
 //! A tree takes up to 25 times the memory of its source text, and every pull or receive request
-//! contains the text again. Requests and subscriptions therefore keep only the text. An evicted
-//! tree is parsed again when a message has to be filtered.
+//! contains the text again. Requests and subscriptions therefore keep only the text of a long
+//! condition. An evicted tree is parsed again when a message has to be filtered.
 
 use std::sync::{Arc, LazyLock};
 

@@ -42,7 +42,8 @@ const WHITESPACE: [char; 5] = [' ', '\t', '\n', '\r', '\x0c'];
 pub struct Expression {
     /// The source text without surrounding whitespace.
     source: Box<str>,
-    /// The syntax tree, or `None` for a long condition, whose tree is in a process-wide cache.
+    /// The syntax tree, or `None` if the source is longer than `SHORT_BYTES_MAX`. To bound their
+    /// memory, such trees are kept only in a process-wide LRU cache and parsed again on a miss.
     root: Option<Arc<Node>>,
 }
 
@@ -81,8 +82,8 @@ impl Expression {
         &self.source
     }
 
-    /// Returns whether the condition evaluates to true for these properties. An unknown result does
-    /// not match.
+    /// Returns whether the condition evaluates to true for these properties. SQL's third truth
+    /// value, `UNKNOWN`, does not match.
     pub fn matches(&self, properties: &impl Properties) -> bool {
         if let Some(root) = &self.root {
             return is_true(root, properties);

@@ -16,7 +16,8 @@ impl Properties for HashMap<String, String> {
     }
 }
 
-/// The reference syntax tree of a condition or value.
+/// The reference syntax tree of a condition or value. The trailing `bool` of a predicate selects
+/// its negated form, such as NOT IN.
 #[derive(Clone, Debug)]
 enum Tree {
     Property(&'static str),
@@ -47,7 +48,8 @@ enum NaiveValue {
     Text(String),
 }
 
-/// The evaluation was aborted without a result.
+/// An evaluation error: an ordering comparison of two strings that are not both numbers. Neither
+/// the expression nor its negation then matches.
 struct Failed;
 
 type Outcome = Result<NaiveValue, Failed>;
@@ -205,7 +207,8 @@ fn binary(operator: &str, left: NaiveValue, right: NaiveValue) -> Outcome {
     }))
 }
 
-/// Coerces a string to the type of `other`. Other values are returned unchanged.
+/// Coerces a string to the type of `other`, or returns `None` if it is not a valid number of that
+/// type. Other values are returned unchanged.
 fn coerce_to_type_of(value: &NaiveValue, other: &NaiveValue) -> Option<NaiveValue> {
     match (value, other) {
         (NaiveValue::Text(text), NaiveValue::Integer(_)) => {

@@ -9,9 +9,8 @@
 //! 5. signs and NOT
 //! 6. parentheses
 //!
-//! The parser also rejects expressions that can never be true for the types of their operands. The
-//! evaluator therefore needs no rules for them, and a consumer does not wait for messages that can
-//! never match.
+//! The parser also rejects operands of the wrong type, such as in `a > 'x'` or `a = NULL`. The
+//! consumer then gets an error instead of a filter that silently matches nothing.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +48,7 @@ struct Operand {
     node: Box<Node>,
     /// The byte offset at which the subexpression starts.
     offset: usize,
-    /// The number of operators on the longest path to a leaf.
+    /// The number of operator nodes on the longest path to a leaf.
     height: usize,
 }
 
@@ -376,8 +375,8 @@ fn too_deep(offset: usize) -> Box<ParseError> {
     ParseError::new(offset, format!("at most {DEPTH_MAX} levels of nesting"))
 }
 
-/// Checks that the operand can be used as a truth value. A property can, because its string is
-/// coerced.
+/// Checks that the operand can be used as a truth value. A property can: it is true if its value is
+/// "true", ignoring case.
 fn check_condition(operand: Operand) -> Result<Operand, Box<ParseError>> {
     match operand.node.value_type() {
         ValueType::Boolean | ValueType::Property | ValueType::Null => Ok(operand),

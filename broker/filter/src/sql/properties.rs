@@ -23,8 +23,8 @@ pub struct MessageProperties<'a> {
 
 impl Properties for MessageProperties<'_> {
     fn property(&self, name: &str) -> Option<Cow<'_, str>> {
-        // A producer may use a system property's name. Its value applies if the system property is
-        // not set.
+        // A user property may have the name of a system property. It is visible only if the system
+        // property is not set.
         let user_property =
             || self.message.properties.get(name).map(|text| Cow::Borrowed(text.as_str()));
         self.system_property(name).or_else(user_property)

@@ -296,7 +296,7 @@ fn operators_bind_by_precedence() {
         ("FALSE AND FALSE OR TRUE", True),
         ("NOT FALSE AND FALSE", False),
         ("NOT (FALSE AND FALSE)", True),
-        // NOT binds tighter than `=`, so the first case means `(NOT no) = yes`.
+        // NOT binds tighter than `=`, so the next case means `(NOT no) = yes`.
         ("NOT no = yes", True),
         ("NOT (no = yes)", True),
         ("NOT yes = no", True),
@@ -440,8 +440,8 @@ fn keywords_are_not_valid_property_names() {
     }
 }
 
-/// Deep conditions are rejected and wide ones are accepted, on a stack that is smaller than a
-/// worker thread's.
+/// Deeply nested conditions are rejected, and long flat AND or OR lists are accepted. Neither
+/// overflows a 1 MiB stack, which is smaller than that of a tokio worker thread.
 #[test]
 fn depth_is_bounded() {
     let run = || {

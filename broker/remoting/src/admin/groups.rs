@@ -347,8 +347,8 @@ pub(super) fn topics(request: &ClientRequest<'_>) -> Result<String, RemotingErro
 /// seconds.
 ///
 /// The tools send the request to every broker name, and the request to the first name resets the
-/// queues of all names. The other requests avoid repeating the reset, because members pause for
-/// 10 s on each notification.
+/// queues of all names. The other requests skip the reset if all queues are already at the new
+/// offsets with no message in flight, because each reset pauses the members for 10 s.
 pub(super) async fn reset(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
@@ -586,7 +586,7 @@ fn connection((id, profile): &(String, Profile)) -> Value {
     })
 }
 
-/// Runs this module's JSON body parser on `body`, for `raftmq_broker::fuzzing::json_body`.
+/// Parses `body` as a `SubscriptionGroupConfig` and converts its retry policy, for fuzzing.
 #[cfg(feature = "fuzzing")]
 pub(super) fn fuzz(body: &[u8]) {
     if let Ok(config) = crate::parse_json::<SubscriptionGroupConfig>(body) {

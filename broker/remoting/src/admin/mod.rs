@@ -1,10 +1,10 @@
 //! Handlers for the RocketMQ admin tools: `mqadmin`, the Dashboard and the Prometheus exporter.
 //! They mirror RocketMQ's `AdminBrokerProcessor`.
 //!
-//! A broker group appears to the tools as several brokers, each with its own broker name. They
-//! query every broker name and merge the responses, so each broker name reports only its own queues
-//! and its share of any total. They also send each change to every broker name, so changes must be
-//! idempotent.
+//! A broker group (one Raft group) appears to the tools as several brokers, each with its own
+//! broker name. The tools query every broker name and merge the responses, so each broker name
+//! reports only its own queues and its share of any total. They also send each change to every
+//! broker name, so changes must be idempotent.
 //!
 //! Reads are served from the state that this node has applied. Changes are forwarded to the leader.
 
@@ -114,7 +114,8 @@ impl TargetBroker {
         (total + u64::from(self.index)) / u64::from(BROKER_NAME_COUNT)
     }
 
-    /// Returns the topic's queues that belong to this broker name, with their topic-wide IDs.
+    /// Returns the topic's queues that belong to this broker name, with their topic-wide IDs. The
+    /// tools see different IDs, which start at 0 for each broker name.
     fn queues(&self, topic: &Topic) -> impl Iterator<Item = (QueueId, Queue)> {
         let owned = QueueId::all()
             .zip(&topic.queues)

@@ -111,7 +111,7 @@ pub(super) async fn runtime(
         ("putMessageDistributeTime", "null".to_owned()),
         ("commitLogDirCapacity", format!("Total : {total} bytes, Free : {free} bytes.")),
         ("commitLogDiskRatio", format!("{:.4}", 1.0 - free as f64 / total as f64)),
-        // The tools use the difference from `commitLogMinOffset`, which is reported as 0.
+        // The tools subtract `commitLogMinOffset`, which is reported as 0, to get the log size.
         ("commitLogMaxOffset", node.log_bytes.to_string()),
     ];
     table.extend(values.into_iter().map(|(name, text)| (name.to_owned(), json!(text))));
@@ -157,8 +157,10 @@ pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> Stri
 /// Handles `VIEW_BROKER_STATS_DATA` and returns the throughput of the broker, a topic or a group
 /// over the last minute, hour and day. Each broker name reports its share.
 ///
-/// A group's minute value counts actual deliveries. Its hour and day values can count only the
-/// messages that were stored in the period and have been consumed.
+/// For the broker, the hour value is extrapolated from the last 10 minutes, and the day value
+/// starts at midnight UTC. For a consumer group, the minute value counts actual deliveries. The
+/// hour and day values count the messages that were stored in the period and are below the group's
+/// committed offset.
 pub(super) async fn rates(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
@@ -264,8 +266,9 @@ fn mean_bytes(
     if seen == 0 { 0.0 } else { bytes / f64::from(seen) }
 }
 
-/// Counts the messages of `topic` that entered a group's retry topic within the last `period`. Only
-/// the first retries are scanned, so the result is a lower bound.
+/// Counts the messages of `topic` that entered a group's retry topic within the last `period`. The
+/// scan stops at `RETRIES_MAX` retries or `RETRIES_BYTES_MAX` bytes, so the result is a lower
+/// bound.
 async fn count_send_backs(node: &Node, topic: &str, group: &str, period: Duration) -> usize {
     let name = names::retry_topic(group);
     let retries = node.state.read().topic(&name).map(|retries| (retries.id(), retries.queues[0]));

@@ -40,8 +40,8 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         return Err(bad_request("unsupported topic permission: perm must be 6 (read and write)"));
     }
     if name.starts_with(names::DEAD_LETTER_PREFIX) {
-        // `raftmq migrate` needs the dead-letter topic before any message has failed. It is created
-        // with the usual dead-letter settings.
+        // `raftmq migrate` copies dead letters from another cluster, so it needs the topic before
+        // any message has failed here. The requested queue count and attributes are ignored.
         request.session.service.ensure_exists(request.caller, Resources::topic(&name)).await?;
         return Ok(String::new());
     }
@@ -51,8 +51,9 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     let count = |field| request.int_field(field).and_then(|count| u32::try_from(count).ok());
     let total = count("queueCount");
     let queue_count = total.unwrap_or(per_broker.saturating_mul(BROKER_NAME_COUNT));
-    // Message groups stay in a topic's initial queues, so a copy must start with the same queue
-    // count as its source did.
+    // The queue of a message group depends on the queue count that the topic was created with. A
+    // topic that is copied from another cluster is therefore created with the original's initial
+    // count, and expanded below.
     let initial_count = count("messageGroupQueueCount").unwrap_or(queue_count).min(queue_count);
     let attributes = request.field("attributes");
     let (message_types, compacted) = (message_types(attributes)?, is_compacted(attributes));
@@ -72,7 +73,8 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         .node()
         .wait_for_applied(|state| state.topic(&name).map(|topic| topic.record.clone()));
     let Ok(existing) = tokio::time::timeout(APPLY_TIMEOUT, existing).await else {
-        // The topic is a FIFO or compacted topic that exists in another broker group.
+        // The topic exists but has not appeared here, so assume that it is a FIFO or compacted
+        // topic of another broker group. Such a topic exists in only one group.
         return Ok(String::new());
     };
     let specifies_type = attributes.contains(TYPE_ATTRIBUTE);
@@ -165,8 +167,10 @@ pub(super) fn config(
     // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
     // name gets a different ID.
     config["attributes"]["raftmq.id"] = json!(format!("{broker_group_id:016x}.{}", topic.id()));
-    // `raftmq mirror` names its consumer group after the site. Unlike the broker group ID, the site
-    // survives `cluster recover`. A broker group without name servers has no cluster ID.
+    // `raftmq.site` identifies this broker group, and `raftmq mirror` names its consumer group
+    // after it. It is derived from the group's name and the cluster ID, because `cluster recover`
+    // changes the broker group ID. Without name servers there is no cluster ID, so the broker group
+    // ID is used.
     let node_config = &request.node().config;
     let cluster_id =
         if node_config.name_servers.is_empty() { broker_group_id } else { state.cluster_id };
@@ -174,8 +178,8 @@ pub(super) fn config(
         let site = xxh3_64_with_seed(node_config.broker_group.as_bytes(), cluster_id);
         config["attributes"]["raftmq.site"] = json!(format!("{site:016x}"));
     }
-    // Report the lite and priority types, which the remoting protocol cannot express, so that the
-    // mirror does not create such a topic.
+    // Report the lite (5) and priority (6) types, which the remoting protocol cannot express, so
+    // that the mirror does not recreate such a topic with the wrong type.
     if let [only @ 5..=6] = topic.record.message_types[..]
         && let Ok(only) = MessageType::try_from(only)
     {

@@ -1,12 +1,12 @@
 //! Compacted topics, which keep only the latest message for each key.
 //!
-//! Each live message has a timer, like a delayed message, so retention relocates (copies) its
-//! record to the tail of the log before deleting the segment. The timer of a tombstone fires after
-//! a grace period and removes the key. All other timers never fire.
+//! Each live message has a timer, like a delayed message, because retention copies every record
+//! that has a timer to the tail of the log before it deletes the segment. The timer of a tombstone
+//! fires after a grace period and removes the key. All other timers never fire.
 //!
-//! A consumer may still acknowledge a message that was replaced while in flight. Otherwise the
-//! delivery ends with its invisible time, because removing it on replacement would take time
-//! proportional to the number of consumer groups.
+//! A message that is replaced while in flight stays in flight until it is acknowledged or its
+//! invisible time ends. Ending its deliveries on replacement would take time proportional to the
+//! number of consumer groups.
 //!
 //! The send handler rejects messages without a key before they reach the state machine.
 
@@ -17,8 +17,8 @@ use super::{ApplyContext, IndexEntry, keys, table};
 use crate::TOMBSTONE_TTL_MS;
 
 impl ApplyContext<'_> {
-    /// Appends a message and removes the previous message with the same key. Returns the new queue
-    /// ID and offset.
+    /// Appends a message and removes the previous message with the same key. Returns the queue ID
+    /// and offset of the new message.
     pub(super) fn store_compacted(
         &mut self,
         topic_id: TopicId,
@@ -87,9 +87,10 @@ impl ApplyContext<'_> {
         self.put_queue(record.topic_id(), record.queue_id(), queue);
     }
 
-    /// Drops the deferred (skipped for now, to be delivered later) message of a message group
-    /// (here, a key) if compaction has replaced it. Call this before deferring a newer message with
-    /// the same key.
+    /// Makes a consumer group forget the message that it has deferred (skipped for now, to be
+    /// delivered later) for a key, if compaction has replaced that message. In a compacted topic,
+    /// the key serves as the message group. Call this before deferring a newer message with the
+    /// same key.
     pub(super) fn drop_replaced_deferred(
         &mut self,
         ids: GroupTopic,

@@ -79,8 +79,8 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Processed { count })
     }
 
-    /// Removes a single message from its queue, together with its deliveries in all consumer
-    /// groups.
+    /// Removes a single message from its queue, together with every consumer group's record of it
+    /// as unconsumed. Returns its index entry, or `None` if the message does not exist.
     pub(super) fn remove_message(
         &mut self,
         topic_id: TopicId,
@@ -88,7 +88,8 @@ impl ApplyContext<'_> {
         offset: QueueOffset,
     ) -> Option<IndexEntry> {
         if offset < self.state.topic_including_deleted(topic_id)?.queue(queue_id)?.min {
-            // The message was trimmed, possibly by this same entry.
+            // Retention has deleted the message. If the current log entry did so, the state store
+            // may still have its index entry.
             return None;
         }
         let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);

@@ -1,12 +1,15 @@
-//! Deferred messages: a consumer group's cursor has passed them, but they are not delivered yet.
+//! Deferred messages: a consumer group's cursor has passed them, but they are not delivered yet,
+//! because of FIFO order or because they match only another group member's filter.
 //!
-//! Only the first deferred message of each message group is tracked in memory as a delivery. Later
-//! ones are *blocked*: they exist only in the state store and are promoted one at a time. The
-//! memory that a stalled message group needs therefore does not grow with its backlog.
+//! Only the first deferred message of each message group is tracked in memory, as a `Delivery`.
+//! Later ones are *blocked*: they exist only in the state store and are promoted to deliveries one
+//! at a time. The memory that a stalled message group needs therefore does not grow with its
+//! backlog.
 //!
 //! Invariant: within a message group, deferred messages follow all delivered messages.
 //!
-//! Lite topics defer few messages and track all of them as deliveries.
+//! Lite topics (named queues of a parent topic) defer few messages and track all of them as
+//! deliveries.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
@@ -67,8 +70,8 @@ impl ApplyContext<'_> {
         next.is_some()
     }
 
-    /// Returns whether the message of a receipt is blocked. This happens when an offset reset has
-    /// revoked its delivery.
+    /// Returns whether the message of a receipt is blocked. A delivered message becomes blocked if
+    /// an offset reset rewinds the cursor and the message is then deferred.
     pub(super) fn is_blocked(&self, receipt: &wire::Receipt) -> bool {
         let (ids, queue_id, offset) = (receipt.ids(), receipt.queue_id(), receipt.offset());
         if self.state.cursor(ids, queue_id).is_none_or(|cursor| cursor.blocked_count == 0) {
@@ -79,7 +82,8 @@ impl ApplyContext<'_> {
         self.get(&keys::blocked_key(ids, queue_id, entry.message_group_hash, offset)).is_some()
     }
 
-    /// Removes the row of a blocked message that is being removed from its queue.
+    /// Deletes the key that marks a message as blocked, if there is one. The caller is removing the
+    /// message from its queue.
     pub(super) fn remove_blocked(
         &mut self,
         ids: GroupTopic,

@@ -1,18 +1,19 @@
-//! Incremental garbage collection of the consumer state of deleted topics and consumer groups.
+//! Incremental garbage collection of the consumer state (cursors, in-flight deliveries,
+//! subscriptions and locks) of deleted topics and consumer groups.
 //!
 //! This state can be very large, so each log entry removes a part of it, and the leader keeps
 //! proposing entries until none is left.
 //!
-//! Invariant: no command can observe the garbage, so neither replies nor the state hash depend on
-//! when it is removed.
+//! Invariant: no command can observe the state that awaits removal. Neither replies nor the state
+//! hash, which replicas compare to detect divergence, depend on when it is removed.
 
 use raftmq_proto::ids::{GroupTopic, QueueId};
 
 use super::{ApplyContext, State, keys, table};
 use crate::ConsumerState;
 
-/// The number of keys after which an entry stops removing consumer states. Each state counts as at
-/// least [`MIN_KEYS_PER_STATE`] keys.
+/// The number of keys after which a log entry stops removing consumer states. Each state counts as
+/// at least [`MIN_KEYS_PER_STATE`] keys.
 const KEYS_REMOVED_MAX: usize = 1000;
 const MIN_KEYS_PER_STATE: usize = 5;
 /// A consumer state with more keys than this is removed with one range deletion per table. Smaller
@@ -61,7 +62,8 @@ impl ApplyContext<'_> {
             queue_ids.iter().map(move |id| keys::lite_subscription_key(ids, *id, client_id))
         });
         let locks = consumer_state.locks.keys().map(|queue_id| queue_key(table::LOCK, *queue_id));
-        // List the cursors first, so that a state with very many cursors reaches the limit early.
+        // List the cursors first, so that the limit is reached before `inflight` has to scan very
+        // many cursors that yield no keys.
         let all = cursors.chain(inflight).chain(lite).chain(locks);
         let mut found = vec![prefix(table::SUBSCRIPTIONS)];
         found.extend(all.take(STATE_POINT_DELETES_MAX));
@@ -86,12 +88,13 @@ impl ApplyContext<'_> {
 }
 
 impl State {
-    /// Returns whether later entries still have garbage to remove.
+    /// Returns whether obsolete state remains, which only applying more log entries removes.
     pub fn has_garbage(&self) -> bool {
         self.consumer_states.has_garbage() || !self.purged_lite_parents.is_empty()
     }
 
-    /// Removes up to `count` lite topics of a purged topic from the retention index.
+    /// Removes up to `count` lite topics of a permanently deleted parent topic from
+    /// `queues_by_age`, the index in which retention finds the queues to trim.
     pub(super) fn sweep_lite(&mut self, count: usize) {
         let Some((topic, from)) = self.purged_lite_parents.pop() else { return };
         let mut rest = topic.lite.iter_from(from);
@@ -105,8 +108,8 @@ impl State {
         }
     }
 
-    /// Marks the consumer states of deleted topics and groups as garbage after loading, because the
-    /// store may still contain them.
+    /// Schedules the removal of loaded consumer states whose topic or group no longer exists. The
+    /// store has such states if the node stopped before it had removed them all.
     pub(crate) fn mark_orphaned_states(&mut self) {
         for GroupTopic { group: group_id, topic: topic_id } in
             self.consumer_states.iter().map(|(ids, _)| ids).collect::<Vec<_>>()

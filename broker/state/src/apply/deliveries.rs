@@ -1,12 +1,14 @@
-//! Commands for in-flight messages: acknowledge, change the invisible time, renew and release.
+//! Commands for in-flight messages: acknowledge them, change their invisible time, renew that time
+//! for live clients, and release the messages of a departed client for redelivery.
 
 use raftmq_proto::ids::TopicQueue;
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply};
 
-/// The maximum number of deliveries, or lite subscriptions of a disconnected client, that one
-/// command removes. The limit keeps one entry from delaying later entries for long.
+/// The maximum number of deliveries (records of unconsumed messages) and lite topic subscriptions
+/// that one command releases or removes. Log entries are applied one at a time, so a larger command
+/// would delay all later ones.
 pub const RELEASE_BATCH_MAX: usize = 1000;
 
 impl ApplyContext<'_> {
@@ -49,7 +51,8 @@ impl ApplyContext<'_> {
             let Some(record) = record else { continue };
             self.put_delivery(receipt.ids(), receipt.queue_id(), receipt.offset(), record.into());
             if visible_at_ms.is_none() && crate::is_lite(receipt.queue_id()) {
-                // Another subscriber can now receive the message.
+                // The message is no longer renewed, so another subscriber of its lite topic can
+                // receive it once its invisible time has ended.
                 self.lite_topics_to_wake
                     .push(TopicQueue::new(receipt.topic_id(), receipt.queue_id()));
             }

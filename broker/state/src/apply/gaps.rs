@@ -1,8 +1,9 @@
 //! Adapts the commands that follow a gap in the log.
 //!
-//! Offline recovery rebuilds a broker group from a backup or from stopped nodes, and skips the
-//! entries that none of them has intact. Those entries may have assigned offsets and topic IDs, so
-//! the numbers in later commands may now mean something else. A running node never skips an entry.
+//! Offline recovery rebuilds a broker group from a backup or from the logs of stopped nodes. It
+//! skips the entries that have no intact copy, which leaves a gap. Those entries may have assigned
+//! offsets and topic IDs, so the numbers in later commands may now mean something else. A running
+//! node never skips an entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,9 +18,11 @@ use crate::command::{self, Command, NewMessage, Visibility};
 pub(super) struct Gaps {
     /// The first topic ID that was unassigned at the first gap. Lower IDs keep their meaning.
     first_uncertain_id: TopicId,
-    /// The current ID of each topic by its ID in the log, as learned from the names in its records.
+    /// Maps the ID that a topic has in the log to its ID in the recovered state. It is learned from
+    /// sends, whose records (encoded messages) contain the topic name.
     current_ids: BTreeMap<TopicId, TopicId>,
-    /// The topics that were deleted or moved at a gap. A skipped entry may have reversed that.
+    /// The topics that were closed at a gap, that is, soft-deleted or moved to another broker
+    /// group. A skipped entry may have reopened them by undeleting them or moving them back.
     closed_topics: BTreeSet<TopicId>,
 }
 
@@ -74,15 +77,19 @@ impl ApplyContext<'_> {
                 if let Some(id) = gaps.current_id(TopicId(*topic_id)) {
                     *topic_id = id.get();
                 } else {
-                    // The topic has no messages yet, so ignoring the command or applying it to
-                    // another empty topic loses none. The next send reopens the topic if necessary.
+                    // No send has revealed which topic this ID means, so that topic has no messages
+                    // yet. Ignoring the command or applying it to another empty topic therefore
+                    // loses none. The command may have reopened a topic, so it counts as a gap. It
+                    // is applied unchanged only if no topic is known to have a different ID than in
+                    // the log.
                     gaps.add(self.state);
                     if gaps.current_ids.iter().any(|(logged, current)| logged != current) {
                         return None;
                     }
                 }
             }
-            // Ignoring these commands can cause redeliveries but never skips a message.
+            // These commands refer to offsets, which may have shifted. Ignoring them can cause
+            // redeliveries but never skips a message.
             Command::Pop(_)
             | Command::Ack(_)
             | Command::ChangeInvisible(_)
@@ -108,8 +115,8 @@ impl ApplyContext<'_> {
         let (record, logged_id) = (decode_record(first), send.topic_id);
         let known_id = gaps.current_id(logged_id);
         let candidate_id = known_id.unwrap_or(logged_id);
-        // A record that a consumer sent back to a retry or dead-letter topic names its original
-        // topic.
+        // A record that a consumer sent back to a retry or dead-letter topic (whose names start
+        // with `%`) still names its original topic, so such a send is directed by ID.
         let may_be_retry = known_id.is_some() || record.retries > 0;
         let name = self.state.topic_including_deleted(candidate_id).map(|topic| &topic.record.name);
         if record.topic.is_empty() || may_be_retry && name.is_some_and(|name| name.starts_with('%'))
@@ -121,7 +128,8 @@ impl ApplyContext<'_> {
         if (is_target || known_id.is_some()) && gaps.closed_topics.remove(&candidate_id) {
             self.reopen_topic(candidate_id, &record.topic);
         } else if is_target {
-            // The topic may have been deleted since the gap. The leader then rejected the send too.
+            // The ID and the name agree, so the topic is not recreated even if it is deleted. It
+            // was then deleted after the gap, and the original broker group rejected this send too.
             gaps.current_ids.insert(logged_id, candidate_id);
             send.topic_id = candidate_id;
             return;

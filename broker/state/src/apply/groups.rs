@@ -6,8 +6,9 @@ use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 
-/// The maximum number of distinct filters per consumer group and topic. A message that matches no
-/// filter counts as consumed, so every message is evaluated against all of them.
+/// The maximum number of distinct filters per consumer group and topic. The limit bounds the cost
+/// of dispatch: a message is skipped as consumed only if it matches none of the filters, so it may
+/// have to be evaluated against all of them.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
 impl ApplyContext<'_> {

@@ -1,4 +1,5 @@
 //! Commands that create lite topics on first use, update their subscriptions and expire idle ones.
+//! A lite topic is a named queue within a parent topic.
 
 use std::collections::BTreeSet;
 
@@ -62,8 +63,9 @@ impl ApplyContext<'_> {
                 let others = self.state.consumer_state(ids).lite.subscribers(queue_id).cloned();
                 let others: Vec<_> = others.collect();
                 if command.complete && !others.is_empty() {
-                    // The client is resending its full list and has not learned yet that another
-                    // client took over this lite topic.
+                    // `complete` means that the client is resending all its subscriptions. It has
+                    // not learned yet that another client took over this lite topic, and must not
+                    // take it back.
                     continue;
                 }
                 for other in others {
@@ -141,7 +143,7 @@ impl ApplyContext<'_> {
             }
             let consumer_state = self.state.consumer_state(ids);
             consumer_state.lite.cursors.remove(&queue_id);
-            // Keep the state if the parent's regular queues still have cursors or locks.
+            // Keep the state if the group still has cursors, subscriptions or locks in the topic.
             if consumer_state.is_empty() {
                 self.state.consumer_states.remove(ids);
             }
@@ -162,8 +164,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Persists the name and last-use time of a lite topic, which cannot always be derived from its
-    /// messages.
+    /// Persists a lite topic's name and the time of its creation or last message. They cannot be
+    /// derived from its messages if it has none, or if the last one was removed.
     pub(super) fn put_lite(&mut self, topic_id: TopicId, queue_id: QueueId) {
         let Some(topic) = self.state.topic_including_deleted(topic_id) else { return };
         let Some(lite) = topic.lite.get(queue_id) else { return };
@@ -203,8 +205,9 @@ impl ApplyContext<'_> {
 }
 
 impl State {
-    /// Returns whether a lite topic can expire. It must have no subscribers, and either be empty
-    /// and unused for an hour or have received no message within the parent's expiration time.
+    /// Returns whether a lite topic can expire. It must have no subscribers. In addition, the time
+    /// since its creation or last message must have reached the parent topic's expiration time, if
+    /// one is set, or one hour if the lite topic is empty.
     pub fn is_idle_lite(&self, topic: &Topic, queue_id: QueueId, time_ms: u64) -> bool {
         let Some(lite) = topic.lite.get(queue_id) else { return false };
         let Queue { min, max, .. } = lite.queue;

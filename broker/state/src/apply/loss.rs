@@ -37,8 +37,8 @@ impl LostMessages {
         self.count += 1;
     }
 
-    /// Returns one record for each run of consecutive offsets. Skips purged topics, whose messages
-    /// do not count as lost.
+    /// Returns, for each queue, one record per run of consecutive offsets and one for the messages
+    /// that were not enqueued yet. Skips topics that were deleted and can no longer be restored.
     fn records(&self, state: &State, accepted_ms: u64) -> Vec<wire::LossRecord> {
         let mut records = Vec::new();
         for (&TopicQueue { topic: topic_id, queue: queue_id }, (offsets, pending)) in &self.queues {
@@ -63,9 +63,11 @@ impl LostMessages {
 
 impl ApplyContext<'_> {
     /// Removes the messages in the lost ranges. Returns `CommandReply::Done` once the ranges are
-    /// recorded as lost, or `CommandReply::Processed` if the leader must repeat the command.
+    /// recorded as lost, or `CommandReply::Processed` if the leader must repeat the command,
+    /// because it reached `command.limit` messages or was not the first command of its log entry.
     pub(super) fn accept_loss(&mut self, command: &wire::AcceptLoss) -> CommandReply {
-        // The scans below do not see references that an earlier command of this entry has written.
+        // The scans below read the state store, which lacks the pending writes of earlier commands
+        // in this log entry.
         if self.ordinal > 0 {
             return CommandReply::Processed { count: 0 };
         }
@@ -101,8 +103,8 @@ impl ApplyContext<'_> {
         CommandReply::Done
     }
 
-    /// Removes the delayed messages, half messages and compacted messages whose records are in
-    /// `entries`.
+    /// Removes the delayed messages, half messages and messages of compacted topics that are stored
+    /// in `entries`, until `removed` counts `limit` messages. A timer row tracks each such message.
     fn remove_lost_timers(
         &mut self,
         entries: &Range<LogIndex>,
@@ -124,8 +126,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns the (topic ID, queue ID, offset) of up to `limit` messages whose records are in
-    /// `entries`.
+    /// Returns the (topic ID, queue ID, offset) of up to `limit` enqueued messages that are stored
+    /// in `entries`.
     fn find_lost_messages(
         &self,
         entries: &Range<LogIndex>,
@@ -136,7 +138,8 @@ impl ApplyContext<'_> {
         let requeued_key = |index| keys::log_index_key(table::REQUEUED, index);
         self.scan(&requeued_key(entries.start), &requeued_key(entries.end), |key| {
             let (topic_id, queue_id, offset) = keys::requeued_position(key);
-            // The row outlives its message until the next trim, so check the index entry.
+            // The row stays until retention next trims the log, even if its message is gone, so
+            // check that the queue index still points into `entries`.
             let entry = self.get(&keys::offset_key(table::INDEX, (topic_id, queue_id), offset));
             let is_lost =
                 entry.is_some_and(|value| entries.contains(&IndexEntry::decode(&value).log_index));
@@ -144,8 +147,8 @@ impl ApplyContext<'_> {
             found.len() < limit
         });
         for (&topic_id, topic) in self.state.topics.iter().chain(&self.state.deleted_topics) {
-            // `queue.head` may differ between replicas, but it is always a lower bound on the log
-            // index that enqueued the queue's first message.
+            // `queue.head` may differ between replicas, but the result does not, because it is
+            // always a lower bound on the log index that enqueued the queue's first message.
             let may_be_affected = |queue: &crate::Queue| {
                 queue.min < queue.max && queue.head.enqueued_index < entries.end
             };

@@ -1,9 +1,10 @@
 //! Conflict resolution for commands that change cluster-wide metadata: topics, consumer groups and
 //! users.
 //!
-//! If two broker groups change the same object, the last writer wins, regardless of the order of
-//! arrival. A deletion from another broker group affects only the object with the unique ID that it
-//! names.
+//! Each object has a version: the times of its creation, last change and deletion, and a random
+//! unique ID that distinguishes it from other objects of the same name. If two broker groups change
+//! the same object, the last writer wins, regardless of the order of arrival. A deletion from
+//! another broker group affects only the object with the ID that it names.
 
 use std::sync::Arc;
 
@@ -22,8 +23,9 @@ enum Change {
 }
 
 impl ApplyContext<'_> {
-    /// Applies a command and, if it changes shared metadata, records the new version. A command
-    /// without a version takes effect at the timestamp of its entry.
+    /// Applies a command and, if it changes metadata that all broker groups share, records the new
+    /// version. A command without version times gets the timestamp of its log entry, raised if
+    /// necessary to be later than the stored version.
     pub(super) fn apply_versioned(&mut self, command: Command) -> ApplyResult {
         let (command, incoming) = match command {
             Command::Versioned(command, incoming) => (*command, incoming),
@@ -34,7 +36,8 @@ impl ApplyContext<'_> {
         };
         let is_local_change = last_modified_ms(&incoming) == 0;
         if !is_shared(self.state, &key, &command) {
-            // The object is local to this broker group, so ignore changes from other groups.
+            // The object is an internal, FIFO-only or compacted topic. Such a topic belongs to one
+            // broker group, so ignore changes from other groups.
             if !is_local_change {
                 return Ok(CommandReply::Done);
             }
@@ -89,7 +92,8 @@ impl ApplyContext<'_> {
                 }
                 wire::MetadataVersion { id, changed_ms, ..stored }
             }
-            // The object was deleted after this version was created.
+            // The object that the command would create has already been deleted, so do not revive
+            // it.
             (Change::Put, false) if is_deleted(&stored, incoming.id, created_ms) => {
                 return Ok(CommandReply::Done);
             }
@@ -102,8 +106,9 @@ impl ApplyContext<'_> {
             _ => 0,
         };
         let reply = self.apply_command(command)?;
-        // Keep the old version until the topic has all its queues. The mismatch with the other
-        // broker group makes a new leader add the remaining queues.
+        // One command adds a limited number of queues, so keep the old version until the topic has
+        // all of them. If the leader fails in between, its successor sees that the other broker
+        // group has a newer version and applies the change again.
         if !matches!(&reply, CommandReply::Topic(topic) if topic.queue_count < queue_count) {
             self.put_version(key, version);
         }
@@ -140,8 +145,8 @@ impl ApplyContext<'_> {
     }
 
     /// Records whether this broker group is draining (being emptied for removal), and which broker
-    /// group stores new messages of a topic. A topic does not move while it has unconsumed messages
-    /// in this group.
+    /// group stores new messages of a topic (0 means this one). A topic does not move away while it
+    /// has unconsumed messages in this group.
     pub(super) fn drain(&mut self, command: &wire::Drain) -> CommandReply {
         let wire::Drain { draining, to_broker_group_id, .. } = *command;
         let topic_id = command.topic_id();

@@ -9,7 +9,9 @@
 //! leader repeats them as needed. Waiting consumers and other watchers are notified after the lock
 //! is released.
 //!
-//! This file handles sends. Each submodule handles one other family of commands.
+//! This file mainly handles sends, and each submodule handles one other family of commands. A
+//! message's record stays in the Raft log. A queue is a sequence of *index entries* that point to
+//! records, like RocketMQ's ConsumeQueue.
 
 mod compacted;
 mod dead_letters;
@@ -60,7 +62,8 @@ use crate::{DEDUP_WINDOW_MS, NO_OFFSET, QueueHead, SharedState, State, command, 
 /// A callback that wakes waiting consumers after entries were applied. It must not block.
 ///
 /// Both arguments are sorted. The first lists regular queues that have deliverable messages. The
-/// second lists lite topics in which a change may unblock a consumer.
+/// second lists lite topics (named queues of a parent topic, created on first use) whose messages,
+/// deliveries, offsets or subscribers have changed.
 pub type WakeFn = Box<dyn Fn(&[TopicQueue], &[TopicQueue]) + Send + Sync>;
 
 /// The broker's implementation of [`Apply`]. It updates the shared state and notifies waiters.
@@ -74,8 +77,8 @@ pub struct Applier {
     queues_to_wake: Vec<TopicQueue>,
     lite_topics_to_wake: Vec<TopicQueue>,
     is_metadata_changed: bool,
-    /// Set once offline recovery, which rebuilds a broker group from a backup or from stopped nodes,
-    /// has skipped entries of which no intact copy exists. Never set on a running node.
+    /// Set once offline recovery, which rebuilds a broker group from a backup or from stopped
+    /// nodes, has skipped entries of which no intact copy exists. Never set on a running node.
     gaps: Option<gaps::Gaps>,
 }
 
@@ -95,8 +98,8 @@ impl Applier {
         }
     }
 
-    /// Subscribes to the due time of the next timer, as Unix time in milliseconds. The value is
-    /// `u64::MAX` if there are no timers.
+    /// Subscribes to the time at which the next delayed message or transaction check is due, as
+    /// Unix time in milliseconds. The value is `u64::MAX` if there is none.
     pub fn next_due(&self) -> watch::Receiver<u64> {
         self.next_due.subscribe()
     }
@@ -223,7 +226,8 @@ struct ApplyContext<'a> {
     term: u64,
     /// The index of the log entry being applied.
     index: LogIndex,
-    /// The leader's timestamp, as Unix time in milliseconds.
+    /// The highest leader timestamp of this and all earlier log entries, as Unix time in
+    /// milliseconds.
     time_ms: u64,
     /// The position of the current command in the log entry.
     ordinal: u64,
@@ -472,8 +476,8 @@ impl ApplyContext<'_> {
         first
     }
 
-    /// Appends an index entry to a queue and returns its queue ID and offset. A regular queue ID
-    /// wraps around, because it may come from a topic that had more queues.
+    /// Appends an index entry to a queue and returns its queue ID and offset. A regular queue ID is
+    /// taken modulo the queue count, because it may come from a topic that had more queues.
     fn append_index_entry(
         &mut self,
         topic_id: TopicId,
@@ -486,7 +490,8 @@ impl ApplyContext<'_> {
             self.index,
             "index entries must be enqueued in log order"
         );
-        // A deleted topic still receives delayed messages, because it may be restored.
+        // Delayed messages that become due are enqueued even in a deleted topic, because an
+        // operator may restore the topic.
         let topic = self.state.topic_including_deleted_mut(topic_id)?;
         let is_lite = crate::is_lite(queue_id);
         let queue_id =
@@ -529,8 +534,8 @@ impl ApplyContext<'_> {
         Some(Sent { queue_id, offset, is_duplicate: false, timer: None })
     }
 
-    /// Returns `entry` updated for being enqueued by the current log entry. The record stays where
-    /// it was written.
+    /// Returns a copy of `entry` with which the current log entry can enqueue a message that was
+    /// stored earlier, such as a delayed message. The copy points to the same record.
     fn requeued(&self, entry: IndexEntry) -> IndexEntry {
         IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.index), ..entry }
     }

@@ -1,4 +1,5 @@
-//! Commands that move cursors: offset resets by an admin and offset commits by consumers.
+//! Commands that move cursors: offset resets by an admin and offset commits by consumers. A cursor
+//! is the position of a consumer group in a queue.
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::raftmq as wire;
@@ -9,8 +10,7 @@ use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, ta
 impl ApplyContext<'_> {
     /// Resets the cursors of the listed queues. Their in-flight and deferred (skipped for now, to
     /// be delivered later) messages are discarded: receipts become invalid, and messages after the
-    /// new cursor are delivered as if for the first time. Other queues get a cursor when the group
-    /// first receives from them.
+    /// new cursor are delivered as if for the first time.
     pub(super) fn set_offsets(&mut self, command: &wire::SetOffsets) -> ApplyResult {
         let ids = command.ids();
         for (queue_id, offset) in clamp_offsets(self.state, ids, &command.queues)? {
@@ -19,8 +19,8 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// Moves cursors forward. A queue keeps its in-flight and deferred messages as long as any of
-    /// them is still invisible.
+    /// Moves cursors forward. A queue's in-flight and deferred messages are discarded as in a
+    /// reset, unless any of them is still invisible.
     pub(super) fn commit_offsets(&mut self, command: &wire::CommitOffsets) -> ApplyResult {
         let ids = command.ids();
         for (queue_id, offset) in clamp_offsets(self.state, ids, &command.queues)? {
@@ -50,8 +50,9 @@ impl ApplyContext<'_> {
         }
         self.state.consumer_states.reset(ids, queue_id, offset);
         self.put_cursor(ids, queue_id);
-        // A plain offset commit does not count as a reset, so that it does not block other
-        // consumers.
+        // Only a rewind or discarding in-flight messages counts as a reset. A reset makes the
+        // leader drop the group's buffered offset commits and the messages that it has selected for
+        // delivery in all queues of the topic, which an ordinary commit must not cause.
         if offset < previous_offset || had_in_flight {
             self.state.consumer_state(ids).last_reset_index = self.index;
             self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));

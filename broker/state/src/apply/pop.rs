@@ -1,5 +1,9 @@
 //! The pop command, which records the deliveries that the leader selected, provided that they are
 //! still valid.
+//!
+//! A *cursor* is a consumer group's position in a queue. A message is *deferred* if the cursor
+//! passes it without delivering it, because an earlier message of its message group is unconsumed
+//! or because it matches only another consumer's filter.
 
 use std::iter;
 
@@ -72,8 +76,8 @@ impl ApplyContext<'_> {
         match start.kind() {
             wire::start::Kind::First => queue.min,
             wire::start::Kind::Last => queue.max,
-            // This entry's messages are not in the store yet, but no message has a future
-            // timestamp.
+            // The search below cannot see the messages of this log entry, which are not in the
+            // store yet. They also precede a future timestamp, so start after them.
             wire::start::Kind::Timestamp if start.timestamp_ms > self.time_ms => queue.max,
             wire::start::Kind::Timestamp => {
                 let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
@@ -82,9 +86,9 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Pops messages that the cursor has already passed. First come in-flight messages for a
-    /// request that is retried after a lost response; these keep their attempt number. Then come
-    /// expired deliveries and deferred messages, which were never delivered.
+    /// Pops messages that the cursor has already passed. `reread` lists in-flight messages for a
+    /// request that is retried after a lost response; these keep their attempt number. `again`
+    /// lists expired deliveries and deferred messages.
     fn pop_existing(
         &mut self,
         context: &PopContext<'_>,
@@ -105,16 +109,17 @@ impl ApplyContext<'_> {
                 context.next_delivery(delivery)
             };
             let Some(record) = record else { continue };
-            // Its predecessor in the message group may have been delivered to another consumer
-            // since.
+            // Since the leader selected this message, an earlier one of its message group may have
+            // been delivered to another consumer.
             if self.is_next_in_order(ids, part.queue_id(), offset, record.message_group_hash) {
                 self.record_popped(ids, (part.queue_id(), offset), record, popped);
             }
         }
     }
 
-    /// Pops messages that were never delivered. The leader reserves them in order, so a pop that
-    /// does not start at the cursor was superseded by a leader change and delivers nothing.
+    /// Pops or defers messages at the cursor, and advances it. The leader assigns consecutive
+    /// offset ranges to its pops, so a pop that does not start at the cursor is stale, for example
+    /// after a leader change, and delivers nothing.
     fn pop_new(
         &mut self,
         context: &PopContext<'_>,
@@ -232,8 +237,8 @@ fn new_messages(part: &wire::QueuePop) -> Vec<(QueueOffset, u64, bool)> {
     let taken = (&part.taken, &part.taken_message_groups, true);
     let mut messages = Vec::with_capacity(part.held.len() + part.taken.len());
     for (offsets, groups, is_taken) in [deferred, taken] {
-        // The list of hashes may be shorter than the list of offsets if there are no message
-        // groups.
+        // The list of hashes is empty unless the consumer group is FIFO. A hash of 0 means no
+        // message group.
         let groups = groups.iter().copied().chain(iter::repeat(0));
         for (offset, group) in offsets.iter().zip(groups) {
             messages.push((QueueOffset(*offset), group, is_taken));

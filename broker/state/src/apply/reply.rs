@@ -22,7 +22,7 @@ pub enum CommandReply {
     Group(wire::GroupRecord),
     /// The messages that the leader may now deliver to the consumer.
     Popped(Vec<Popped>),
-    /// The due timers were fired.
+    /// The due timers, which schedule delayed messages and transaction checks, were fired.
     Fired(FiredTimers),
     /// The delayed message was recalled by this command or an earlier one.
     Recalled {
@@ -31,8 +31,8 @@ pub enum CommandReply {
     },
     /// The outcome of the transaction, which this command or an earlier one ended.
     TransactionEnded(wire::TransactionOutcomeRecord),
-    /// Messages, deliveries or lite topics were moved or removed. Large batches take several
-    /// commands.
+    /// Messages, deliveries or lite topics were moved or removed. One command processes a limited
+    /// number, so the leader may have to repeat it.
     Processed {
         /// The number of items that this command processed.
         count: u64,
@@ -43,11 +43,13 @@ pub enum CommandReply {
         /// over from another client.
         displaced: Vec<(Arc<str>, String)>,
     },
-    /// Whether the lock request succeeded, for each requested queue.
+    /// Whether the request for a queue lock (used for orderly consumption) succeeded, for each
+    /// requested queue.
     Locked(Vec<bool>),
     /// The invisible time was changed.
     InvisibleTimeChanged {
-        /// The new nonce of the [`wire::Receipt`], which invalidates earlier receipts.
+        /// The new value that identifies the delivery in its receipt. Receipts with an earlier
+        /// value are no longer valid.
         nonce: u64,
     },
     /// The command completed and has no result.
@@ -125,11 +127,12 @@ pub enum ApplyError {
     /// The consumer group does not exist.
     #[error("the consumer group does not exist")]
     GroupNotFound,
-    /// The name is already in use, or a metadata change lost to a newer change or deletion.
+    /// The name is already in use, or a change to a topic, consumer group or user is outdated
+    /// because a newer change or deletion has been applied.
     #[error("{0} already exists")]
     Exists(String),
-    /// The receipt is no longer valid, because its invisible time ended or the delivery has
-    /// changed.
+    /// The receipt is no longer valid, for example because its invisible time ended or a newer
+    /// receipt replaced it.
     #[error("the receipt handle has expired or was replaced")]
     ReceiptExpired,
     /// The recall handle matches neither a pending delayed message nor a recalled one.

@@ -1,7 +1,12 @@
-//! Retention: trims old messages from their queues and deletes the related lookup records.
+//! Retention: trims old messages from the front of their queues, and deletes old rows from the
+//! lookup tables, such as the message ID and key indexes.
 //!
-//! The leader chooses what to trim from a state that pending entries may change. A trim that would
-//! delete a message that a consumer now holds is therefore a no-op.
+//! A *delivery* is a consumer group's record of a message that it has received or skipped, but not
+//! acknowledged. A group *pins* or *holds* a message that it has received and whose invisible time
+//! ends at or after a given time.
+//!
+//! Pinned messages are not trimmed. A consumer may receive a message after the leader has proposed
+//! to trim up to a log index, so that trim is skipped if it would delete a pinned message.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +23,7 @@ use crate::{
     SharedState, TRANSACTION_OUTCOME_TTL_MS,
 };
 
-/// The work budget of one trim, which blocks all other commands; see [`TrimBudget`].
+/// The work budget of one trim; see [`TrimBudget`]. No other command is applied during a trim.
 const TRIM_BUDGET: usize = 1000;
 const QUEUE_COST_MIN: usize = 5;
 /// The maximum number of keys to delete individually instead of by range. Every range tombstone
@@ -29,7 +34,7 @@ pub(super) const POINT_DELETES_MAX: usize = 64;
 type Cuts = BTreeMap<TopicQueue, QueueOffset>;
 
 /// The budget that one trim has used. Each trimmed queue costs one unit per consumer group of its
-/// topic, and at least `QUEUE_COST_MIN`, so a trim covers at most 200 queues.
+/// topic, and at least `QUEUE_COST_MIN`, so the budget covers at most 200 queues.
 #[derive(Default)]
 pub struct TrimBudget(usize);
 
@@ -67,7 +72,8 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// Trims only the listed queues, ahead of a full trim.
+    /// Applies part of an upcoming `Trim` command to the listed queues, because there can be too
+    /// many queues for one command.
     pub(super) fn trim_queues(&mut self, command: &wire::TrimQueues) -> CommandReply {
         let before = LogIndex(command.before_log_index);
         let mut cuts = BTreeMap::new();
@@ -117,8 +123,8 @@ impl ApplyContext<'_> {
             self.state.queues_older_than(before, Default::default()).collect::<Vec<_>>()
         {
             let Some(&queue) = self.state.queue(topic_id, queue_id) else {
-                // This is a lite topic of a deleted topic. Remove it from `queues_by_age` so that
-                // later trims skip it.
+                // The queue belongs to a lite topic whose parent topic was deleted. Remove it from
+                // `queues_by_age` so that later trims skip it.
                 self.state.queues_by_age.remove(&(index, topic_id, queue_id));
                 continue;
             };
@@ -126,16 +132,17 @@ impl ApplyContext<'_> {
             if min != queue.min {
                 cuts.insert(TopicQueue::new(topic_id, queue_id), min);
             } else {
-                // The oldest messages were removed individually. Update the head so that the next
-                // trim skips this queue.
+                // The queue was listed only because its head (the recorded age of its first
+                // message) is stale: the oldest messages were removed by something other than a
+                // trim. Update the head so that the next trim skips this queue.
                 self.refresh_head(topic_id, queue_id, queue);
             }
         }
         cuts
     }
 
-    /// Catches a restored topic up on the trims that it missed while deleted, and adds its queues
-    /// back to the retention indexes.
+    /// Catches a restored topic up on the trims that it missed while deleted, and makes its queues
+    /// candidates for later trims again.
     pub(super) fn trim_restored(&mut self, topic_id: TopicId) {
         let Some(topic) = self.state.topics.get(&topic_id) else { return };
         let queues = topic
@@ -145,8 +152,8 @@ impl ApplyContext<'_> {
             queues.map(|(queue_id, queue)| (queue_id, *queue)).collect::<Vec<_>>()
         {
             let before = self.state.trimmed_before;
-            // The recorded head is a lower bound for the first message, so most queues need no
-            // read.
+            // `head` is a lower bound on the log index that enqueued the first message, so most
+            // queues need no read from the store.
             if queue.head.enqueued_index >= before {
                 self.state.set_queue_head(topic_id, queue_id, Some(queue.head));
                 continue;
@@ -178,15 +185,15 @@ impl ApplyContext<'_> {
     fn refresh_head(&mut self, topic_id: TopicId, queue_id: QueueId, queue: Queue) {
         let head = match self.first_index_entry(topic_id, queue_id, queue.min, queue.max) {
             Some((_, entry)) => Some(QueueHead::from_entry(&entry)),
-            // Messages appended by this entry are not in the store yet.
+            // Messages appended by the log entry being applied are not in the store yet.
             None => (queue.min < queue.max)
                 .then_some(QueueHead { enqueued_index: self.index, stored_ms: self.time_ms }),
         };
         self.state.set_queue_head(topic_id, queue_id, head);
     }
 
-    /// Deletes the hour buckets of a table that end before `before_ms` and are older than
-    /// `window_ms`.
+    /// Deletes old rows from a table whose keys start with an hour number. An hour's rows are
+    /// deleted if the hour ended by `before_ms` and at least `window_ms` ago.
     fn delete_old_buckets(&mut self, table: u8, before_ms: u64, window_ms: u64) {
         let bucket = before_ms.min(self.time_ms.saturating_sub(window_ms)) / keys::BUCKET_MS;
         let (from, to) = ([table], keys::key(table, bucket as u32));
@@ -215,7 +222,7 @@ impl ApplyContext<'_> {
     }
 
     /// Deletes all keys with this prefix, finding them with a scan. The table must be written
-    /// through [`Self::set`], so that the scan sees this entry's writes.
+    /// through [`Self::set`], so that the scan sees the writes of the log entry being applied.
     pub(super) fn scan_and_delete_prefix(&mut self, prefix: &[u8]) {
         let mut found = Vec::new();
         self.scan(prefix, &keys::prefix_end(prefix), |key| {
@@ -251,15 +258,18 @@ impl ApplyContext<'_> {
         self.skip_trimmed(topic_id, queue_id, min);
     }
 
-    /// Deletes a bounded number of stale rows from the table of requeued index entries (those
-    /// enqueued after their record was written, as for a delayed message). Returns their number if
+    /// Deletes a bounded number of stale rows from the `REQUEUED` table. Returns their number if
     /// more may remain for the next trim.
     ///
-    /// The scan stops at the first live row. The log is retained from that row's record onward (see
-    /// [`State::first_needed_index`]), and later rows are retained equally long.
+    /// The table lists the messages that were enqueued by a later log entry than the one that holds
+    /// their record, such as delayed messages. A row is stale once its message is trimmed.
+    ///
+    /// Rows are sorted by the log index of the record, and the scan stops at the first live row.
+    /// Stale rows after it can wait, because the log is retained from the live row's record onward
+    /// anyway (see [`State::first_needed_index`]).
     fn prune_requeued(&mut self, before: LogIndex) -> Option<u64> {
-        // Also stop at the first row that this entry wrote. It is not in the store yet, and a range
-        // deletion would remove it.
+        // Also stop at the first row that the log entry being applied wrote. It is not in the store
+        // yet, and a range deletion would remove it.
         let first_new_row =
             self.overlay.range(vec![table::REQUEUED]..).find(|(_, value)| value.is_some());
         let mut stale = Vec::new();
@@ -287,8 +297,8 @@ impl ApplyContext<'_> {
         self.batch.put(&keys::key(table::QUEUE, (topic_id, queue_id)), &value);
     }
 
-    /// Advances the cursors of all consumer groups past the trimmed offsets and drops their
-    /// deliveries.
+    /// Advances the cursors of all consumer groups past the trimmed offsets and drops the
+    /// deliveries of the trimmed messages.
     fn skip_trimmed(&mut self, topic_id: TopicId, queue_id: QueueId, min: QueueOffset) {
         for ids in self.state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
             let Some(cursor) = self.state.consumer_state(ids).cursor_mut(queue_id) else {
@@ -447,7 +457,8 @@ impl TrimCandidate {
     /// `stored_before_ms`, are retained.
     fn new_min_offset(&self, state: &State, expired_end: QueueOffset) -> Option<QueueOffset> {
         let Self { topic_id, queue_id, queue, stored_before_ms } = *self;
-        // One trim cannot remove more deliveries than this, so the rest need not be checked.
+        // One trim removes only about `RELEASE_BATCH_MAX` deliveries, so later ones need not be
+        // checked for pins.
         let (expired_end, _) =
             state.consumer_states.limit_trim(topic_id, queue_id, expired_end, RELEASE_BATCH_MAX);
         let groups = state.consumer_states.for_topic(topic_id);

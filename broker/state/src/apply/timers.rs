@@ -2,7 +2,8 @@
 //!
 //! Timers exist only in the state store, so a million of them cost only disk space. Their message
 //! records are in the log. A record whose timer would outlive its segment is relocated (copied) to
-//! the tail of the log.
+//! the tail of the log. To be relocated too, the newest message of each key in a compacted topic
+//! has a timer (`TimerRecord::newest`). That timer fires only for a tombstone, and removes it.
 
 use prost::Message;
 use raftmq_proto::ids::TopicId;
@@ -97,10 +98,10 @@ impl ApplyContext<'_> {
     /// Returns the next timers in firing order: at least `count` if that many are due by
     /// `until_ms`, and otherwise all due timers and the one that follows.
     ///
-    /// No timer may be due before `from_ms`. Starting there avoids rescanning the tombstones of
-    /// timers that have already fired.
+    /// The caller guarantees that no timer is due before `from_ms`. Starting there avoids
+    /// rescanning the RocksDB tombstones of timers that have already fired.
     fn next_timers(&self, from_ms: u64, until_ms: u64, count: usize) -> Vec<wire::Timer> {
-        // The store does not reflect the timers that this entry has set or removed yet.
+        // Timers that the log entry being applied has set or removed are only in the overlay.
         let set = self.overlay.iter().filter(|(_, value)| value.is_some());
         let set = set.map(|(key, _)| key).filter(|key| key[0] == table::TIMER);
         let mut found: Vec<Vec<u8>> = set.cloned().collect();
@@ -141,8 +142,8 @@ impl ApplyContext<'_> {
             return Ok(CommandReply::Recalled { message_id: record.message_id });
         }
         let hours = |ms: u64| ms / keys::BUCKET_MS;
-        // Apply the same expiry as a trim does, so that the result is the same whether or not a
-        // trim has run.
+        // A repeated recall succeeds until the `recalled` marker expires. Check the expiry here, so
+        // that the result does not depend on whether retention has deleted the marker yet.
         let is_retained =
             hours(timer.due_ms) >= hours(self.time_ms.saturating_sub(DEDUP_WINDOW_MS));
         if is_retained && let Some(message_id) = self.get(&recalled) {
@@ -156,16 +157,17 @@ impl ApplyContext<'_> {
         Err(ApplyError::NotPending(text.into()))
     }
 
-    /// Points timers at the copies of their message records in this log entry.
+    /// Points timers at the copies of their message records in the log entry being applied. Removes
+    /// the timers of deleted topics instead.
     pub(super) fn relocate(&mut self, relocate: &Relocate) -> CommandReply {
         for relocated in &relocate.records {
             let Some(record) = self.timer_record(&relocated.timer) else { continue };
             let previous = IndexEntry::decode(&record.entry);
-            // The leader omits the records of deleted topics, which must not delay retention.
+            // The leader does not copy the records of deleted topics, so that retention frees them.
             let is_omitted = relocated.record.is_empty() && previous.length > 0;
             if is_omitted && self.state.topics.contains_key(&record.topic_id()) {
-                // The topic has since been restored. The leader relocates the record in its next
-                // round.
+                // The deleted topic was restored after the leader proposed this command. A later
+                // command relocates the record.
                 continue;
             }
             if self.state.topic_including_deleted(record.topic_id()).is_none() {

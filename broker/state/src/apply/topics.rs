@@ -12,21 +12,23 @@ use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 use crate::command::NewMessage;
 use crate::{Queue, Splits, Topic};
 
-/// The maximum number of consumer group cursors that one command creates for new queues. It limits
-/// how long one entry blocks later entries.
+/// The maximum number of cursors (the position of one consumer group in one queue) that one command
+/// creates for new queues, although it may always add one queue. This limits how long applying the
+/// command delays later log entries.
 const CURSORS_ADDED_MAX: usize = 500;
 /// The maximum number of restorable deleted topics. Exceeding it purges the oldest, preferring
 /// topics that never had a message.
 const DELETED_TOPICS_MAX: usize = 1000;
 
-/// Returns the queue for a message. The leader may have chosen its queue before a split (a move of
-/// message groups to new queues) that precedes the send in the log.
+/// Returns the queue for a message. The leader chose `message.queue_id` before it proposed the
+/// send, and a split (a move of message groups to new queues) may have been applied since then.
 pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage) -> QueueId {
     if topic.split_offsets.is_empty() || message.message_group_hash == 0 {
         return message.queue_id;
     }
     let queue_id = Splits::new(topic).queue(message.message_group_hash);
-    // A mirror replicates messages and offsets queue by queue, so its copies keep their queue.
+    // A mirror copies a topic from another cluster queue by queue to preserve its offsets, so the
+    // messages that it sends are not reassigned.
     let is_mirrored = || {
         let record = wire::Message::decode(message.record.clone());
         !topic.compacted && record.is_ok_and(|decoded| decoded.properties.contains_key(COPY_OF))
@@ -92,8 +94,9 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Topic(record))
     }
 
-    /// Wakes waiting consumers if a new queue of a split was waiting for the message at this
-    /// offset, which a consumer group has now passed.
+    /// Wakes the topic's waiting consumers if the message at this offset, which a consumer group
+    /// has now passed, predates a split of its queue. To preserve order, the group may read the new
+    /// queue only after it has consumed all such messages.
     pub(super) fn wake_after_split(
         &mut self,
         topic_id: TopicId,
@@ -106,7 +109,7 @@ impl ApplyContext<'_> {
     }
 
     /// Grows a topic to `count` queues, or to fewer if that would create too many cursors. Message
-    /// groups stay in the existing queues.
+    /// groups stay in their queues; only `split_queues` moves them.
     fn add_queues(&mut self, topic_id: TopicId, count: u32) {
         // Groups that already consume the topic read new queues from the first message, regardless
         // of their start position.

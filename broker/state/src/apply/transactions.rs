@@ -127,8 +127,8 @@ impl ApplyContext<'_> {
         })
     }
 
-    /// Handles the check timer of a pending transaction: schedules a check with the producer, or
-    /// rolls back if the check limit is reached.
+    /// Handles the check timer of a pending transaction: adds a check for the producer to `fired`
+    /// and restarts the timer, or rolls back if the check limit is reached.
     pub(super) fn check_transaction(
         &mut self,
         command: &wire::FireTimers,
@@ -138,8 +138,8 @@ impl ApplyContext<'_> {
     ) {
         let (topic_id, transaction_id) = (record.topic_id(), &record.message_id);
         if self.state.topic_including_deleted(topic_id).is_none() {
-            // The half message was purged with its topic. If this entry purged it, the store does
-            // not reflect that yet.
+            // The topic was permanently removed, together with its half messages. If the current
+            // log entry removed it, the state store does not reflect that yet.
             return;
         }
         let Some(mut half) = self.half_message(topic_id, transaction_id) else { return };

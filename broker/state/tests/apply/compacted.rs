@@ -40,8 +40,9 @@ fn send(ids: &[&str]) -> Command {
     commands::send(ids.iter().map(message).collect())
 }
 
-/// Relocates (copies) every record that has a timer to the tail of the log, as the leader does
-/// before it deletes segments.
+/// Relocates (copies) the newest record of each key to the tail of the log, as the leader does
+/// before it deletes segments. The state tracks each such record with a timer, like a delayed
+/// message. Only the timer of a tombstone ever fires.
 fn relocate_all(replica: &mut Replica, time_ms: u64) {
     let timers = replica.state.read().view(&replica.store).timers();
     let relocated = |(timer, _, entry): &(wire::Timer, wire::TimerRecord, _)| RelocatedRecord {
@@ -80,7 +81,7 @@ fn superseded_message_can_be_acked_but_not_dead_lettered_or_popped() {
     let popped = setup::pop(&mut replica, 3, commands::new_messages(0, 2, &[0, 1]));
     setup::apply_one(&mut replica, 4, send(&["a2", "b2"]));
     assert_eq!(setup::apply_one(&mut replica, 5, commands::ack(&popped[0])), CommandReply::Done);
-    // A superseded message is not dead-lettered.
+    // The superseded message is dropped, so no dead-letter topic is created.
     setup::apply_one(&mut replica, 5_000, commands::dead_letter(&popped[1], true));
     assert!(setup::cursor(&replica).inflight.is_empty());
     assert_eq!(replica.state.read().view(&replica.store).topics().len(), 1);
@@ -90,7 +91,8 @@ fn superseded_message_can_be_acked_but_not_dead_lettered_or_popped() {
     assert_eq!(setup::offsets(&setup::expect_popped(replies[1].clone())), [3]);
 }
 
-/// The limit holds no matter how often the key is updated while its first message is in flight.
+/// While the first message of a key is in flight, a FIFO group defers (holds back) later ones. Each
+/// update of the key replaces the deferred message, so they do not accumulate.
 #[test]
 fn fifo_group_defers_at_most_one_message_per_key() {
     let mut replica = compacted_replica(commands::fifo_group("g", 3));

@@ -1,5 +1,5 @@
-//! Dead letters, redrive and discard. Redriving or discarding a message leaves a gap in its queue,
-//! and the offset is never reused.
+//! Dead letters, redrive (moving a dead letter back to a regular topic) and discard. Redriving or
+//! discarding a message leaves a gap in its queue, and the offset is never reused.
 
 use raftmq_proto::ids::{QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
@@ -58,8 +58,8 @@ fn dead_lettering_requires_current_receipt_and_is_idempotent() {
     assert_eq!(old, CommandReply::Rejected(ApplyError::ReceiptExpired));
     let late = setup::apply_one(&mut replica, 9_000, commands::dead_letter(&redelivered[0], false));
     assert_eq!(late, CommandReply::Rejected(ApplyError::ReceiptExpired), "invisible time expired");
-    // The leader may use an expired receipt once the attempts are exhausted. The command is
-    // idempotent.
+    // The last argument marks a command that the leader issues when all attempts are exhausted.
+    // Such a command may use an expired receipt, and repeating it has no effect.
     for _ in 0..2 {
         let reply =
             setup::apply_one(&mut replica, 9_001, commands::dead_letter(&redelivered[0], true));
@@ -135,8 +135,8 @@ fn offset_gaps_survive_trim_and_restart() {
     replica.reload();
     let next = replica.next_index();
     setup::apply_one(&mut replica, 11, commands::trim(next));
-    // The minimum offset follows the last trimmed message. The rest of the queue is empty, so the
-    // exact start does not matter.
+    // The trim deletes the only remaining message, at offset 0. The minimum offset moves just past
+    // it, and not past the discarded offsets 1 and 2.
     assert_eq!(setup::bounds(&replica, 1), (1, 3));
     replica.reload();
     assert_eq!(setup::bounds(&replica, 1), (1, 3));
@@ -144,7 +144,8 @@ fn offset_gaps_survive_trim_and_restart() {
     assert_eq!(setup::send(&mut replica, 12, &["d"])[0].offset, QueueOffset(3));
 }
 
-/// The later trim must also work on a replica that restarted while the queue was empty.
+/// A message that is added to the emptied queue must still be trimmed, even if the replica
+/// restarted while the queue was empty.
 #[test]
 fn queue_emptied_by_discard_is_still_trimmed_later() {
     for restarts in [false, true] {
@@ -211,7 +212,7 @@ fn redrive_to_unknown_topic_keeps_dead_letter() {
     assert_eq!(records(&replica, DLQ_TOPIC_ID), ["a"]);
 }
 
-/// The leader proposes the redrive just before the target topic moves.
+/// The redrive is applied just after its target topic has moved to another broker group.
 #[test]
 fn redrive_to_topic_moved_to_other_broker_group_keeps_dead_letter() {
     let mut replica = replica_with_dead_letters(&["a"]);

@@ -24,7 +24,7 @@ fn config() -> ProptestConfig {
 }
 
 fn receipt() -> impl Strategy<Value = wire::Receipt> {
-    // The ranges are small, so that most receipts refer to something that exists.
+    // The ranges are small, so that a receipt has a chance of matching an actual delivery.
     (1..3u32, 1..4u32, queue_id(), 0..12u64, 0..40u64).prop_map(
         |(group_id, topic_id, queue_id, offset, entry)| wire::Receipt {
             group_id,
@@ -156,7 +156,8 @@ pub fn commands() -> impl Strategy<Value = Command> {
                     3 => Command::DeleteGroup(wire::DeleteGroup { name }),
                     _ => simple::user(&name, 0),
                 };
-                // The choices are now, a time before all entries, and two times between entries.
+                // 0 means unset, 1 precedes the generated log entries, and the other two times lie
+                // in the range of their timestamps.
                 let times_ms: [u64; 4] = [0, 1, 1_000_100, 1_000_300];
                 let [created_ms, changed_ms, deleted_ms] = picks.map(|pick: usize| times_ms[pick]);
                 let version = wire::MetadataVersion { created_ms, changed_ms, deleted_ms, ..Default::default() };
@@ -189,7 +190,8 @@ fn observe(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     (view.time_ms(), totals, metadata, view.consumer_states(), queues, lite)
 }
 
-/// Returns a replica whose memory still holds in-flight records from before an offset reset.
+/// Returns a replica whose memory still holds in-flight records from before an offset reset. Each
+/// log entry frees only a limited number of such stale records.
 fn replica_after_reset() -> Replica {
     const MANY: u64 = 3_000;
     let mut replica = Replica::new();
@@ -246,8 +248,8 @@ proptest! {
         for _ in 0..5 {
             steady.apply(time_ms, &[simple::trim(0)]);
         }
-        // Once the trims have freed the stale in-flight records, the state equals the state that a
-        // restart loads from the store.
+        // The five entries above trim nothing, but free the remaining stale in-flight records. The
+        // state in memory must then equal the state that a restart loads from the store.
         let before = observe(&steady);
         steady.reload();
         prop_assert_eq!(before, observe(&steady));
@@ -286,7 +288,7 @@ fn deduplication_expires_after_window() {
         other => panic!("{other:?}"),
     };
     let window = raftmq_state::DEDUP_WINDOW_MS;
-    // The window spans an hour boundary, so the lookup covers two hour buckets.
+    // Message IDs are stored in one bucket per hour. This window spans two buckets.
     let start = 3_600_000 - window / 2;
     assert_eq!(send(start), 0);
     assert_eq!(send(start + window), 0, "still within the window");

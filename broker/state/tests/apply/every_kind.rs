@@ -1,5 +1,6 @@
-//! Writes the log for a release's test data, including the command kinds that the random generator
-//! omits or that rarely take effect by chance.
+//! Writes the log that is archived for each release, so that later versions can test replaying it.
+//! The caller first writes random commands. This module adds the command kinds that those omit or
+//! that rarely take effect by chance.
 
 use std::collections::BTreeSet;
 
@@ -218,7 +219,8 @@ impl Writer {
         }
     }
 
-    /// Creates two lite topics, subscribes to one and expires the other.
+    /// Creates two lite topics (named queues in a parent topic), subscribes to one and expires the
+    /// other.
     async fn write_lite_topics(&mut self, group_id: u32, state: &SharedState) {
         let topic_id = self.create(simple::lite_parent("lite", 3)).await;
         let names = vec!["kept".to_owned(), "idle".to_owned()];

@@ -1,8 +1,9 @@
 //! FIFO consumption: the messages of a message group are delivered in order, even across
-//! redeliveries, discards, trims and resets.
+//! redeliveries, discards (removals of single messages), trims (retention) and offset resets.
 //!
-//! A message that the cursor has passed without delivering it is *deferred*. A deferred message is
-//! *blocked* if its message group has an earlier deferred message.
+//! A message that the consumer group's cursor has passed without delivering it is *deferred*. A
+//! deferred message is *blocked* if its message group has an earlier deferred message, and *ready*
+//! once all earlier messages of its message group are consumed.
 
 use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
@@ -112,7 +113,7 @@ fn one_pop_can_deliver_consecutive_messages_of_a_message_group() {
     assert_eq!(setup::offsets(&batch), [0, 1, 3]);
 }
 
-/// The leader selects a1 and a2 while a pending command extends the invisible time of a1.
+/// The leader selects a1, a2 and a3 while a pending command extends the invisible time of a1.
 #[test]
 fn message_is_deferred_if_predecessor_turns_invisible_after_selection() {
     let ids = ["a1", "a2", "a3"];
@@ -220,7 +221,7 @@ fn reread_does_not_overtake_redelivered_predecessor() {
     assert!(pop_with_attempt_id(&mut replica, 2_001, 7, reread(&[0, 1])).is_empty());
 }
 
-/// A single pop defers a2 for another member and delivers a1.
+/// A single pop delivers a1 and defers a2.
 #[test]
 fn deferred_message_is_not_ready_until_predecessor_is_acked() {
     let ids = ["a1", "a2"];
@@ -249,7 +250,7 @@ fn only_first_deferred_message_per_message_group_is_kept_in_memory() {
         |replica: &Replica| [INFLIGHT_TABLE, BLOCKED_TABLE].map(|table| replica.keys(table).len());
     assert_eq!(count(&replica), [4, 3], "two in flight, a2 and b2 deferred, three blocked by a2");
     assert_eq!(setup::cursor(&replica).inflight.len(), 7);
-    // The blocked messages succeed a2 in offset order, except for the discarded a3.
+    // The blocked messages follow a2 in offset order, except for a3, which is discarded here.
     setup::apply_one(&mut replica, 11, commands::discard(1, &[3]));
     setup::apply_one(&mut replica, 12, commands::ack(&first[0]));
     assert_eq!(setup::ready_offsets(&replica), [2]);
@@ -305,7 +306,7 @@ fn reset_clears_blocked_messages_within_one_entry() {
     let ids = ["a1", "a2", "a3", "a4"];
     let mut replica = fifo_replica(&ids);
     setup::pop(&mut replica, 10, select_new(&ids, 0, 4, &[0]));
-    // This time the pop skips a3, which counts as consumed.
+    // After the reset, the pop neither delivers nor defers a3, so a3 counts as consumed.
     let part = wire::QueuePop {
         held: vec![1, 3],
         held_message_groups: vec![setup::message_group_hash("a"); 2],

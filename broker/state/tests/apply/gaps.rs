@@ -1,4 +1,6 @@
-//! After offline recovery has skipped missing entries, every later message reaches its topic.
+//! Tests of the commands that follow a gap: lost log entries that offline recovery has skipped.
+//! Those entries may have created topics, so the topic IDs in later commands can differ from the
+//! IDs that the replica assigns. The commands must still reach the intended topic.
 
 use prost::Message;
 use raftmq_proto::ids::TopicId;
@@ -9,7 +11,7 @@ use raftmq_state::command::{Command, NewMessage, Send, Visibility};
 use crate::replica::{Replica, commands};
 use crate::setup;
 
-/// Sends a message to the topic that had `topic_id` when the entry was written.
+/// Builds a send to `topic`, which had the ID `topic_id` when the log entry was written.
 fn send(topic_id: u32, topic: &str, id: &str, visibility: Visibility) -> Command {
     let record = wire::Message { topic: topic.to_owned(), ..Default::default() };
     let record = record.encode_to_vec().into();
@@ -17,7 +19,8 @@ fn send(topic_id: u32, topic: &str, id: &str, visibility: Visibility) -> Command
     Command::Send(Send { topic_id: TopicId(topic_id), messages })
 }
 
-/// Attaches a cluster-wide topic ID, without which a deleted topic cannot be restored.
+/// Attaches a UID, which identifies a topic across broker groups and is unrelated to its `TopicId`.
+/// A deleted topic cannot be restored without one.
 fn with_uid(command: Command) -> Command {
     Command::Versioned(Box::new(command), wire::MetadataVersion { id: 7, ..Default::default() })
 }
@@ -27,8 +30,8 @@ fn message_count(replica: &Replica, topic: &str) -> u64 {
     setup::bounds(replica, id.get()).1
 }
 
-/// Returns a replica whose skipped entry had assigned topic ID 1. The log then calls `orders` 2 and
-/// `%RETRY%g` 3, but they get the IDs 1 and 2.
+/// Returns a replica that skipped the entry that assigned topic ID 1. Later commands refer to
+/// `orders` as 2 and `%RETRY%g` as 3, but the replica has assigned them the IDs 1 and 2.
 fn replica_with_shifted_ids() -> Replica {
     let mut replica = Replica::new();
     replica.skip_entries();

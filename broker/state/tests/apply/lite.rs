@@ -1,4 +1,7 @@
 //! Lite topics: subscription, expiry and trimming, and a property test against a reference model.
+//!
+//! A lite topic is a named queue that is created on demand within a parent topic. A cursor is a
+//! consumer group's next offset to deliver in a queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
@@ -20,8 +23,8 @@ use crate::replica::{Replica, commands};
 use crate::setup;
 use crate::setup::consumer_state;
 
-/// Returns a replica in which topic 1 allows three lite topics and consumer group 1 allows two lite
-/// subscriptions per client.
+/// Returns a replica in which topic 1 allows three lite topics, which expire after 100 ms of idle
+/// time, and consumer group 1 allows two lite subscriptions per client.
 fn lite_replica(exclusive: bool) -> Replica {
     let mut replica = Replica::new();
     let group = Command::CreateGroup(wire::CreateGroup {
@@ -143,7 +146,7 @@ fn new_subscription_uses_start_position_or_resumes_from_cursor() {
         setup::apply_one(&mut replica, 8, subscribe_all("c", &[]));
         let start = Some(wire::LiteStart { from: Some(from) });
         let command = wire::SubscribeLite { start, ..subscribe("c", false, &["a"], &[]) };
-        // The client is already subscribed, so a second subscription does not move the cursor.
+        // `again` is applied when the client is already subscribed, so it must not move the cursor.
         let again = wire::LiteStart { from: Some(From::Offset(2)) };
         let again = wire::SubscribeLite { start: Some(again), ..command.clone() };
         setup::apply_one(&mut replica, 8, Command::SubscribeLite(command));
@@ -275,7 +278,8 @@ fn trim_removes_only_old_messages_from_lite_topics() {
     send(&mut replica, 4, "b", &["2"]);
     send(&mut replica, 5, "a", &["3"]);
     let last = replica.applied.position.unwrap().index;
-    // A message in the same log entry as the trim is also retained.
+    // The trim removes the messages stored before log index `last`. It keeps message 3, and message
+    // 4, which is in the same log entry as the trim.
     let fresh = NewMessage { queue_id: queue_id(&replica, "b"), ..commands::message("4") };
     replica.apply(6, &[commands::send(vec![fresh]), commands::trim(last)]);
     let bounds = |replica: &Replica| {
@@ -306,8 +310,8 @@ fn message_without_subscriber_is_never_due_for_redelivery() {
     assert_eq!(consumer_state(&replica).due.len(), 1);
 }
 
-/// Without the wakeup, subscribers would find the message only at the next periodic scan, up to 10
-/// s later.
+/// A delivery is abandoned when the client that held it is gone. Without the wakeup, subscribers
+/// would find the message only at the leader's next periodic scan, up to 10 s later.
 #[test]
 fn abandoned_message_wakes_subscribers() {
     let mut replica = lite_replica(false);

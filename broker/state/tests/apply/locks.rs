@@ -1,5 +1,5 @@
 //! Queue locks, which give one member of a consumer group exclusive use of a queue for ordered
-//! consumption.
+//! consumption. A lock request with a duration of 0 releases the lock.
 
 use raftmq_proto::ids::QueueId;
 use raftmq_proto::raftmq as wire;
@@ -54,8 +54,9 @@ fn lock_does_not_create_cursor() {
 #[test]
 fn split_queue_is_lockable_only_after_earlier_messages_are_consumed() {
     let mut replica = setup::replica_with_group(commands::group("g", 3));
-    // Both messages target queue 0, because the leader chose the second message's queue before the
-    // split that added a queue.
+    // Both messages have the same message group and are addressed to queue 0. The split (an
+    // increase of the queue count) moves that message group to queue 3, so the state machine
+    // redirects the second message there.
     let send =
         |id| commands::send(vec![NewMessage { message_group_hash: 3, ..commands::message(id) }]);
     let split = Command::SplitQueues(wire::SplitQueues { topic_id: 1, queue_count: 4 });

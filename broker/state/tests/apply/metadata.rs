@@ -1,5 +1,5 @@
-//! Metadata synchronization between broker groups: the newest change to a topic, consumer group or
-//! user wins, regardless of arrival order.
+//! Metadata synchronization between broker groups (the Raft groups of a cluster): the newest change
+//! to a topic or consumer group wins, regardless of arrival order.
 
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::Command;
@@ -8,7 +8,8 @@ use raftmq_state::{ApplyError, CommandReply};
 use crate::replica::{Replica, commands};
 use crate::setup;
 
-/// Wraps `command` as a change that originates in this broker group.
+/// Wraps `command` as a change that originates in this broker group. Its zero timestamps stand for
+/// the time of the log entry.
 fn local(command: Command) -> Command {
     versioned(command, 0, 0, 0)
 }
@@ -43,7 +44,8 @@ fn newer_change_wins() {
     assert_eq!(attempts_after(&mut replica, 100, local(commands::group("g", 3))), Some(3));
     assert_eq!(attempts_after(&mut replica, 200, versioned(update(4), 0, 90, 0)), Some(3));
     assert_eq!(attempts_after(&mut replica, 201, versioned(update(5), 0, 150, 0)), Some(5));
-    // Default settings have version 1, which is older than any explicit change.
+    // A consumer group that was auto-created with default settings has `changed_ms` 1, which is
+    // older than any explicit change.
     assert_eq!(attempts_after(&mut replica, 202, versioned(update(6), 0, 1, 0)), Some(5));
     // Another broker group's clock is ahead. A subsequent local change must still win.
     assert_eq!(attempts_after(&mut replica, 203, versioned(update(7), 0, 900, 0)), Some(7));

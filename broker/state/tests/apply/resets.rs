@@ -1,5 +1,5 @@
-//! Offset resets. Unlike an offset commit, a reset can move a cursor backward, and it always
-//! discards the queue's in-flight state.
+//! Tests offset resets. Unlike an offset commit, a reset can move a consumer group's cursor (its
+//! next offset in a queue) backward, and it always discards the group's in-flight state there.
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
@@ -9,8 +9,9 @@ use raftmq_state::{ApplyError, CommandReply};
 use crate::replica::{Replica, commands};
 use crate::setup;
 
-/// Returns a replica with `group` and four messages in two message groups. Two messages are in
-/// flight and two are deferred (waiting behind them).
+/// Returns a replica with `group` and four messages in two message groups. The first message of
+/// each message group is in flight, and the second is deferred: the cursor has passed it, but it
+/// has not been delivered.
 fn replica_with_inflight(group: Command) -> Replica {
     let mut replica = setup::replica_with_group(group);
     setup::send_fifo(&mut replica, 2, &["a1", "b1", "a2", "b2"]);
@@ -70,7 +71,7 @@ fn offset_commit_keeps_inflight_messages_and_never_rewinds() {
     );
     assert_eq!(setup::apply_one(&mut replica, 5, commands::ack(&popped[0])), CommandReply::Done);
     assert_eq!(inflight_count(&replica), 2);
-    // The invisible time of the remaining two messages has expired.
+    // Once their invisible time has expired, a commit discards the remaining two messages.
     setup::apply_one(&mut replica, 2_000, commands::commit_offset(4));
     assert_eq!(setup::cursor(&replica).commit_offset, QueueOffset(4));
 
@@ -180,7 +181,8 @@ fn reset_discards_large_inflight_set_immediately() {
     let reply = setup::apply_one(&mut replica, 3, commands::ack(&old[3001]));
     assert_eq!(reply, CommandReply::Rejected(ApplyError::ReceiptExpired));
     assert_eq!(setup::cursor(&replica).inflight.len(), 3);
-    // Later log entries free the stale in-flight records in memory, and must keep the new records.
+    // The records that the reset discarded are freed from memory gradually, with each later log
+    // entry. That must not remove the new records.
     for _ in 0..10 {
         setup::apply_one(&mut replica, 4, commands::trim(0));
     }
@@ -252,8 +254,8 @@ fn restart_after_reset_does_not_change_replies_or_state() {
         vec![commands::redeliveries(&(4_000..setup::MANY).collect::<Vec<_>>())],
     ));
     let replies = apply(1_000, &[release(), release(), redeliver]);
-    // The count excludes the acknowledged message, the dead-lettered message, and the message whose
-    // invisible time was changed.
+    // The first release covers five of the eight popped messages. It excludes the acknowledged
+    // message, the dead-lettered message, and the message whose invisible time was changed.
     let released = [5, 0].map(|count| CommandReply::Processed { count });
     assert_eq!(replies[..2], released);
     let redelivered = setup::expect_popped(replies[2].clone());
@@ -269,7 +271,8 @@ fn restart_after_reset_does_not_change_replies_or_state() {
     assert_eq!(running, restarted);
 }
 
-/// Returns a pop command that is renewed automatically for client `c` and has attempt ID hash 9.
+/// Returns a pop command whose messages stay invisible while client `c` is alive. All these
+/// commands have the same attempt ID, which identifies the retries of one receive request.
 fn auto_renewed_pop(visible_at_ms: u64, part: wire::QueuePop) -> Command {
     Command::Pop(wire::Pop {
         renew_client_id: "c".to_owned(),

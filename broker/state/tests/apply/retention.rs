@@ -1,6 +1,7 @@
-//! Retention: a trim never deletes data that is still needed, even if the need arose after the
-//! leader proposed the trim.
+//! Retention: a *trim* is the command that deletes the messages enqueued before a log index. It
+//! never deletes data that is still needed, even if the need arose after the leader proposed it.
 //!
+//! A queue consists of index entries, each of which points to a message's record in the Raft log.
 //! An index entry is *requeued* if its record was written by an earlier log entry than the one that
 //! enqueued it, as for delayed messages and dead letters.
 
@@ -124,8 +125,8 @@ fn record_requeued_after_trim_was_proposed_is_retained() {
     }
 }
 
-/// With a steady stream of delayed messages, every trim point falls between the write and the
-/// enqueue of some message.
+/// With a steady stream of delayed messages, every log index falls between the write and the
+/// enqueue of some message, so a trim that had to avoid such indexes would never run.
 #[test]
 fn requeued_record_pins_log_without_blocking_trim() {
     let mut replica = setup::replica_with_group(commands::group("g", 1));
@@ -185,7 +186,8 @@ fn stale_requeued_entry_does_not_pin_log() {
         setup::apply_one(&mut replica, 10, commands::send_at("goes", 20));
         let stored_at = replica.next_index();
         setup::apply_one(&mut replica, 10, commands::send_at("stays", 30));
-        // Enough messages to qualify for a range delete.
+        // In the table of requeued entries, the rows of these messages follow that of "stays".
+        // There are enough of them for a range delete, which must not remove that row.
         setup::apply_one(&mut replica, 10, send_delayed(100));
         setup::apply_one(&mut replica, 20, commands::fire_timers(20));
         let next = replica.next_index();
@@ -256,7 +258,8 @@ fn deleted_topic_does_not_pin_log() {
 
 #[test]
 fn abandoned_inflight_messages_are_eventually_trimmed() {
-    // The first message is in flight until 1003 ms, and the second is deferred (waiting behind it).
+    // The first message is in flight until 1003 ms, and the second waits behind it in the same
+    // message group. A trim does nothing if a message is in flight until `since_ms` or later.
     let trim_with_cutoff = |since_ms: u64| {
         let mut replica = setup::replica_with_group(commands::fifo_group("g", 3));
         setup::send_fifo(&mut replica, 2, &["a1", "a2"]);
@@ -356,7 +359,8 @@ fn topic_retention_expires_messages_without_freeing_segments() {
 
 #[test]
 fn topic_with_many_groups_is_trimmed_in_batches() {
-    // Just over half of the budget of one trim, so that each trim covers only one queue.
+    // A trim has a work budget of 1000, and each queue costs one unit per consumer group, so each
+    // trim covers only one queue.
     const GROUPS: u32 = 501;
     let mut replica = short_retention_replica_with_queues(2);
     let groups = (2..=GROUPS).map(|group_id| commands::group(&format!("g-{group_id}"), 1));

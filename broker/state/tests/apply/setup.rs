@@ -64,7 +64,8 @@ pub fn pop(replica: &mut Replica, time_ms: u64, part: wire::QueuePop) -> Vec<Pop
     expect_popped(apply_one(replica, time_ms, command))
 }
 
-/// A number of in-flight messages that is too large for one log entry to remove.
+/// A number of in-flight messages that exceeds how many the state machine removes while it applies
+/// one log entry.
 pub const MANY: u64 = 5_000;
 
 /// Sends [`MANY`] messages to queue 0 and pops them with an invisible time of one second.
@@ -91,7 +92,7 @@ pub fn bounds(replica: &Replica, topic_id: u32) -> (u64, u64) {
     (queue.min.get(), queue.max.get())
 }
 
-/// Returns every consumer state with its group and topic.
+/// Returns every consumer state (the progress of one consumer group in one topic) with its IDs.
 pub fn consumer_states(replica: &Replica) -> Vec<(GroupTopic, ConsumerStateView)> {
     replica.state.read().view(&replica.store).consumer_states()
 }
@@ -110,8 +111,8 @@ pub fn cursor(replica: &Replica) -> QueueCursorView {
     consumer_state(replica).queues.remove(0).1
 }
 
-/// Returns the offsets of the deferred (skipped for now, to be delivered later) messages in topic 1
-/// that are ready for delivery to group 1.
+/// Returns the offsets in topic 1 of the messages that group 1 has skipped for later delivery and
+/// that no longer wait for an earlier message of their message group.
 pub fn ready_offsets(replica: &Replica) -> Vec<u64> {
     consumer_state(replica).ready.into_iter().map(|(_, offset)| offset.get()).collect()
 }

@@ -44,7 +44,8 @@ fn is_already_delivered(reply: &CommandReply) -> bool {
     reason.contains("was already delivered")
 }
 
-/// Returns a command that relocates (copies) the record of `timer` to the tail of the log.
+/// Returns a command that relocates (copies) the message record of `timer` to the tail of the log,
+/// so that retention can delete the segment with the original.
 fn relocate(timer: wire::Timer, record: &'static str) -> Command {
     let records = vec![RelocatedRecord { timer, record: record.into(), record_offset: 0 }];
     Command::Relocate(Relocate { records })
@@ -162,7 +163,8 @@ fn first_of_recall_and_fire_wins_within_one_entry() {
     assert_eq!(delivered_ids(&replica), ["b"]);
 }
 
-/// The record of a recall expires at a fixed time, whether or not retention has deleted it yet.
+/// The marker that makes a repeated recall succeed expires at a fixed time, whether or not
+/// retention has deleted it yet.
 #[test]
 fn reply_to_late_recall_does_not_depend_on_trim() {
     let replies = [false, true].map(|trims| {

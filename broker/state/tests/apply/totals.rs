@@ -19,5 +19,7 @@ fn daily_totals_survive_restart() {
     replica.reload();
     setup::send(&mut replica, 2 * DAY_MS, &["d"]);
     let totals = replica.state.read().totals(2 * DAY_MS);
+    // The totals are for sent and for delivered messages. Each has its current value, and its
+    // values at the start of yesterday and of today.
     assert_eq!(totals.map(|total| (total.current, total.at_day_start)), [(4, [3, 3]), (2, [0, 2])]);
 }

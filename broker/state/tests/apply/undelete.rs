@@ -14,7 +14,8 @@ const INDEX_TABLE: u8 = 3;
 const CURSOR_TABLE: u8 = 5;
 const MOVED_TOPIC_TABLE: u8 = 24;
 
-/// Attaches a topic's random ID to `command`, as the leader does before it proposes the command.
+/// Attaches the random ID that identifies a topic across broker groups to `command`, as the leader
+/// does before it proposes the command. This ID is distinct from the sequential `topic_id`.
 fn with_id(id: u64, command: Command) -> Command {
     Command::Versioned(Box::new(command), wire::MetadataVersion { id, ..Default::default() })
 }
@@ -76,6 +77,8 @@ fn delayed_message_due_while_deleted_is_restored_unless_dropped() {
     let dropped =
         setup::expect_sent(setup::apply_one(&mut replica, 11, commands::send_at("dropped", 100)));
     setup::apply_one(&mut replica, 12, delete("t"));
+    // `Relocate` copies delayed messages to the end of the log, so that retention can trim the
+    // originals. The leader omits the record if the topic is deleted, which drops the message.
     let timer = dropped[0].timer.unwrap();
     let records = vec![RelocatedRecord { timer, record: Default::default(), record_offset: 0 }];
     setup::apply_one(&mut replica, 13, Command::Relocate(Relocate { records }));
@@ -101,7 +104,8 @@ fn purged_topic_leaves_no_keys_and_cannot_be_restored() {
 
 #[test]
 fn moved_topic_row_is_removed_with_its_topic() {
-    // A topic that has moved is purged at once. One that is still moving can be restored.
+    // Deleting a topic that has moved to another broker group purges it at once. A topic that is
+    // still moving keeps its row until it is purged, because it can be restored.
     for (to_broker_group_id, rows_after_delete) in [(9, 0), (MOVING, 1)] {
         let mut replica = new_replica();
         let drain = wire::Drain { draining: true, topic_id: 1, to_broker_group_id };

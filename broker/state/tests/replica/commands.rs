@@ -24,7 +24,8 @@ pub fn topic(name: &str, queue_count: u32) -> Command {
     })
 }
 
-/// Creates a parent topic whose lite topics expire 100 ms after their last send.
+/// Creates a parent topic whose lite topics expire 100 ms after their last send, unless they have
+/// subscribers.
 pub fn lite_parent(name: &str, lite_topics_max: u32) -> Command {
     Command::CreateTopic(wire::CreateTopic {
         name: name.to_owned(),
@@ -63,7 +64,7 @@ pub fn fifo_group(name: &str, max_attempts: u32) -> Command {
     Command::CreateGroup(wire::CreateGroup { name, max_attempts, fifo, ..Default::default() })
 }
 
-/// Returns a message for queue 0 whose record is its ID.
+/// Returns a message for queue 0 that uses `id` both as its ID and as its encoded content.
 pub fn message(id: &str) -> NewMessage {
     NewMessage {
         queue_id: QueueId(0),
@@ -100,15 +101,15 @@ pub fn pop(visible_at_ms: u64, queues: Vec<wire::QueuePop>) -> wire::Pop {
     wire::Pop { group_id: 1, topic_id: 1, queues, visible_at_ms, ..Default::default() }
 }
 
-/// Selects new messages of queue 0: advances the cursor over `from..to` and delivers the offsets in
-/// `taken`.
+/// Selects new messages of queue 0: advances the group's cursor (the first offset that it has not
+/// examined) over `from..to`, and delivers the offsets in `taken`.
 pub fn new_messages(from: u64, to: u64, taken: &[u64]) -> wire::QueuePop {
     let taken = taken.to_vec();
     wire::QueuePop { from_offset: from, next_offset: to, taken, ..Default::default() }
 }
 
-/// Selects messages of queue 0 that are behind the cursor: expired deliveries or deferred (not yet
-/// delivered) messages.
+/// Selects messages of queue 0 that are behind the cursor: expired deliveries, or messages that an
+/// earlier pop held back, for example to preserve FIFO order.
 pub fn redeliveries(offsets: &[u64]) -> wire::QueuePop {
     wire::QueuePop { again: offsets.to_vec(), ..Default::default() }
 }
@@ -138,7 +139,7 @@ pub fn dead_letter(popped: &Popped, exhausted: bool) -> Command {
     Command::DeadLetter(wire::DeadLetter { receipt, exhausted })
 }
 
-/// Releases the messages of a client that has left. They become visible at `visible_at_ms`.
+/// Makes the unacknowledged messages of a client that has left visible again at `visible_at_ms`.
 pub fn release_client(client_id: &str, visible_at_ms: u64) -> Command {
     let client_id = client_id.to_owned();
     Command::ReleaseClient(wire::ReleaseClient { client_id, visible_at_ms })

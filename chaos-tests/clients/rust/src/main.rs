@@ -1,4 +1,6 @@
-//! Executes test commands with the official client. See `chaos-tests/clients/README.md`.
+//! Executes test commands with the official RocketMQ Rust client. Each line of standard input is a
+//! JSON command, whose response goes to standard output. `chaos-tests/clients/README.md` lists the
+//! commands.
 
 mod consumer;
 mod producer;
@@ -17,7 +19,7 @@ use serde_json::{Value, json};
 use crate::consumer::Consumer;
 use crate::producer::Sender;
 
-/// The long polling time of a receive. This client also uses it as the request deadline.
+/// The long polling time of a receive. The client library also uses it as the request deadline.
 const LONG_POLL: Duration = Duration::from_secs(10);
 
 /// A running producer or consumer.
@@ -36,7 +38,7 @@ async fn main() {
         let clients = Arc::clone(&clients);
         tokio::spawn(async move {
             let command: Value = serde_json::from_str(&line).expect("invalid JSON command");
-            // The client panics if it cannot connect.
+            // The client library panics if it cannot connect.
             let outcome = AssertUnwindSafe(carry_out(&clients, &command)).catch_unwind().await;
             let mut answer = match outcome {
                 Ok(Ok(answer)) => answer,
@@ -47,7 +49,7 @@ async fn main() {
             println!("{answer}");
         });
     }
-    // Tasks of the client that wait for a dead broker would block the runtime.
+    // Exit at once: library tasks that wait for a dead broker would block the runtime's shutdown.
     std::process::exit(0);
 }
 

@@ -1,4 +1,4 @@
-//! A producer for every message type that the client supports.
+//! A producer that can send every message type that the official Rust client supports.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use crate::{client_option, describe, text};
 
-/// Transaction decisions by message body: one for the send, then one for each check.
+/// The scripted transaction outcomes by message body: the first is used right after the send, and
+/// each later one answers a transaction check from the broker.
 type Decisions = Arc<Mutex<HashMap<String, Vec<String>>>>;
 
 pub struct Sender {

@@ -1,4 +1,4 @@
-//! Generates random malformed input for one connection.
+//! Generates random malformed or abusive network input for a server's ports.
 
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore};

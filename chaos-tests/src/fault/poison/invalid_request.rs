@@ -1,5 +1,4 @@
-//! Generates well-formed requests with invalid content: illegal names, extreme numbers, and members
-//! of other broker groups.
+//! Generates well-formed requests with invalid content, such as illegal names and extreme numbers.
 
 use prost::Message as _;
 use prost_types::Duration;
@@ -121,8 +120,9 @@ fn client_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
     }
 }
 
-/// Returns a request as sent by a member of another broker group with a stale address, or one with
-/// a bit flip in its term.
+/// Returns a Raft request with a valid checksum but arbitrary terms and log indexes, or a request
+/// to join a nonexistent broker group. A node of another broker group could send such requests to a
+/// stale address.
 fn peer_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
     let vote = Some(wire::Vote {
         term: extreme_number(random),

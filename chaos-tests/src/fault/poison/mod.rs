@@ -1,6 +1,7 @@
 //! Sends the kind of input that scanners, broken clients and misdirected nodes send to open ports.
 //!
-//! No input may crash a process, exhaust its memory, be stored, or disrupt the broker group.
+//! The test fails if a process crashes, its memory or the Raft term grows too much, or the set of
+//! topics, consumer groups and routes changes.
 
 mod http2;
 mod input;

@@ -18,8 +18,8 @@ use crate::progress::Progress;
 
 /// The interval between polls of the remaining backlog.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time without new messages after which the broker group counts as drained. Clients refresh
-/// their routes every 30 s.
+/// The time without new messages after which an empty broker group counts as drained. It exceeds
+/// the 30 s interval at which clients refresh their routes and so learn of the drain.
 const QUIET_PERIOD: Duration = Duration::from_secs(35);
 
 #[derive(Args)]
@@ -67,7 +67,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
     let mut request = DrainBrokerGroupRequest { cancel: args.cancel, has_begun: false };
     let mut progress = Progress::new(output, 1);
     let mut last_response_at = None;
-    // The broker group's count of sent messages, and the time at which it last changed.
+    // The number of messages ever sent to the broker group, and the time at which it last changed.
     let mut last_send = (0, Instant::now());
     loop {
         let remaining = match broker_group.call(request, AdminClient::drain_broker_group).await {

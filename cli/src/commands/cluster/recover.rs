@@ -1,9 +1,9 @@
 //! `raftmq cluster recover`: creates a new broker group from the surviving data of a group that has
 //! permanently lost its quorum.
 //!
-//! Entries that only the lost nodes had are gone, so the command fails while any member of the old
-//! group may still be running. It also fails if the group has already been recovered, because a
-//! second recovery would split it in two.
+//! Entries that only the lost nodes had are gone. To prevent two groups from diverging, `--execute`
+//! fails if a member of the old group may still be running, or is running in a group that an
+//! earlier recovery created.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -70,7 +70,7 @@ struct RecoveryView {
     broker_group_id: String,
     /// The surviving nodes, most up-to-date first.
     nodes: Vec<NodeView>,
-    /// The index of the last entry in any source.
+    /// The index of the last entry in any data directory, backup or tiered storage that was read.
     last_index: u64,
     /// The time at which the last entry was written. Anything acknowledged later is lost.
     last_written: String,
@@ -103,8 +103,8 @@ struct NodeView {
 pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     let survivors = args.data_dirs.iter().map(|directory| read(directory, output));
     let mut survivors = survivors.collect::<Result<Vec<_>, _>>()?;
-    // Compare terms before indexes: the last entries of an earlier term may never have been
-    // acknowledged.
+    // Put the most up-to-date log first. As in a Raft election, `last` compares by term and then by
+    // index.
     survivors.sort_by_key(|survivor| {
         (Reverse(survivor.last), may_have_lost_tail(survivor), survivor.corruptions.len())
     });
@@ -191,8 +191,8 @@ async fn merge(
     recovery::run(recovery, target, output, bytes).await
 }
 
-/// Returns whether the node may have had entries after its last intact entry. The report cannot
-/// list such entries.
+/// Returns whether corruption may have destroyed entries after the node's last intact entry. The
+/// recovery report does not list these as missing, because it ends at the last entry found.
 fn may_have_lost_tail(survivor: &Survivor) -> bool {
     survivor.corruptions.iter().any(|corruption| {
         corruption.entries.is_empty() || corruption.entries.end > survivor.last.index

@@ -21,8 +21,7 @@ use crate::progress::Progress;
 
 /// The maximum number of dead letters scanned per request.
 const PAGE_MAX: u32 = 1000;
-/// The number of requests per second under a rate limit, so that each burst is a small fraction of
-/// the rate.
+/// The number of pages into which one second's worth of `--rate` is split, to keep bursts small.
 const PAGES_PER_S: u32 = 10;
 
 #[derive(Args)]
@@ -189,7 +188,8 @@ struct SweptView {
     group: String,
     executed: bool,
     done_count: u64,
-    /// The dead letters skipped by the filter or because their topic is unavailable.
+    /// The number of dead letters that were scanned but left alone, because they do not match the
+    /// filters or cannot be sent back to their original topic.
     skipped_count: u64,
     /// Broker groups that do not know the consumer group.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -203,8 +203,8 @@ impl SweptView {
         Self { group, executed, done_count: 0, skipped_count: 0, unknown_in: Vec::new(), action }
     }
 
-    /// Records the outcome of each broker group. Fails if any broker group failed, or if none knows
-    /// the consumer group.
+    /// Records which broker groups do not know the consumer group. Fails if none knows it, or if
+    /// any broker group failed for another reason.
     fn finish(&mut self, outcomes: GroupResults<()>) -> Result<(), Failure> {
         for (broker_group, outcome) in &outcomes {
             if outcome.as_ref().is_err_and(AdminError::is_not_found) {

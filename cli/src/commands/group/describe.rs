@@ -47,10 +47,11 @@ struct TopicView {
 #[derive(Serialize)]
 struct ProgressView {
     topic: String,
-    /// The number of lite topics that this row aggregates, or `None` for an ordinary queue.
+    /// The number of lite topics (named queues that are created on first use) that this row
+    /// aggregates, or `None` for an ordinary queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     lite_topic_count: Option<u64>,
-    /// The queue's broker group, or empty if the cluster has only one.
+    /// The broker group (Raft group) that stores the queue, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
     queue_id: u32,

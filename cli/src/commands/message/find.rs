@@ -114,8 +114,8 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
     output.print(&views, |views| views.iter().map(text).collect())
 }
 
-/// Fetches a message's history. Returns `None` if the message is not in a queue, because it has
-/// not entered one or has been deleted from it.
+/// Fetches a message's delivery history. Returns `None` if the message is not in a queue, because
+/// it has not entered one or has been deleted from it.
 async fn history(
     admin: &Admin,
     topic: &str,

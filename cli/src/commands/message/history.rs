@@ -133,7 +133,8 @@ impl EventView {
     }
 }
 
-/// The position of a message. The queue and offset are `None` until the message enters a queue.
+/// The position of a message. The queue and offset are `None` for a message that has not entered a
+/// queue, such as a delayed message that is not due yet.
 #[derive(Serialize)]
 pub struct PositionView {
     pub topic: String,

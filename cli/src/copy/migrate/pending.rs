@@ -1,4 +1,5 @@
-//! Counts the delayed and half messages that a RocketMQ source has not yet put into their topics.
+//! Counts the delayed and half messages that the RocketMQ cluster being migrated has not yet put
+//! into their topics.
 //!
 //! RaftMQ does not expose these counts through the remoting protocol.
 

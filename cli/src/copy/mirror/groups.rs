@@ -46,9 +46,9 @@ struct Entry {
 }
 
 /// Copies each group's offsets from the cluster where it recently received messages to the cluster
-/// where it did not. A group that is active in both keeps its offsets, because it is either moving
-/// or runs in both. Regardless of activity, an offset that the other cluster lacks is copied once
-/// all messages below it are mirrored.
+/// where it did not. A group that is active in both keeps its offsets, because its consumers are
+/// either switching clusters or run in both. Regardless of activity, an offset that the other
+/// cluster lacks is copied once all messages below it are mirrored.
 pub async fn copy_all(
     clusters: &[Arc<Cluster>; 2],
     groups: &BTreeSet<String>,
@@ -61,8 +61,8 @@ pub async fn copy_all(
     copies.collect::<Vec<_>>().await.into_iter().collect()
 }
 
-/// Copies one group's offsets and returns the first error. It continues after an error, so a broker
-/// that is down delays only its own queues.
+/// Copies one group's offsets and returns the first error. If the progress cannot be read from any
+/// one broker, nothing is copied. A failure to update one queue does not stop the others.
 async fn copy(
     clusters: &[Arc<Cluster>; 2],
     brokers: &[Vec<String>; 2],
@@ -87,7 +87,8 @@ async fn copy(
                 outcome = outcome.and(pair.sync_group_offset(side, group, *offset, current).await);
             }
         }
-        // The retry messages of remoting consumers move with the group.
+        // When the group has switched clusters, move the unconsumed messages of its retry topic to
+        // the cluster where it is now active.
         let retries = names::retry_topic(group);
         let mut waiting = source.offsets.iter().filter(|((topic, _), _)| *topic == retries);
         let has_retries = waiting.any(|(_, (offset, end))| offset < end);

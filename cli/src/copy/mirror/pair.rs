@@ -1,5 +1,6 @@
 //! Mirrors one queue between two clusters. A message sent to either side is copied to the other
-//! side, and never copied back.
+//! side, and never copied back. Each copy carries a *marker*, a property that names the topic ID,
+//! queue and offset of its original.
 //!
 //! Each direction stores its progress in its source cluster, as the offset of a dedicated consumer
 //! group, so the clusters' lag metrics show how far the mirror is behind. A pair is initialized
@@ -42,13 +43,15 @@ pub struct Lag {
 struct Direction {
     copied: u64,
     missed: u64,
-    /// The source offset below which every message also exists in the other cluster.
+    /// The next source offset to process. Every message below it also exists in the other cluster,
+    /// unless it was deleted before it could be copied.
     next: i64,
     /// The end offset of the source queue at the last pull, or `None` if unknown.
     end: Option<i64>,
     /// The store time of the oldest message still to be copied, as Unix time in milliseconds.
     oldest_ms: Option<i64>,
-    /// The offset, in the other cluster, that follows the last message mirrored from there.
+    /// The offset, in the other cluster, that follows the original of the last copy that this
+    /// direction has passed in its source queue.
     next_origin_offset: i64,
     offset_syncs: OffsetSyncs,
 }
@@ -145,8 +148,9 @@ impl QueuePair {
         let copied = [one, other];
         for side in [0, 1] {
             let Range { start, end } = ranges[side];
-            // Unless the queue starts with copies, all its messages would be copied, possibly for a
-            // second time.
+            // Both queues have messages, but neither a stored offset nor a recent copy in the other
+            // queue shows where to resume. Starting from the beginning could copy messages a second
+            // time, so do that only if this queue starts with a copy from the other one.
             if committed.is_none()
                 && !is_new
                 && copied[side].is_none()
@@ -176,8 +180,8 @@ impl QueuePair {
             }
         }
         if committed.is_none() {
-            // Overwrite a stale offset first. Otherwise a crash between the two commits would leave
-            // it in a pair that appears initialized.
+            // If one cluster has a stale offset, commit there first. Otherwise a crash between the
+            // two commits would leave that offset in a pair that appears initialized.
             for side in order {
                 let next = self.directions[side].lock().next;
                 self.sides[side].commit_offset(&group, next.max(ranges[side].start)).await?;
@@ -225,8 +229,9 @@ impl QueuePair {
         }
     }
 
-    /// Adds a new offset mapping if producers have sent to both queues and the mappings no longer
-    /// reach the copied position.
+    /// Extends the mappings that translate consumer offsets between the clusters, if they lag
+    /// behind the copied messages. That happens when producers send to both queues, because the
+    /// queues then hold the messages in different orders.
     pub async fn refresh_offset_syncs(&self) {
         for side in [0, 1] {
             // Every message of the other queue below `mirrored_end` is in this queue, below its
@@ -255,7 +260,7 @@ impl QueuePair {
         let to = match (translated, current) {
             (Some(to), _) => to,
             (None, None) => 0,
-            // The offset predates this run's mappings, so keep the offset that was copied earlier.
+            // The offset precedes all known mappings, so leave the target's offset unchanged.
             (None, Some(_)) => return Ok(()),
         };
         if current == Some(to) {
@@ -283,8 +288,8 @@ impl Cursor for MirrorCursor<'_> {
         self.pair.directions[self.side].lock().next
     }
 
-    /// Removes already mirrored messages from `batch`. For each remaining message, returns its
-    /// offset in the other cluster if it came from there.
+    /// Removes the messages below this direction's `next` offset from `batch`. For each remaining
+    /// message, returns the offset of its original if it is a copy from the other cluster.
     fn find_existing(&mut self, batch: &mut Batch) -> Result<Vec<Option<i64>>, RemotingError> {
         if batch.next_offset() < batch.offset {
             let text = format!("a queue of topic {} has been truncated", self.pair.sides[0].topic);
@@ -334,10 +339,10 @@ impl Cursor for MirrorCursor<'_> {
 /// Returns the name of the consumer group that stores the mirror's progress between two broker
 /// groups.
 ///
-/// The name is built from the two `site` ids, which do not change when a broker group is recovered.
-/// The consumer group's offsets there roll back together with the queues, so the mirror resumes
-/// from them. It does not trust the source offsets recorded in older copies, because the recovered
-/// broker group may have reused those offsets for new messages.
+/// The name is built from the two `site` ids, which identify the broker groups. Unlike topic ids,
+/// they do not change when a broker group is recovered after losing data. The consumer group's
+/// offsets there roll back together with the queues, so the mirror resumes from them. It ignores
+/// markers with the earlier topic id, because their offsets may have been reused for new messages.
 fn group_name(one: &TopicIds, other: &TopicIds) -> Result<String, RemotingError> {
     if one.topic.split('.').next() == other.topic.split('.').next() {
         return Err(RemotingError::Permanent("both addresses lead to the same cluster".to_owned()));
@@ -354,7 +359,8 @@ mod tests {
     use super::*;
     use crate::copy::fake::cluster;
 
-    /// A false `0 left` would make operators switch clusters too early and lose messages.
+    /// A lag that is wrongly reported as 0 would make operators switch clusters too early and lose
+    /// messages.
     #[tokio::test]
     async fn the_lag_is_unknown_while_a_queue_cannot_be_copied() {
         let busy =

@@ -16,8 +16,8 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Node, OutputExt, TEST_TIMEOUT, client, command, eventually};
 
 const CORRECT_MIN: usize = 18;
-/// The time limit for diagnosing a fault. The slowest diagnosis takes the minimum invisible
-/// duration, which is 10 s.
+/// The time limit for diagnosing a fault. The slowest case waits for a redelivery, which takes the
+/// minimum invisible duration of 10 s.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `doctor` as on a client machine, which cannot reach any admin port.
@@ -155,8 +155,8 @@ const PRODUCERS: &[Case] = &[
     Case {
         fault: "a node holds the feature level back",
         inject: |scenario| {
-            // A group's feature level (format version) never decreases, so this case needs a new
-            // group.
+            // Start a new broker group of two nodes. Only the first supports the next feature level
+            // (format version), so the second keeps the group from reaching it.
             *scenario = Scenario::new(2);
             scenario.cluster.options = vec![format!("--feature-level={TEST_FEATURE_LEVEL}")];
             scenario.cluster.run(0);
@@ -246,7 +246,7 @@ const REPLICAS: &[Case] = &[
     },
 ];
 
-/// The control cases: no command may report a fault in a healthy three-node group.
+/// The control cases: no command may report a fault in a healthy three-node broker group.
 const CONTROL: &[Case] = &[
     Case {
         fault: "none",
@@ -403,8 +403,9 @@ impl Scenario {
         self.clients.push(Process::spawn(line, &mut process).unwrap());
     }
 
-    /// Sets the clock offset and flush delay of the fault injection shim. Returns the environment
-    /// variables that load the shim; processes that already have them are affected too.
+    /// Sets the clock offset and flush delay of the shim, a library that injects faults through
+    /// `LD_PRELOAD`. Returns the environment variables that load it. The new values also affect
+    /// running processes that have loaded it.
     ///
     /// `chaos-tests/src/disk/shim.rs` defines the layout of the control file. A process exits if
     /// the layout does not match.

@@ -27,13 +27,13 @@ use crate::types::{self, NodeId};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum wait for this node to reach a peer's applied index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The key of this module's problem in the node status.
+/// The key under which this module reports problems in the node status.
 const PROBLEM_SOURCE: &str = "state";
-/// The directory of the snapshot that a running node fetches to rebuild its state.
+/// The subdirectory into which a running node downloads a snapshot to rebuild its state.
 pub(crate) const REBUILD_DIR: &str = "rebuild";
 
-/// Verifies the state until shutdown. `corruption` reports local corruption that was found after a
-/// follower rejected a snapshot.
+/// Verifies the state until shutdown. `corruption` carries the error if this node, after a follower
+/// rejected its snapshot, found its own copy of the files corrupt.
 pub(crate) async fn verify_forever(member: Arc<Member>, mut corruption: watch::Receiver<String>) {
     loop {
         let verdict = match corruption.has_changed() {
@@ -69,7 +69,7 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         let is_member = status.group_id == group_id && status.volume_id == node.volume_id;
         let wait = member.raft.wait(Some(CATCH_UP_TIMEOUT));
         is_member.then_some(())?;
-        // After a timeout, a later round makes the comparison.
+        // After a timeout, there is no local hash at that index, so the peer is skipped this round.
         let _ = wait.applied_index_at_least(Some(status.applied_index), "comparing states").await;
         let is_same = member.shared.state_hash_at(status.applied_index)? == status.state_hash;
         Some((status.node_id, (is_same, status)))
@@ -80,8 +80,8 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         compared.iter().filter(|(_, comparison)| comparison.0).map(|(id, _)| *id).collect();
 
     let voters = membership.voter_ids().collect::<Vec<_>>();
-    // A peer's list of matching nodes is from its previous round, so count only the nodes that
-    // differ from this node now.
+    // A peer's `same_state_as` lists the nodes that matched it in its last comparison. The list may
+    // be stale, so count only the nodes that differ from this node now.
     let is_quorum = |status: &&wire::NodeStatusResponse| {
         let agrees = |id: &&NodeId| **id == status.node_id || status.same_state_as.contains(id);
         let differs = |id: &&NodeId| compared.get(id).is_some_and(|(is_same, _)| !is_same);
@@ -130,7 +130,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
 /// Replaces the state with a snapshot from the peer at `source`, and replays the later entries.
 async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     let Member { segments, snapshots, shared, log, .. } = &*member;
-    // Use a separate directory, which startup never installs and the leader's offers do not touch.
+    // Use a separate directory, so that a snapshot sent by the leader cannot overwrite this one.
     let incoming = Incoming::new(member.config.directory.join(REBUILD_DIR));
     let (offer, _guard) = request_snapshot(&segments.peers, &source, 0).await?;
     install::fetch_state(&segments.peers, &incoming, snapshots, &offer).await?;
@@ -162,7 +162,7 @@ async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     incoming.remove()
 }
 
-/// Requests a snapshot that covers `min_index`. The peer keeps it while the stream is open.
+/// Requests a snapshot that covers `min_index`. The peer keeps it until the returned stream closes.
 pub(crate) async fn request_snapshot(
     peers: &Peers,
     address: &str,
@@ -176,7 +176,7 @@ pub(crate) async fn request_snapshot(
 }
 
 impl Member {
-    /// Handles the request sent by [`request_snapshot`].
+    /// Offers a fresh snapshot that covers `min_index`, and keeps it until the stream is dropped.
     pub(crate) async fn offer_snapshot(
         &self,
         min_index: u64,

@@ -1,10 +1,10 @@
-//! Serves log entries to peers while this node's startup is waiting for them.
+//! Serves log entries to peers while this node is still starting and waits for data from them.
 //!
 //! Raft cannot start without its entries and a state store. Two nodes that each need the other's
 //! data would deadlock unless a third node is up, but serving entries requires only the log.
 //!
-//! All other peer requests are rejected until Raft runs. The rejection names
-//! this node's volume (data directory), so that no other process takes over its node id.
+//! Other peer requests are rejected until Raft runs. The rejection names this node's volume (data
+//! directory), which tells the group that the node still exists and its node id is not free.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,7 +23,7 @@ use crate::node::wait_until;
 use crate::segments::Segments;
 use crate::types::NodeId;
 
-/// The delay before the server starts. A faster startup step is not waiting for peers.
+/// The delay before the server starts. A step that ends sooner is not stuck waiting for a peer.
 const SERVE_DELAY: Duration = Duration::from_secs(1);
 /// The connection limit. Each peer opens only a few connections.
 const CONNECTIONS_MAX: usize = 64;
@@ -67,8 +67,8 @@ impl StartupLogServer {
                 return step.await;
             }
         };
-        // The port is released shortly after the server is dropped, and must be bound again.
-        // If it is still in use after the timeout, that bind reports the error.
+        // The port is released shortly after this server is dropped, and the regular peer server
+        // binds it next. If it is still in use after the timeout, that bind reports the error.
         wait_until(PORT_RELEASE_TIMEOUT, || net::Listener::bind(&address).is_ok()).await;
         done
     }
@@ -119,7 +119,7 @@ mod tests {
     use crate::segments::Throttle;
     use crate::segments::tiered::TieredStorage;
 
-    /// Otherwise another process could take over its node id.
+    /// Without the volume id, the group could give the starting node's id to another process.
     #[tokio::test]
     async fn starting_node_reports_its_volume_id() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Restricts a member whose log tail is unverified: the log appears intact, but the flush
-//! checkpoint is missing (see `commit_log::recovery`), so acknowledged entries may be lost.
+//! Restricts a member whose log tail is unverified: the log appears intact, but the record of how
+//! far it was flushed is missing, so acknowledged entries may have been lost from its end.
 //!
 //! A quorum may have relied on those entries, which would defeat the election restriction (Raft
 //! thesis §3.6.1). The node therefore starts no election, and votes only for candidates whose logs
@@ -18,7 +18,7 @@ use crate::node::{Member, Metrics};
 use crate::types::{self, Node};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The key of this module's problem in the node status.
+/// The key under which this module sets and clears its warning in the node status.
 const PROBLEM_SOURCE: &str = "log";
 
 /// Waits until the log tail is verified, then enables elections.
@@ -68,7 +68,7 @@ async fn max_peer_position(member: &Member, metrics: &Metrics) -> Option<LogPosi
     ends.try_fold(LogPosition::default(), |end, other| Some(end.max(other?)))
 }
 
-/// Returns the last log position of `node`, unless it has lost its volume (data directory).
+/// Returns the last log position of `node`, unless it is no member or has a new data directory.
 fn last_entry(node: &Node, status: &wire::NodeStatusResponse) -> Option<LogPosition> {
     let end = LogPosition { term: status.last_log_term, index: status.last_log_index };
     (status.is_member && status.volume_id == node.volume_id).then_some(end)

@@ -1,8 +1,8 @@
 //! The gRPC service that handles requests from the other nodes of the group.
 //!
-//! A node rejects all Raft messages until it is admitted with its current volume (data directory),
-//! and does not vote until it is a confirmed member. It always rejects messages for another node,
-//! volume or group, and messages with an implausibly high term.
+//! A node rejects Raft messages until the group has admitted its volume (data directory), and votes
+//! only after it is confirmed as the process at its member address. It always rejects Raft messages
+//! for another node, volume or group, or with an implausibly high term.
 
 pub(super) mod snapshot;
 
@@ -50,7 +50,7 @@ impl PeerService {
         )))
     }
 
-    /// Checks that a read request is addressed to this group and that this node is admitted.
+    /// Checks that a log or snapshot read is addressed to this group and this node is admitted.
     fn check_may_read<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.member.target_identity().check_group(request.metadata())?;
         net::protect_connection(request);
@@ -129,8 +129,8 @@ impl Peer for PeerService {
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let is_heartbeat = request.entries.is_empty();
         let vote = request.vote;
-        // Raft responds only after all earlier entries are flushed. Heartbeats skip that wait,
-        // because a slow follower disk would otherwise cost the leader its lease.
+        // Raft responds only once earlier entries are flushed. Answer a heartbeat from the current
+        // leader sooner, because a slow follower disk would otherwise cost the leader its lease.
         let result = tokio::select! {
             biased;
             response = self.member.raft.append_entries(request) => {
@@ -180,7 +180,7 @@ impl Peer for PeerService {
         }
         let message = verified(request.into_inner())?;
         let vote = validate_vote(&self.member, message.from_leader)?;
-        // A leader usually transfers because it is about to stop, so approve no other stop now.
+        // The old leader is probably about to stop. To keep a quorum, let no other node stop now.
         let leader = types::vote_to_wire(&vote).node_id;
         *self.member.stopping.lock() = Some((leader, raftmq_env::time::Instant::now()));
         let last_log_id = message.last_log_id.map(types::from_position);
@@ -228,7 +228,7 @@ impl Peer for PeerService {
 
     async fn read_log(&self, request: Request<wire::ReadLogRequest>) -> RpcResult<wire::LogChunk> {
         self.check_may_read(&request)?;
-        // The state store is ahead of the log until the installation has reset the log.
+        // While a snapshot is being installed, the applied index can be ahead of the log.
         if self.member.is_installing() {
             return Err(Status::unavailable("this node is installing a snapshot"));
         }
@@ -239,7 +239,7 @@ impl Peer for PeerService {
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
         let (join, config) = (request.get_ref(), &self.member.config);
-        // Keep the connection: the response may wait until the node id's previous owner is gone.
+        // Prevent eviction of the connection, because a node with a new volume waits for its reply.
         if (&join.cluster, &join.group) == (&config.cluster, &config.group) {
             net::protect_connection(&request);
         }
@@ -254,8 +254,8 @@ impl Peer for PeerService {
     }
 }
 
-/// A drop guard that detects an append stream that breaks without a clean end, which suggests that
-/// the leader died. Raft may drop the stream before it sees the error.
+/// Reports the leader as disconnected if its append stream breaks without a clean end. This is a
+/// drop guard, because Raft may drop the stream before the stream yields the error.
 struct ConnectedLeader {
     member: Arc<Member>,
     node_id: Option<NodeId>,

@@ -49,7 +49,7 @@ where
     ReceiverStream::new(receiver)
 }
 
-/// Returns a stream that yields `message`, then keeps `snapshot` guarded until it is dropped.
+/// Returns a stream that yields `message`, and pins `snapshot` on disk until the stream is dropped.
 pub(crate) fn guarded_stream<T: Send + 'static>(
     snapshot: SnapshotFiles,
     message: T,
@@ -62,8 +62,8 @@ pub(crate) fn guarded_stream<T: Send + 'static>(
 }
 
 impl Member {
-    /// Streams a file of a snapshot for which the reader holds a guard. Returns `NotFound` if the
-    /// snapshot was released or has no such file.
+    /// Streams a file of a snapshot that is pinned on disk, as `guarded_stream` does. Returns
+    /// `NotFound` if the snapshot is no longer pinned or has no such file.
     pub fn read_snapshot_file(
         &self,
         request: &wire::ReadSnapshotFileRequest,

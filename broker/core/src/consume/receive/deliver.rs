@@ -1,7 +1,9 @@
 //! Reads the bodies of popped messages and builds the response to a receive request.
 //!
-//! The pop is already committed, so a message that cannot be delivered is acknowledged or scheduled
-//! for redelivery.
+//! The pop, which marks the messages as in flight, is already committed to the Raft log. A message
+//! that is left out of the response is therefore acknowledged if it does not match the filter, and
+//! otherwise scheduled for redelivery. To *postpone* a message is to schedule its redelivery
+//! without counting a delivery attempt.
 
 use std::time::Duration;
 
@@ -77,8 +79,9 @@ impl PopAttempt<'_> {
                         unavailable = Some(request_error);
                     } else {
                         // Count this as an attempt, so that a permanently unreadable message is
-                        // eventually dead-lettered and stops blocking later ones. Changing the
-                        // invisible time makes a retry with the same attempt id get other messages.
+                        // eventually dead-lettered and stops blocking its FIFO message group. The
+                        // command also clears the request's attempt ID from the message. Otherwise
+                        // a retried request, which repeats that ID, would get it again.
                         self.change_invisible(receipt, receive.invisible, false).await;
                     }
                 }
@@ -106,8 +109,8 @@ impl PopAttempt<'_> {
     ) -> (Vec<Result<Record, ReadError>>, bool) {
         let Self { node, receive, .. } = *self;
         let read = node.read_all(found.iter().map(|(_, entry)| *entry));
-        // A request that is woken near the end of its wait has about `POSTPONE_MARGIN` left, or
-        // less.
+        // If messages arrive near the end of a long poll, `POSTPONE_MARGIN` may use up all the
+        // remaining time. Always give the read at least half of that time.
         let remaining = self.caller.remaining();
         let read_timeout = remaining.saturating_sub(POSTPONE_MARGIN).max(remaining / 2);
         // Give the read less than the invisible time. An expired delivery cannot be postponed, and
@@ -144,7 +147,7 @@ impl PopAttempt<'_> {
             // The message was not evaluated, so it may match another member's filter or none.
             return Err(RequestError::Unavailable(FILTER_READ_ERROR.to_owned()));
         }
-        // SQL92 filters were already evaluated before selection, on a blocking thread.
+        // SQL92 filters were already evaluated before the pop, on a blocking thread.
         let is_evaluated = receive.filter.needs_properties();
         if !is_evaluated && !receive.filter.matches_message(&message, entry.dead_letter) {
             return Ok(None);
@@ -185,11 +188,11 @@ impl PopAttempt<'_> {
         bytes > LIMITED_MESSAGE_BYTES_MAX
     }
 
-    /// Postpones the deliveries in `postponed`, and removes and postpones each of `messages` that
-    /// follows an unreadable message in its message group. The consumer never got them, so this
-    /// does not count as an attempt.
+    /// Postpones the deliveries in `postponed`. To preserve FIFO order, also removes and postpones
+    /// each of `messages` that follows an undelivered message in its message group.
     ///
-    /// `undelivered` holds the receipt and message group hash of each unreadable message.
+    /// `undelivered` holds the receipt and message group hash of each message for which
+    /// `check_message` failed.
     async fn postpone(
         &self,
         mut postponed: Vec<wire::Receipt>,

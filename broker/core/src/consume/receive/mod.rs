@@ -37,18 +37,20 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A waiting request skips its periodic poll if another request with the same filter has polled
 /// within this window.
 const POLL_DEDUP_WINDOW: Duration = Duration::from_millis(250);
-/// The minimum pause of a request whose group or client is throttled. The rate limiter accumulates
-/// up to one second of tokens, so the group still reaches its allowed rate.
+/// The minimum pause of a request that has hit its group's rate limit or the memory budget. The
+/// rate limiter accumulates up to one second of tokens, so the group still reaches its allowed
+/// rate.
 pub(super) const THROTTLE_PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// A request to pop messages, which long-polls if none are available.
 ///
 /// The response is empty if no message arrived in time, the group is throttled, or the memory
-/// budget is exhausted. The messages of a lost response are redelivered when their invisible time
-/// expires.
+/// budget for responses is exhausted. The messages of a lost response are redelivered when their
+/// invisible time expires.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Receive {
-    /// The topic to receive from. For a lite consumer, the parent topic.
+    /// The topic to receive from. For a consumer of lite topics (named queues within a parent
+    /// topic), this is the parent topic.
     pub topic: String,
     /// The consumer group on whose behalf the messages are popped.
     pub group: String,
@@ -148,8 +150,8 @@ impl BrokerRequest for Receive {
             {
                 waiter_permit = Some((ids, permit));
             }
-            // A lite topic message wakes only one subscriber. The weak reference marks this request
-            // as waiting, and so as eligible.
+            // A lite topic message wakes subscribers until it reaches one with a waiting request.
+            // The dispatcher recognizes such a subscriber by the weak count of its notifier.
             let _waiting_marker = pause.is_none().then(|| Arc::downgrade(&notifier));
             let next_poll = poll_deadline.min(now + pause.unwrap_or(POLL_INTERVAL));
             // The final poll before the timeout is never skipped.
@@ -166,11 +168,11 @@ impl BrokerRequest for Receive {
     }
 }
 
-/// Calls [`Selector::end_request`] when a receive request ends, even if it is cancelled because its
-/// client disconnected.
+/// Passes a receive request's unhandled lite topic wakeups to other subscribers when the request
+/// ends, even if it is cancelled because its client disconnected.
 struct EndGuard<'a> {
     client_id: &'a str,
-    /// The selector of the request's latest poll.
+    /// The handle to the dispatcher (which assigns messages to requests) used by the latest poll.
     selector: Option<Selector>,
 }
 
@@ -193,8 +195,8 @@ struct ReceiveTarget {
     /// Whether the group already has the subscription. Always true for lite topics, which need
     /// none.
     is_subscribed: bool,
-    /// Whether the group starts at the latest offset but is at least as old as the topic. No
-    /// message then predates the group, so it consumes the topic from the beginning.
+    /// Whether the group is set to start at the latest offset but is at least as old as the topic.
+    /// No message then predates the group, so the group consumes the topic from the beginning.
     is_newer_topic: bool,
     /// Whether messages are in flight for an earlier request with the same attempt id.
     is_retry: bool,
@@ -203,12 +205,13 @@ struct ReceiveTarget {
 }
 
 impl Receive {
-    /// Checks that the disk has space for a pop, and that the group does not use client-side
-    /// rebalancing.
+    /// Checks that the disk has space to log a pop, and that the group does not use client-side
+    /// rebalancing, which cannot be mixed with pop.
     fn check_delivery(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
         node.disk_budget.check_delivery()?;
-        // A member that is starting up temporarily counts as using client-side rebalancing.
-        // That must not block the members that already pop.
+        // A new remoting member counts as using client-side rebalancing until its first pop.
+        // Members that already pop are exempt from the check, so that it does not reject them
+        // meanwhile.
         let uses_pop = node.clients.client_uses_pop(&caller.client_id, &self.group);
         if !uses_pop && node.clients.uses_client_rebalance(&self.group) {
             return Err(RequestError::MixedGroup(self.group.clone()).into());
@@ -267,8 +270,8 @@ impl Receive {
     }
 }
 
-/// Adds the subscription to the group, so that other members do not skip messages that match only
-/// this filter.
+/// Adds the subscription to the group. Its members share one cursor per queue, which would
+/// otherwise skip the messages that match only this filter.
 async fn subscribe(
     node: &Node,
     ids: GroupTopic,
@@ -478,7 +481,7 @@ pub(super) mod tests {
         raft.shutdown().await;
     }
 
-    /// Otherwise the messages would stay invisible for as long as the client is alive.
+    /// A retry with the same attempt id gets the same messages, without a new delivery attempt.
     #[tokio::test(flavor = "multi_thread")]
     async fn push_consumer_gets_the_messages_of_a_lost_response_again() {
         let (node, raft, _directory) = single_node_fixture().await;
@@ -513,7 +516,7 @@ pub(super) mod tests {
         raft.shutdown().await;
     }
 
-    /// Blocks all reader threads until the returned guard is dropped.
+    /// Blocks all threads that read from disk until the returned guard is dropped.
     fn block_reads(node: &Node) -> impl Sized {
         let (release, waiting) = std::sync::mpsc::channel::<()>();
         let waiting = Arc::new(std::sync::Mutex::new(waiting));
@@ -527,7 +530,8 @@ pub(super) mod tests {
         (release, reads)
     }
 
-    /// Otherwise a consumer that cancels a receive would block its whole group.
+    /// If the pop of a cancelled receive never completed, later receives of the FIFO group would
+    /// wait for it forever.
     #[tokio::test(flavor = "multi_thread")]
     async fn pop_completes_after_its_receive_is_cancelled() {
         let (node, raft, _directory) = single_node_fixture().await;
@@ -633,7 +637,8 @@ pub(super) mod tests {
         raft.shutdown().await;
     }
 
-    /// Otherwise a consumer that keeps cancelling receives could occupy every CPU core.
+    /// The evaluation keeps running after the cancellation. If it released its permit, a consumer
+    /// that keeps cancelling receives could occupy every CPU core.
     #[test]
     fn filter_evaluation_keeps_its_permit_after_the_receive_is_cancelled() {
         with_one_blocking_thread(async {
@@ -809,8 +814,8 @@ pub(super) mod tests {
             GroupTopic::new(GroupId(1), TopicId(1)),
         );
         for offset in 0..14 {
-            // The reads fetch 2, 4 and 8 index entries. After the third, no receive needs the read
-            // permit.
+            // Three reads fetch 2, 4 and 8 index entries. The test then holds the permit for index
+            // reads, so a receive that needed a fourth read would time out.
             let _permit = (offset > 6).then(|| dispatcher.index_read_permit.try_acquire().unwrap());
             let received = receive.handle(&node, &caller);
             let received = tokio::time::timeout(Duration::from_secs(30), received).await;

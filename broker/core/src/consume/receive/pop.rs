@@ -1,7 +1,9 @@
-//! Selects the messages for a receive request and commits their pop.
+//! Selects the messages for a receive request and commits their pop, which is the Raft command that
+//! marks them as in flight.
 //!
-//! Selection never blocks. When it needs index entries or SQL92 filter results, the request
-//! obtains them on a blocking thread and selects again.
+//! Selection never blocks. When it needs index entries or SQL92 filter results, the request obtains
+//! them on a blocking thread and selects again. All requests of one consumer group for one topic
+//! share a dispatcher, whose permits let one of them at a time read the index or evaluate filters.
 
 use raftmq_raft_store::state::StateStore;
 
@@ -23,7 +25,8 @@ impl PopAttempt<'_> {
         filter_results: &mut FilterResults,
     ) -> Result<Vec<Delivered>, HandleError> {
         let Self { caller, receive, target, selector, .. } = *self;
-        // All messages of a lite topic form one message group.
+        // A lite topic counts as one message group, so a request for at most one message per
+        // message group is limited to a single message.
         let count = if target.is_lite && receive.one_per_message_group { 1 } else { count };
         let Some(pending) = self.select(count, filter_results).await? else {
             return Ok(Vec::new());
@@ -52,7 +55,7 @@ impl PopAttempt<'_> {
     }
 
     /// Selects up to `count` messages and submits their pop. Returns `None` if no message is
-    /// available or the memory budget is exhausted.
+    /// available, the memory budget for responses is exhausted, or the consumer group was deleted.
     async fn select(
         &self,
         count: usize,
@@ -75,14 +78,15 @@ impl PopAttempt<'_> {
             match selected {
                 SelectOutcome::Submitted(pending) => {
                     selector.store_read_ahead(index_cache, &node.dispatchers.read_ahead_budget);
-                    // Release the permit last, so that the next request finds the read-ahead.
+                    // Release the permit only now, so that the next request finds the index entries
+                    // that were just stored and does not read them again.
                     drop(read_permit);
                     return Ok(Some(pending));
                 }
                 SelectOutcome::Empty => return Ok(None),
                 SelectOutcome::NeedsFilterResults(unused_slot, pending_filter) => {
-                    // Filter evaluation is slow, so release the slot and the read permit for other
-                    // requests.
+                    // Filter evaluation is slow, so release the slot in the proposal queue and the
+                    // index read permit for other requests.
                     drop((unused_slot, read_permit.take()));
                     self.evaluate_filters(filter_results, pending_filter).await;
                 }
@@ -92,8 +96,9 @@ impl PopAttempt<'_> {
                         read_permit.or_else(|| dispatcher.index_read_permit.try_acquire().ok());
                     if read_permit.is_some() {
                         let (ids, filter) = (self.target.ids, receive.filter.clone());
-                        // The read size grows with the number of entries already cached. One extra
-                        // entry is read, at which the next selection resumes.
+                        // The read size grows with the number of entries already cached. It is at
+                        // least `count + 1`, so that the cache also holds the entry at which the
+                        // next selection resumes.
                         let matches_max = index_cache.count().max(count + 1);
                         let read = move |store: &StateStore| {
                             IndexCache::read(store, ids, misses, &filter, count, matches_max)
@@ -144,7 +149,9 @@ impl PopAttempt<'_> {
         })
     }
 
-    /// Reads the pending messages and evaluates the filters on a blocking thread.
+    /// Reads the messages listed in `pending_filter`, evaluates the filters on a blocking thread,
+    /// and adds the results to `filter_results`. Does nothing if the messages exceed the memory
+    /// budget.
     async fn evaluate_filters(
         &self,
         filter_results: &mut FilterResults,
@@ -159,9 +166,10 @@ impl PopAttempt<'_> {
         let is_remote = |entry: &IndexEntry| entry.log_index < raft.log_start_index();
         let reads_remote = config.tier_to.is_some()
             && pending_filter.entries.iter().any(|(_, entry)| is_remote(entry));
-        // Hold only this dispatcher's permit during a disk read. Other dispatchers keep running,
-        // while requests of the same dispatcher wait and then find the messages in memory. Hold no
-        // permit during an object store read.
+        // Hold this dispatcher's filter permit during a disk read, so that its other requests wait
+        // and then find the messages in memory. The node-wide filter permit is acquired only after
+        // the read, so that other dispatchers keep running. Hold neither during an object store
+        // read.
         let dispatcher_permit = if reads_remote {
             None
         } else {

@@ -1,5 +1,9 @@
-//! Dispatch from the queues of a regular topic: pending pops, waiting requests, and the filters of
-//! the group's subscriptions. The selection algorithm is in `select`.
+//! Serves one consumer group's receive requests from the queues of a regular (not lite) topic.
+//!
+//! A request selects messages (see `select`) and proposes a *pop*, the Raft command that delivers
+//! them and advances the group's cursor (next offset to read) in each queue. Until the pop is
+//! applied, it is *pending* and its messages are *reserved*, so that no other request selects them.
+//! This module tracks pending pops, waiting requests, and the filters of the group's subscriptions.
 //!
 //! Lock order: `reservations` first, then the state.
 //!
@@ -36,7 +40,7 @@ use raftmq_state::{CursorSnapshot, PopReader, SharedState};
 /// would add no throughput, and each waiting request costs a periodic poll.
 const WAITING_MAX: usize = 1024;
 
-/// A dispatcher's state for the queues of a regular topic.
+/// The leader's local state for delivering one regular topic to one consumer group.
 pub(crate) struct QueueSelector {
     reservations: Mutex<Reservations>,
     waiters: Mutex<Vec<Waiters>>,
@@ -108,7 +112,8 @@ struct SubscriptionFilter {
 }
 
 impl QueueSelector {
-    /// Selects up to `request.count` messages and submits their pop to `slot`.
+    /// Selects up to `request.count` messages and submits their pop through `slot`, which is
+    /// reserved capacity in the proposal queue.
     pub(super) fn select_and_pop(
         &self,
         state: &SharedState,
@@ -127,8 +132,8 @@ impl QueueSelector {
             return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
         }
         if selection.queues.is_empty() && !selection.pending_filter.is_empty() {
-            // Leave the scan positions unchanged, so that the retry starts with the messages that
-            // the caller evaluates now.
+            // The caller must evaluate SQL92 filters on these messages and select again. Leave the
+            // scan positions unchanged, so that the next selection starts with the same messages.
             let pending = PendingFilter { entries: selection.pending_filter, other_filters };
             return SelectOutcome::NeedsFilterResults(slot, pending);
         }
@@ -155,7 +160,8 @@ impl QueueSelector {
         }
     }
 
-    /// Keeps the index entries of new messages in `cache` for later requests, if `budget` allows.
+    /// Takes the index entries of not yet delivered messages from `cache` and keeps them for later
+    /// requests, if `budget` has a permit for each entry.
     pub(super) fn store_read_ahead(&self, cache: IndexCache, budget: &Arc<Semaphore>) {
         if cache.new.is_empty() {
             return;
@@ -233,8 +239,8 @@ impl QueueSelector {
         filters.filter(|filter| *filter != own_filter).cloned().collect()
     }
 
-    /// Starts tracking the group's subscriptions, so that they expire even if no receive request
-    /// reaches selection.
+    /// Loads the group's subscriptions into the filter cache, which tracks their last use. Unused
+    /// subscriptions then expire even if no receive request runs a selection.
     pub(crate) fn refresh_filters(&self, state: &SharedState, ids: GroupTopic) {
         let mut filters = self.filters.lock();
         let revision =
@@ -499,8 +505,9 @@ pub(crate) mod tests {
             [(QueueId(2), QueueOffset(MANY))]
         );
 
-        // A member whose filter has changed also scans all expired deliveries without a pause, and
-        // only then waits.
+        // No expired delivery was made with this new filter, so scanning them all takes several
+        // selections. The request is notified to select again until the scan ends, and only then
+        // waits.
         let changed = Filter::parse(wire::FilterType::Tag, "another").unwrap();
         node.proposer.propose(&subscribe(&Filter::All)).await.unwrap();
         let (selector, mut polls) = (new_selector(), 0);
@@ -517,7 +524,8 @@ pub(crate) mod tests {
             )
             .await;
             if let SelectOutcome::Submitted(pending) = outcome {
-                // The selection skipped new messages.
+                // The pop only advances the cursors past new messages that the filter does not
+                // match.
                 complete(&selector, pending).await;
                 notifier.notify_one();
             }

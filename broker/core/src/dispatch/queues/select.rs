@@ -1,9 +1,14 @@
-//! The algorithm that selects messages from regular queues for one receive request.
+//! The algorithm that selects messages from a topic's regular queues (not its lite topics) for one
+//! receive request.
 //!
 //! Expired deliveries (whose invisible time has run out) come first, then deferred messages, then
-//! new messages. A message is *deferred* when the cursor passes it but the requesting member may
-//! not have it yet: an earlier message of its message group is not yet consumed (FIFO groups), or
-//! only another member's filter matches it.
+//! new messages. A message is *deferred* when the consumer group's cursor passes it but the
+//! requesting member may not have it yet: an earlier message of its message group is not yet
+//! consumed (FIFO groups), or only another member's filter matches it. A deferred message is
+//! *ready* once it waits for no earlier message.
+//!
+//! The selected messages are proposed to Raft as a *pop* command. While the pop is *pending* (not
+//! yet applied), its messages are *reserved*, so that other requests do not select them.
 //!
 //! Selection works on copies and does not hold the state lock, so the state may change
 //! concurrently; the state machine validates every pop. Selection does no I/O: it records the index
@@ -30,15 +35,16 @@ const INFLIGHT_MAX: usize = 20_000;
 /// including expired deliveries that await redelivery. Each takes about 300 bytes of memory on
 /// every node.
 const TOTAL_INFLIGHT_MAX: usize = 100_000;
-/// The maximum number of deferred messages per queue and consumer group. Only the first message of
-/// each message group counts. Each takes about 100 bytes of memory on every node.
+/// The maximum number of deferred messages per queue and consumer group. Only the first deferred
+/// message of each message group counts, because the others stay on disk. Each takes about 100
+/// bytes of memory on every node.
 const DEFERRED_MAX: usize = 500_000;
 /// The maximum number of expired deliveries that one selection scans.
 const EXPIRED_SCANNED_MAX: usize = 512;
-/// The minimum pause between two passes over all expired deliveries. Within a pass, selections
-/// follow each other immediately. The pause avoids a busy loop when most deliveries belong to other
-/// filters or wait for an earlier message of their message group. It grows with the number of
-/// selections in the pass.
+/// The minimum pause between two passes over all expired deliveries. Within a pass, a waiting
+/// request selects again immediately; during the pause, it does not. This avoids a busy loop when
+/// most deliveries belong to other filters or wait for an earlier message of their message group.
+/// The pause grows with the number of selections in the pass.
 const PASS_PAUSE_MIN_MS: u64 = 1_000;
 const PASS_PAUSE_MAX_MS: u64 = 5_000;
 const PASS_PAUSE_PER_SELECTION_MS: u64 = 10;
@@ -60,22 +66,25 @@ pub(super) struct QueueReservation {
     pending_pops: usize,
     /// The number of pending pops that advance the cursor.
     advancing_pops: usize,
-    /// Whether the next offset is invalid after a mismatched pop or a reset. Selection restarts at
-    /// the replicated cursor once no pending pop advances it.
+    /// Whether `next` is invalid, because the offsets were reset or a pop did not deliver all its
+    /// selected messages. Selection restarts at the replicated cursor once no pending pop advances
+    /// it.
     stale: bool,
 }
 
-/// The reservations of a dispatcher's pending pops, and the positions at which its scans resume.
+/// The reservations of the pending pops of one consumer group in one topic, and the positions at
+/// which scans resume.
 #[derive(Default)]
 pub(super) struct Reservations {
     /// The state of each queue, indexed by queue id.
     pub(super) queues: Vec<QueueReservation>,
-    /// Read-ahead index entries of new messages by queue id, with their share of the read-ahead
-    /// budget.
+    /// Index entries of new messages that were read ahead, by queue id, each with a permit from the
+    /// semaphore that limits their total memory.
     pub(super) read_ahead: BTreeMap<QueueId, (NewEntries, OwnedSemaphorePermit)>,
     /// The (queue id, offset) of each expired or deferred message in a pending pop.
     pub(super) redeliveries: HashSet<(QueueId, QueueOffset)>,
-    /// The attempt id hashes of pending pops.
+    /// The attempt id hashes of pending pops. A client repeats the attempt id of a receive request
+    /// when it retries the request.
     pub(super) attempts: Vec<u64>,
     /// The queue to scan first. It rotates for fairness.
     pub(super) first_queue: usize,
@@ -177,8 +186,8 @@ impl InflightCounts {
 
 impl Reservations {
     /// Moves the next offset of each queue to its replicated cursor, unless a pending pop advances
-    /// that cursor. Only such pops put the reservations ahead of the cursor. Redeliveries are
-    /// ignored, because some may be pending at all times.
+    /// that cursor. Only such pops put the reservations ahead of the cursor. Pops that only
+    /// redeliver do not delay this, because a busy queue may always have one pending.
     pub(super) fn sync_cursors(&mut self, cursors: &CursorSnapshot) {
         let is_reset = std::mem::replace(&mut self.reset_at, cursors.last_reset_index)
             != cursors.last_reset_index;
@@ -196,9 +205,9 @@ impl Reservations {
         }
     }
 
-    /// Returns whether selection must skip the queue. In a FIFO group, a pending pop may block any
-    /// message that is selected now. A queue that was added after the selection began is skipped
-    /// too.
+    /// Returns whether selection must skip the queue. A FIFO group skips a queue with a pending
+    /// pop, which may contain an earlier message of any message group. A queue that was added after
+    /// the selection began is skipped too.
     fn is_busy(&self, request: &SelectQuery<'_>, queue_id: QueueId) -> bool {
         self.queues.get(queue_id.index()).is_none_or(|queue| request.fifo && queue.pending_pops > 0)
     }
@@ -207,7 +216,7 @@ impl Reservations {
     pub(super) fn select(&self, view: &SelectContext<'_>) -> Selection {
         let (mut selection, request) = (Selection::default(), view.request);
         let retried = view.state.positions_for_attempt(request.attempt_hash);
-        // The request is a retry. Select nothing while the earlier pop with this attempt id is
+        // If the request is a retry, select nothing while the earlier pop with this attempt id is
         // pending, or while one of its queues is busy.
         if self.attempts.contains(&request.attempt_hash)
             || retried.iter().any(|(queue_id, _)| self.is_busy(request, *queue_id))
@@ -262,8 +271,8 @@ impl Reservations {
         }
     }
 
-    /// Releases the reservation of a completed pop. `matched` is whether the outcome equals the
-    /// selection.
+    /// Releases the reservation of a completed pop. `matched` is whether the pop delivered all the
+    /// messages that were selected.
     pub(super) fn end(&mut self, pop: &Reservation, matched: bool) {
         for position in &pop.redeliveries {
             self.redeliveries.remove(position);
@@ -345,7 +354,7 @@ impl Reservations {
             return;
         };
         let Some(entry) = entry else {
-            // Compaction replaced the message.
+            // A newer message with the same key replaced this one in a compacted topic.
             selection.queue(queue_id).dropped.push(offset.get());
             return;
         };
@@ -392,8 +401,8 @@ impl Reservations {
             Some(&[][..])
         };
         if behind.is_none_or(|behind| !behind.is_empty()) {
-            // Some deferred messages may remain, and new messages of this message group must not
-            // overtake them.
+            // The message group may have more deferred messages on disk, and its new messages must
+            // not overtake them.
             selection.blocked.insert((queue_id, message_group_hash));
         }
         let successors = successors.iter().chain(behind.into_iter().flatten()).take(request.count);
@@ -423,8 +432,9 @@ impl Reservations {
         }
     }
 
-    /// Selects deferred messages in the order in which they became ready. Messages that match only
-    /// other filters are scanned just once, because there may be many.
+    /// Selects deferred messages in the order in which they became ready. Later scans with this
+    /// filter start after any leading messages that match only other filters, because there may be
+    /// many.
     fn select_ready(&self, view: &SelectContext<'_>, selection: &mut Selection) {
         let from = self.ready_from(view.request.filter);
         let (mut next, mut only_others) = (from, true);
@@ -468,7 +478,7 @@ impl Reservations {
         };
         let Some(entry) = entry else {
             if !reserved {
-                // Compaction replaced the message.
+                // A newer message with the same key replaced this one in a compacted topic.
                 selection.queue(queue_id).dropped.push(offset.get());
             }
             return false;
@@ -653,8 +663,8 @@ fn select_reread(
 ) {
     let candidates = view.state.candidates(positions);
     for candidate in candidates.filter(|candidate| candidate.status != DeliveryStatus::None) {
-        // Look up every entry, even for messages that wait for their message group, so that all
-        // misses are read in one batch.
+        // Look up every entry, even for messages that wait for an earlier message of their message
+        // group, so that all misses are read in one batch.
         let entry = view.request.index_cache.entry(&mut selection.misses, &candidate);
         if let Some(Some(entry)) = entry
             && view.is_next_in_order(selection, &candidate)

@@ -18,8 +18,9 @@ use raftmq_state::metadata::Kind;
 /// `crate::admin`, and the node that executes it ([`Target`]). It may end with these clauses:
 ///
 /// - `about`: the request fields that name the topic and consumer group, for access control.
-/// - `also`: a request field that names a second topic.
-/// - `syncs`: the resource to sync to other broker groups afterwards.
+/// - `also`: a request field that names a second topic, which requires the same permission.
+/// - `syncs`: the kind of resource to copy to the other broker groups after the request succeeds,
+///   and the request field that names it.
 macro_rules! admin_methods {
     (
         $($call:ident($request:ident) -> $response:ident {

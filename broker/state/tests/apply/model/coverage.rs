@@ -1,5 +1,5 @@
-//! Checks that the random command generator reaches every scenario that the model test should
-//! compare.
+//! The model test compares the state machine with a reference model on random commands. This file
+//! checks that those commands reach every scenario that is worth comparing.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,9 @@ use super::generate;
 use super::reference::{Model, ModelReply};
 use super::rng::SeededRng;
 
-/// The events that must each occur at least once in the generated sequences.
+/// The events that must each occur at least once in the generated sequences. A pop *defers* a
+/// message when it moves past it and leaves it for later delivery. It *rereads* a message when a
+/// retried receive request gets the same delivery again.
 const EVENTS: [&str; 37] = [
     "a batch of several commands",
     "a pop reread messages for the same attempt ID",

@@ -1,9 +1,9 @@
 //! Generates random commands, most of which a real leader could propose.
 //!
 //! Like a leader, each generator uses two states: the applied state, and a projected state that
-//! also includes the pending commands of the batch. It selects messages from the applied state and
-//! continues from the cursors of the projected state. Some commands are deliberately stale or
-//! invalid.
+//! also includes the earlier commands of the same batch (log entry). A pop selects messages from
+//! the applied state, but usually starts at the consumer group's offsets in the projected state.
+//! Some commands are deliberately stale or invalid.
 
 use std::collections::BTreeSet;
 
@@ -388,7 +388,7 @@ fn positions(applied: &Model, rng: &mut SeededRng) -> Option<(u32, Vec<(u32, u64
         .collect();
     let mut positions = rng.sample(&existing, 30);
     positions.truncate(3);
-    // Add a position that may be a gap or already trimmed.
+    // Add the offset before an existing message, which may have been removed or trimmed already.
     positions
         .extend(rng.pick(&existing).map(|(queue_id, offset)| (queue_id, offset.saturating_sub(1))));
     Some((topic_id, positions))
@@ -413,8 +413,8 @@ fn discard(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
 }
 
 fn trim(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
-    // Records with pending timers must be relocated (copied to the tail of the log) before they are
-    // trimmed, so stop at the oldest.
+    // A delayed or half message with a pending timer must be relocated (copied to the tail of the
+    // log) before its log entry is trimmed, so stop at the oldest such entry.
     let oldest = applied.timers.iter().map(|timer| timer.message.written_batch).min();
     let before = oldest.unwrap_or(projected.batch).min(projected.batch);
     let before = before.saturating_sub(rng.below(8)).max(applied.trimmed_before);

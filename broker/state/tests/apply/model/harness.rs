@@ -1,4 +1,5 @@
-//! Applies one command sequence to the model and to replicas that differ in batching and restarts.
+//! Applies one command sequence to the model (a reference implementation of the state machine) and
+//! to replicas that differ in batching and restarts, and compares their replies and states.
 
 use std::collections::HashMap;
 
@@ -31,8 +32,9 @@ pub struct Harness {
     entries: Vec<(u64, Vec<Command>)>,
 }
 
-/// A replica, and the mapping between the model's numbers and the replica's nonces (which identify
-/// deliveries), timers and log indexes.
+/// A replica, and the mapping from the model's identifiers to its own. The model numbers
+/// deliveries, timers (of delayed messages) and batches, whereas the replica identifies them by
+/// nonces, timer keys and log indexes.
 struct MappedReplica {
     replica: Replica,
     nonces: HashMap<u64, u64>,
@@ -190,8 +192,8 @@ impl MappedReplica {
         command
     }
 
-    /// Translates a relocation (a copy of records to the tail of the log) by matching each record's
-    /// content to a timer of this replica.
+    /// Translates a relocation, which copies the records of messages with a timer to the tail of
+    /// the log. Finds each record's timer in this replica by comparing the record contents.
     fn relocate(&self, relocate: &Relocate) -> Relocate {
         let state = self.replica.state.read();
         let timers = state.view(&self.replica.store).timers();

@@ -1,4 +1,5 @@
-//! The observable state of the model and of a replica, in a common form that can be compared.
+//! The observable state of the reference model and of a replica (the real state machine), in a
+//! common form that can be compared.
 
 use std::collections::HashMap;
 
@@ -170,8 +171,8 @@ fn consumer_state_from_model(
     }
 }
 
-/// Returns the observable state of a replica. `deliveries` maps the nonces in its receipts to the
-/// model's delivery numbers.
+/// Returns the observable state of a replica. The replica identifies each delivery of a message by
+/// a nonce, and the model by a number; `deliveries` maps the nonces to those numbers.
 pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> ObservedState {
     let state = replica.state.read();
     let view = state.view(&replica.store);

@@ -1,8 +1,10 @@
-//! The reference model: the simplest possible implementation of each command.
+//! The reference model: the simplest possible implementation of each command, against which tests
+//! compare the real state machine.
 //!
-//! The model uses its own numbers instead of receipt nonces, timers and log indexes. It identifies
-//! a delivery by the number of the command that made it, a timer by the number of its message, and
-//! a log entry by the number of its batch.
+//! The model uses its own numbers instead of receipt nonces, timer IDs and log indexes. It
+//! identifies a delivery by the number of the command that made it, a timer by the number of its
+//! message, and a log entry, which is a batch of commands, by its batch number. A record is a
+//! message's data in the log.
 
 use std::collections::BTreeMap;
 
@@ -45,8 +47,8 @@ pub struct Topic {
     pub queues: Vec<Queue>,
 }
 
-/// An in-flight message, or a deferred (skipped for now, to be delivered later) message if
-/// `attempt` is 0.
+/// A delivered but unacknowledged message or, if `attempt` is 0, a deferred message: one that the
+/// cursor has passed without delivering it, and that is to be delivered later.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inflight {
     pub attempt: u32,
@@ -148,8 +150,8 @@ pub struct Model {
     recalled: BTreeMap<u64, String>,
 }
 
-/// Returns whether FIFO order allows delivering `offset`: every earlier message of its message
-/// group is consumed or satisfies `is_exempt`.
+/// Returns whether FIFO order allows delivering `offset`: it has no message group (0), or every
+/// earlier message of its message group is consumed or satisfies `is_exempt`.
 pub fn is_next_in_order(
     progress: &QueueProgress,
     message_group: u64,
@@ -474,7 +476,8 @@ impl Model {
             for offset in &part.dropped {
                 let Some(inflight) = progress.inflight.get(offset) else { continue };
                 let is_droppable = inflight.attempt == 0 || inflight.visible_at_ms <= now;
-                // Only the first deferred message of a message group can be dropped.
+                // A deferred message cannot be dropped while an earlier message of its message
+                // group is also deferred.
                 let is_deferred_in_group = |other: &Inflight| {
                     other.attempt == 0
                         && other.message_group != 0
@@ -796,8 +799,8 @@ impl Model {
         }
     }
 
-    /// Relocates (copies) the record of a timer to the tail of the log, if the timer is still
-    /// pending.
+    /// Models copying a pending timer's record to the tail of the log. If the timer's topic no
+    /// longer exists, the timer is dropped instead.
     fn relocate(&mut self, timer: &wire::Timer) {
         self.record_count += 1;
         let is_target = |candidate: &Timer| {
