@@ -4,8 +4,8 @@
 //! **Order.** A producer sends the messages of a message group sequentially, so the send order is
 //! the order of their first invocations. When a `receive` completes, every earlier message of the
 //! message group must either precede the delivery in the same response or be consumed, meaning that
-//! an acknowledgement or a dead-letter request has at least been invoked. A message that is
-//! redelivered afterwards was not consumed, whatever the outcome of its acknowledgement.
+//! an acknowledgement or a dead-letter request has been invoked and was not rejected. A message
+//! that is redelivered afterwards was not consumed, whatever the outcome of its acknowledgement.
 //!
 //! **Progress.** A message is *eligible* once its send is acknowledged and its predecessors were
 //! successfully acknowledged or dead-lettered. It must then be delivered promptly. Waiting counts
@@ -148,7 +148,7 @@ fn check_storage_order(
 
 /// The times at which a consumer group consumed each message, keyed by topic and value.
 struct ConsumptionTimes<'a> {
-    /// The earliest invocation of an acknowledgement or dead-letter request.
+    /// The earliest invocation of an acknowledgement or dead-letter request that was not rejected.
     begun_ns: HashMap<TopicKey<'a>, u64>,
     /// The earliest successful completion of an acknowledgement or dead-letter request.
     ok_ns: HashMap<TopicKey<'a>, u64>,

@@ -67,7 +67,7 @@ pub struct Recovery {
     tier: Option<(Arc<ObjectStore>, u64)>,
     /// The index after the last entry that the sources should have.
     expected_end: u64,
-    /// If set, entries written after this Unix time in milliseconds are omitted.
+    /// If set, unapplied entries written after this Unix time in milliseconds are omitted.
     pub until_ms: Option<u64>,
     /// If set, retention of all unexpired segments restarts at this Unix time in milliseconds.
     pub retention_start_ms: Option<u64>,
