@@ -47,8 +47,8 @@ const BROKER_OPTIONS: [&str; 3] = [
 
 /// The default number of concurrent scenarios. Most scenarios spend most of their time waiting.
 const CONCURRENT_SCENARIOS: usize = 8;
-/// The time after which a scenario counts as hung. The longest one takes a minute, but a scenario
-/// that runs for one client at a time also waits for the runs of the other clients.
+/// The time after which a scenario counts as hung. The longest one takes a minute, but some
+/// scenario bodies take a lock of their own, and so also wait for their runs with other clients.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.

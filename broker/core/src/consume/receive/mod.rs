@@ -210,8 +210,8 @@ impl Receive {
     fn check_delivery(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
         node.disk_budget.check_delivery()?;
         // A new remoting member counts as using client-side rebalancing until its first pop.
-        // Members that already pop are exempt from the check, so that it does not reject them
-        // meanwhile.
+        // Members that already pop skip the check, which would otherwise reject them whenever a new
+        // member has joined but not yet popped.
         let uses_pop = node.clients.client_uses_pop(&caller.client_id, &self.group);
         if !uses_pop && node.clients.uses_client_rebalance(&self.group) {
             return Err(RequestError::MixedGroup(self.group.clone()).into());
