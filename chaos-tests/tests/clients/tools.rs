@@ -179,15 +179,20 @@ async fn mqadmin_moves_offsets(
     let send = [&["sendMessage", "-p", "by hand", "-k", "last-key"], &queue[..]].concat();
     let sent = ctx.mqadmin(&send).await?;
     ensure!(sent.contains("SEND_OK"), "{sent}");
-    let status = ctx.mqadmin(&["topicStatus", "-t", topic]).await?;
-    let end =
-        status.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
-            _ => None,
-        });
-    let last = (end.context("the queue is not listed")? - 1).to_string();
-    let found = ctx.mqadmin(&[&["queryMsgByOffset", "-o", &last], &queue[..]].concat()).await?;
-    ensure!(found.contains("last-key"), "{found}");
+    // A follower may report the queue's offsets before it has applied the send.
+    let status = eventually("the message to be the last of its queue", EVENT_TIMEOUT, async || {
+        let status = ctx.mqadmin(&["topicStatus", "-t", topic]).await?;
+        let end =
+            status.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+                ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
+                _ => None,
+            });
+        let last = (end.context("the queue is not listed")? - 1).to_string();
+        let found = ctx.mqadmin(&[&["queryMsgByOffset", "-o", &last], &queue[..]].concat()).await?;
+        ensure!(found.contains("last-key"), "{found}");
+        Ok(status)
+    })
+    .await?;
 
     ctx.mqadmin(&["skipAccumulatedMessage", "-g", group, "-t", topic]).await?;
     let progress = ctx.mqadmin(&["consumerProgress", "-g", group]).await?;
