@@ -81,6 +81,10 @@ run_shard() {
         build_client_drivers
         cargo_workspace test --test migrate
         ;;
+    differential) ## the same remoting requests against RaftMQ and Apache RocketMQ; SEQUENCES=pull/ selects some
+        scripts/setup.sh java
+        cargo_workspace test --test differential -- --ignored --nocapture
+        ;;
     object-store) ## backups and tiered storage against MinIO
         scripts/setup.sh python minio
         object_store

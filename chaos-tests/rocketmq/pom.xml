@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Downloads the unmodified Apache RocketMQ servers for `chaos compare`. -->
+<!-- Downloads the unmodified Apache RocketMQ servers for the tests that run them. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
 

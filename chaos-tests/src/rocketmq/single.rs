@@ -21,13 +21,18 @@ impl RocketMq {
     /// Starts both servers with all their files in `directory`. The broker registers with the name
     /// server a few seconds later.
     pub fn start(directory: &Path) -> anyhow::Result<Self> {
+        Self::start_with(directory, "")
+    }
+
+    /// Like [`Self::start`], with `key=value` lines that override the broker's settings.
+    pub fn start_with(directory: &Path, overrides: &str) -> anyhow::Result<Self> {
         let servers = Servers::fetch()?;
         let (name_server_process, name_server) =
             start_name_server(&servers, directory, free_port())?;
         let mut settings = broker_settings(directory, &name_server, broker_ports());
         settings.push(("mappedFileSizeCommitLog", (64 << 20).to_string()));
-        let broker =
-            servers.configure_and_start(Kind::Broker, "broker", directory, &render(&settings))?;
+        let settings = render(&settings) + overrides;
+        let broker = servers.configure_and_start(Kind::Broker, "broker", directory, &settings)?;
         Ok(Self { name_server, _processes: [name_server_process, broker] })
     }
 
