@@ -119,6 +119,30 @@ async fn a_dead_consumer_at_the_inflight_limit_does_not_block_other_filters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_absent_sql_member_does_not_keep_a_tag_member_from_a_queue() {
+    let (cluster, mut client) = start(MessageType::Normal).await;
+    assert!(receive(&mut client, "a", no_wait).await.is_empty());
+    let condition = receive(&mut client, "region = 'north'", |request| {
+        no_wait(request);
+        request.get_mut().filter_expression.as_mut().unwrap().r#type = v2::FilterType::Sql.into();
+    });
+    assert!(condition.await.is_empty());
+    // Only an evaluation of the condition shows that no member wants the first message.
+    send(&mut client, vec![tagged("unwanted", "other"), tagged("behind", "a")]).await;
+    let update =
+        wire::UpdateTopicRequest { name: "t".into(), queue_count: Some(2), ..Default::default() };
+    cluster.admin(0).await.update_topic(update).await.unwrap();
+    for batch in 0..20 {
+        let ids = (0..20).map(|id| format!("a-{batch}-{id}"));
+        send(&mut client, ids.map(|id| tagged(&id, "a")).collect()).await;
+    }
+    // Each receive starts with another queue.
+    let mut ids = receive(&mut client, "a", |_| ()).await;
+    ids.extend(receive(&mut client, "a", |_| ()).await);
+    assert!(ids.iter().any(|id| id == "behind"), "{ids:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_backlog_for_one_filter_does_not_delay_other_filters() {
     let (_cluster, mut client) = start(MessageType::Normal).await;
     for tag in ["a", "b"] {

@@ -87,6 +87,8 @@ pub(crate) struct FilterResults {
     /// The message at which the last round stopped, and the number of filters that had already
     /// rejected it.
     unfinished: Option<((QueueId, QueueOffset), usize)>,
+    /// The number of evaluation rounds that have run.
+    pub(super) round_count: usize,
 }
 
 /// Messages that must be evaluated before selection can continue, with the filters of the group's
@@ -121,6 +123,7 @@ impl FilterResults {
         if self.other_filters != pending.other_filters {
             *self = Self { other_filters: pending.other_filters, ..Self::default() };
         }
+        self.round_count += 1;
         // Evaluate at least one filter, so that the receive makes progress.
         let mut has_evaluated = false;
         for ((position, entry), message) in pending.entries.iter().zip(messages) {

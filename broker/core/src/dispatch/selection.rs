@@ -19,6 +19,9 @@ use raftmq_state::{IndexEntry, PopReader, SharedState};
 /// The size in bytes at which no more messages are added to a response. Clients buffer the whole
 /// response, and some accept little more than 4 MiB.
 const RESPONSE_BYTES_MAX: u64 = 2 << 20;
+/// The number of filter evaluation rounds after which a request stops waiting for one queue and
+/// takes messages from the others. It keeps slow SQL92 conditions from using up the request's time.
+const FAIR_ROUNDS_MAX: usize = 4;
 
 /// Index entries by queue id and offset.
 pub(crate) type IndexEntries = HashMap<(QueueId, QueueOffset), IndexEntry>;
@@ -112,6 +115,9 @@ pub(super) struct Selection {
     pub(super) scan_incomplete: bool,
     pub(super) pending_filter: Vec<((QueueId, QueueOffset), IndexEntry)>,
     pub(super) pending_filter_bytes: u64,
+    /// Whether a new message was selected although an earlier one in scan order awaits filter
+    /// evaluation.
+    pub(super) overtakes_pending_filter: bool,
     pub(super) misses: Vec<CacheMiss>,
     /// The (expiry time, queue id, offset) at which the next scan of expired deliveries resumes, or
     /// `None` to leave that position unchanged.
@@ -147,6 +153,14 @@ impl Selection {
     /// steady supply of newer messages, which are in memory, would starve the older ones.
     pub(super) fn has_misses(&self) -> bool {
         !self.misses.is_empty()
+    }
+
+    /// Returns whether filters must be evaluated before the selection can be used. Otherwise the
+    /// queues whose messages need no evaluation would starve a queue whose next message needs one.
+    pub(super) fn needs_filter_results(&self, request: &SelectQuery<'_>) -> bool {
+        let is_unfair =
+            self.overtakes_pending_filter && request.filter_results.round_count < FAIR_ROUNDS_MAX;
+        !self.pending_filter.is_empty() && (self.queues.is_empty() || is_unfair)
     }
 
     pub(super) fn add(&mut self, position: (QueueId, QueueOffset), entry: IndexEntry) {

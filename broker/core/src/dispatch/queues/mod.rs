@@ -131,7 +131,7 @@ impl QueueSelector {
         if selection.has_misses() {
             return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
         }
-        if selection.queues.is_empty() && !selection.pending_filter.is_empty() {
+        if selection.needs_filter_results(request) {
             // The caller must evaluate SQL92 filters on these messages and select again. Leave the
             // scan positions unchanged, so that the next selection starts with the same messages.
             let pending = PendingFilter { entries: selection.pending_filter, other_filters };
@@ -635,6 +635,74 @@ pub(crate) mod tests {
         assert!(idle().is_empty(), "a removed subscription must not expire again");
         selector.prune(&node.state, GroupTopic::new(GroupId(1), TopicId(1)));
         assert_eq!(selector.filters.lock().entries.len(), 1, "the removed filter is still cached");
+        raft.shutdown().await;
+    }
+
+    /// Subscribes the group to the tag `own` and to a SQL92 condition, instead of all messages, and
+    /// appends a message with that tag to queue 2. Returns the tag filter.
+    async fn fill_for_tag_and_condition(node: &Node) -> Filter {
+        fill(node).await;
+        let own = Filter::parse(wire::FilterType::Tag, "own").unwrap();
+        let condition = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
+        let subscription = Some(Filter::All.subscription());
+        let message = NewMessage {
+            queue_id: QueueId(2),
+            tag_hash: raftmq_filter::tag_hash(Some("own")),
+            message_id: "own".into(),
+            ..NewMessage::default()
+        };
+        for command in [
+            subscribe(&own),
+            subscribe(&condition),
+            Command::Unsubscribe(wire::Unsubscribe { group_id: 1, topic_id: 1, subscription }),
+            Command::Send(Send { topic_id: TopicId(1), messages: vec![message] }),
+        ] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        own
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn queue_that_awaits_evaluation_is_overtaken_only_after_several_rounds() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let own = fill_for_tag_and_condition(&node).await;
+        let (selector, index_cache, mut results) =
+            (new_selector(), IndexCache::default(), FilterResults::default());
+        let pending = loop {
+            match select_and_pop_with(&node, &selector, &index_cache, 1, false, &own, &results)
+                .await
+            {
+                // The round decides no message, like a round with a very slow condition.
+                SelectOutcome::NeedsFilterResults(_, pending) => {
+                    assert_eq!(pending.entries[0].0, (QueueId(0), QueueOffset(0)));
+                    results.evaluate(&own, pending, &[]);
+                    assert!(results.round_count < 99, "the request never selects");
+                }
+                SelectOutcome::Submitted(pending) => break pending,
+                _ => panic!("no message was selected"),
+            }
+        };
+        assert!(results.round_count > 1, "queue 2 overtook queue 0");
+        assert_eq!(pending.reservation.queue_ids, [QueueId(2)]);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tag_member_does_not_evaluate_the_backlog_of_a_sql_member() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let own = fill_for_tag_and_condition(&node).await;
+        // The deliveries of queue 0 have expired, and the messages of queue 1 are deferred.
+        let deferred = wire::QueuePop { held: vec![0, 1, 2], taken: vec![], ..take_new(1, 0..3) };
+        let pop = new_pop(vec![take_new(0, 0..3), deferred], 1);
+        node.proposer.propose(&Command::Pop(pop)).await.unwrap();
+        let (selector, index_cache, results) =
+            (new_selector(), IndexCache::default(), FilterResults::default());
+        let outcome =
+            select_and_pop_with(&node, &selector, &index_cache, 1, false, &own, &results).await;
+        let SelectOutcome::Submitted(pending) = outcome else {
+            panic!("the selection needed an evaluation")
+        };
+        assert_eq!(pending.reservation.queue_ids, [QueueId(2)]);
         raft.shutdown().await;
     }
 

@@ -29,16 +29,14 @@ use crate::dispatch::selection::{Reservation, SelectQuery, Selection};
 use raftmq_filter::Filter;
 use raftmq_state::{Candidate, CursorSnapshot, DeliveryStatus, IndexEntry, PopReader, QueueCursor};
 
-/// The maximum number of in-flight messages per queue, consumer group and filter.
+/// The maximum number of in-flight messages per queue, consumer group and filter. Expired
+/// deliveries do not count.
 const INFLIGHT_MAX: usize = 20_000;
-/// The maximum number of in-flight messages per queue and consumer group across all filters,
-/// including expired deliveries that await redelivery. Each takes about 300 bytes of memory on
-/// every node.
-const TOTAL_INFLIGHT_MAX: usize = 100_000;
-/// The maximum number of deferred messages per queue and consumer group. Only the first deferred
-/// message of each message group counts, because the others stay on disk. Each takes about 100
-/// bytes of memory on every node.
-const DEFERRED_MAX: usize = 500_000;
+/// The maximum number of in-flight, expired and deferred messages per queue and consumer group,
+/// across all filters. Only the first deferred message of each message group counts, because the
+/// others stay on disk. On every node, a deferred message takes about 100 bytes of memory, and any
+/// other about 300.
+const UNCONSUMED_MAX: usize = 500_000;
 /// The maximum number of expired deliveries that one selection scans.
 const EXPIRED_SCANNED_MAX: usize = 512;
 /// The minimum pause between two passes over all expired deliveries. Within a pass, a waiting
@@ -139,6 +137,23 @@ impl SelectContext<'_> {
         cached.copied()
     }
 
+    /// Like [`Self::match_filters`], for an expired or deferred message. A requester with a tag
+    /// filter leaves such a message to the members with SQL92 filters without evaluating them,
+    /// because no cursor waits for the result. Those members drop the message if no filter matches.
+    fn match_passed(
+        &self,
+        selection: &mut Selection,
+        position: (QueueId, QueueOffset),
+        entry: &IndexEntry,
+    ) -> Option<FilterMatch> {
+        let own_filter = self.request.filter;
+        let is_ruled_out = !own_filter.needs_properties() && !own_filter.may_match(entry.tag_hash);
+        if is_ruled_out && self.other_filters.iter().any(Filter::needs_properties) {
+            return Some(FilterMatch::OtherMember);
+        }
+        self.match_filters(selection, position, entry)
+    }
+
     /// Returns whether all earlier messages of the candidate's message group are consumed or
     /// selected. Checking the previous message is enough, because it was selected only if it passed
     /// this check.
@@ -153,8 +168,8 @@ impl SelectContext<'_> {
 /// The numbers of in-flight and deferred messages of one consumer group in one queue.
 #[derive(Default)]
 struct InflightCounts {
-    total_inflight: usize,
-    deferred: usize,
+    /// The number of messages that count towards [`UNCONSUMED_MAX`].
+    unconsumed: usize,
     /// The number of in-flight messages that were delivered with the request's filter.
     filter_inflight: usize,
     /// The number of expired deliveries with the request's filter, counted only until the limit
@@ -166,21 +181,25 @@ impl InflightCounts {
     /// Computes the counts, treating reserved offsets below `next` as in flight.
     fn new(cursor: &QueueCursor, next: QueueOffset, now_ms: u64, filter_hash: u64) -> Self {
         let reserved = next.distance_from(cursor.next_offset) as usize;
-        let total_inflight = cursor.inflight.len() - cursor.deferred_count + reserved;
+        let unconsumed = cursor.inflight.len() + reserved;
         let deadlines = cursor.deadlines_by_filter.get(&filter_hash);
         let filter_inflight = deadlines.map_or(0, BTreeSet::len) + reserved;
         // Stop counting early: there may be many expired deliveries, and every poll repeats this
         // while the limit is reached.
         let count_limit = (filter_inflight + 1).saturating_sub(INFLIGHT_MAX);
-        let past = deadlines.map(|deadlines| deadlines.range(..(now_ms + 1, QueueOffset(0))));
-        let expired = past.map_or(0, |past| past.take(count_limit).count());
-        Self { total_inflight, deferred: cursor.deferred_count, filter_inflight, expired }
+        let now = (now_ms + 1, QueueOffset(0));
+        let expired = deadlines.map_or(0, |deadlines| {
+            if count_limit <= INFLIGHT_MAX {
+                deadlines.range(..now).take(count_limit).count()
+            } else {
+                deadlines.len() - deadlines.range(now..).take(INFLIGHT_MAX).count()
+            }
+        });
+        Self { unconsumed, filter_inflight, expired }
     }
 
     fn is_full(&self) -> bool {
-        self.filter_inflight - self.expired >= INFLIGHT_MAX
-            || self.total_inflight >= TOTAL_INFLIGHT_MAX
-            || self.deferred >= DEFERRED_MAX
+        self.filter_inflight - self.expired >= INFLIGHT_MAX || self.unconsumed >= UNCONSUMED_MAX
     }
 }
 
@@ -358,7 +377,7 @@ impl Reservations {
             selection.queue(queue_id).dropped.push(offset.get());
             return;
         };
-        match view.match_filters(selection, (queue_id, offset), &entry) {
+        match view.match_passed(selection, (queue_id, offset), &entry) {
             Some(FilterMatch::Requester) => {
                 selection.add_redelivery((queue_id, offset), entry);
                 self.select_successors(view, (queue_id, offset), message_group_hash, selection);
@@ -424,7 +443,7 @@ impl Reservations {
                 continue;
             }
             let Some(entry) = entry.flatten() else { break };
-            let filter_match = view.match_filters(selection, candidate.position(), &entry);
+            let filter_match = view.match_passed(selection, candidate.position(), &entry);
             if filter_match != Some(FilterMatch::Requester) {
                 break;
             }
@@ -483,7 +502,7 @@ impl Reservations {
             }
             return false;
         };
-        let filter_match = view.match_filters(selection, (queue_id, offset), &entry);
+        let filter_match = view.match_passed(selection, (queue_id, offset), &entry);
         match filter_match {
             Some(FilterMatch::Requester)
                 if !reserved && !selection.entries.contains_key(&(queue_id, offset)) =>
@@ -633,7 +652,8 @@ impl QueueScan {
         let in_order = !selection.blocked.contains(&(queue_id, message_group_hash))
             && view.is_next_in_order(selection, candidate);
         if in_order && filter_match == FilterMatch::Requester {
-            self.counts.total_inflight += 1;
+            selection.overtakes_pending_filter |= !selection.pending_filter.is_empty();
+            self.counts.unconsumed += 1;
             self.counts.filter_inflight += 1;
             self.pop.taken.push(offset.get());
             if request.fifo {
@@ -646,7 +666,7 @@ impl QueueScan {
         } else {
             let is_first =
                 message_group_hash == 0 || selection.blocked.insert((queue_id, message_group_hash));
-            self.counts.deferred += usize::from(is_first);
+            self.counts.unconsumed += usize::from(is_first);
             self.pop.held.push(offset.get());
             if request.fifo {
                 self.pop.held_message_groups.push(message_group_hash);
@@ -736,6 +756,31 @@ mod tests {
         fill_inflight(&mut all, 0, 100, 7);
         assert_eq!([7, 8].map(|filter_hash| is_full(&all, 50, filter_hash)), [true, false]);
         assert!(!is_full(&all, 100, 7));
+    }
+
+    #[test]
+    fn deliveries_of_dead_filters_block_another_filter_only_at_the_total_limit() {
+        let mut all = ConsumerStates::default();
+        all.get_or_insert(IDS);
+        for dead in 0..5 {
+            fill_inflight(&mut all, dead * INFLIGHT_MAX as u64, 100, dead);
+        }
+        assert_eq!([50, 100].map(|now_ms| is_full(&all, now_ms, 9)), [false, false]);
+        // Reserved offsets count like deliveries.
+        let cursor = &all.get(&IDS).unwrap().queues[&QueueId(0)];
+        let counts = InflightCounts::new(cursor, QueueOffset(1), 100, 9);
+        assert_eq!(counts.unconsumed, 5 * INFLIGHT_MAX + 1);
+        assert!(InflightCounts { unconsumed: UNCONSUMED_MAX, ..counts }.is_full());
+    }
+
+    #[test]
+    fn many_expired_deliveries_do_not_count_towards_the_inflight_limit() {
+        let mut all = ConsumerStates::default();
+        all.get_or_insert(IDS);
+        for (batch, visible_at_ms) in (0..).zip([10, 10, 100]) {
+            fill_inflight(&mut all, batch * INFLIGHT_MAX as u64, visible_at_ms, 7);
+        }
+        assert_eq!([5, 50, 100].map(|now_ms| is_full(&all, now_ms, 7)), [true, true, false]);
     }
 
     #[test]
