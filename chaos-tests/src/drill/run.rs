@@ -27,8 +27,9 @@ const WARM_UP: Duration = Duration::from_secs(4);
 const CLIENT_START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for in-flight sends to complete. Longer than any client's request timeout.
 const PENDING_SENDS_TIMEOUT: Duration = Duration::from_secs(75);
-/// The timeout for consuming the backlog. Longer than two invisible durations plus one long poll.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for consuming the backlog. A message whose response was lost in a leader crash stays
+/// reserved for its push consumer for two minutes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout for workload tasks to stop. Longer than any of their requests.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 

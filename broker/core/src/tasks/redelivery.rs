@@ -2,7 +2,9 @@
 //!
 //! The leader renews a delivery whose owner (the client that received it with automatic renewal) is
 //! alive, dead-letters a message that has no attempts left, and wakes long polls for the rest. It
-//! renews only confirmed deliveries, which are known to have reached their client.
+//! renews only confirmed deliveries, which are known to have reached their client. An unconfirmed
+//! delivery of an earlier leader may have reached its client too, so it stays reserved for a live
+//! owner for a limited time.
 //!
 //! This task also commits the offsets reported by pulls, cleans up stale clients and subscriptions,
 //! and purges deleted topics after their grace period.
@@ -63,6 +65,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 const SUBSCRIPTION_TTL: Duration = Duration::from_secs(120);
 /// The maximum time for which a delivery is renewed for its owner.
 const RENEWAL_LIMIT_MS: u64 = 3 * 3_600_000;
+/// The maximum time for which an unconfirmed delivery of an earlier leader stays reserved for its
+/// owner. If that leader failed before it sent the response, the message and the rest of its
+/// message group are delayed for this long.
+const UNCONFIRMED_LIMIT_MS: u64 = 120_000;
 /// The time for which long polls are woken for a message that has become visible again. After that,
 /// no waiting poll wants it; each also rechecks on its own every second.
 const WAKE_WINDOW_MS: u64 = OWNER_GRACE_MS + 1_000;
@@ -176,13 +182,33 @@ async fn purge_topics(node: &Node, now_ms: u64) {
     }
 }
 
-/// The times of the next infrequent scans, as Unix time in milliseconds.
+/// The times of the next infrequent scans, as Unix time in milliseconds, and the current term.
 #[derive(Default)]
 struct ScanSchedule {
     /// The next scan that includes long-expired deliveries.
     full_scan_ms: u64,
     /// The next scan for deliveries to renew.
     renewals_ms: u64,
+    term: Option<LeaderTerm>,
+}
+
+/// A Raft term in which this node is the leader.
+#[derive(Clone, Copy)]
+struct LeaderTerm {
+    number: u64,
+    /// The timestamp of the last applied log entry at the first scan of the term, as Unix time in
+    /// milliseconds. No delivery of an earlier leader is newer.
+    inherited_until_ms: u64,
+}
+
+/// What the leader does with an owned delivery whose invisible time is ending.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnedAction {
+    Renew,
+    /// The delivery stays owned, so that its receipt stays valid and no other consumer receives the
+    /// message. It is not renewed, because later leaders would take that for a confirmation.
+    Keep,
+    Abandon,
 }
 
 /// The actions that one scan has collected.
@@ -246,9 +272,16 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
 async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     // Start collecting each node's list of connected clients for `ClientRegistry::is_alive`.
     node.clients.begin_client_lists(term);
-    let now_ms = clock::not_before(node.state.read().time_ms);
+    let time_ms = node.state.read().time_ms;
+    let known = next.term.filter(|known| known.number == term);
+    let term = known.unwrap_or(LeaderTerm { number: term, inherited_until_ms: time_ms });
+    next.term = Some(term);
+    let now_ms = clock::not_before(time_ms);
     let mut due = DueActions::default();
-    let (is_full_scan, with_renewals) = (now_ms >= next.full_scan_ms, now_ms >= next.renewals_ms);
+    let is_full_scan = now_ms >= next.full_scan_ms;
+    // Only a full scan finds a consumer group whose earliest owned delivery is kept long past its
+    // invisible time, and that group's other deliveries need renewals too.
+    let with_renewals = is_full_scan || now_ms >= next.renewals_ms;
     let from_ms = if is_full_scan { 0 } else { now_ms.saturating_sub(RECENT_WINDOW_MS) };
     let mut ids =
         node.state.read().consumer_states.ids_due_in(from_ms..now_ms + 1).collect::<Vec<_>>();
@@ -302,7 +335,7 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
 }
 
 /// Collects the actions for one consumer group and topic, within the limit for each action.
-fn collect(node: &Node, term: u64, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
+fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
     collect_overdue(node, term, ids, now_ms, due);
     let state = node.state.read();
     let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
@@ -332,41 +365,55 @@ fn grace_cutoff_ms(now_ms: u64) -> u64 {
 
 /// Collects the deliveries of live clients that are about to expire. They are scanned separately,
 /// so that a large backlog from dead clients cannot delay them.
-fn collect_renewals(node: &Node, term: u64, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
+fn collect_renewals(
+    node: &Node,
+    term: LeaderTerm,
+    ids: GroupTopic,
+    now_ms: u64,
+    due: &mut DueActions,
+) {
     let soon = grace_cutoff_ms(now_ms)..now_ms + RENEWAL_LEAD_MS + 1;
-    for_each_owned(node, term, ids, now_ms, soon, |receipt, should_renew| {
+    for_each_owned(node, term, ids, now_ms, soon, |receipt, action| {
         let has_capacity = due.renew.len() < DUE_MAX;
-        if should_renew && has_capacity {
+        if action == OwnedAction::Renew && has_capacity {
             due.renew.push(receipt);
         }
         has_capacity
     });
 }
 
-/// Collects owned deliveries whose grace period is over. They are renewed if the owner is alive,
-/// and abandoned otherwise.
-fn collect_overdue(node: &Node, term: u64, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
-    for_each_owned(node, term, ids, now_ms, 0..grace_cutoff_ms(now_ms), |receipt, should_renew| {
+/// Collects owned deliveries whose grace period is over. They are renewed, kept or abandoned.
+fn collect_overdue(
+    node: &Node,
+    term: LeaderTerm,
+    ids: GroupTopic,
+    now_ms: u64,
+    due: &mut DueActions,
+) {
+    for_each_owned(node, term, ids, now_ms, 0..grace_cutoff_ms(now_ms), |receipt, action| {
         let has_capacity = due.renew.len() < 2 * DUE_MAX && due.abandoned.len() < DUE_MAX;
         if has_capacity {
-            let receipts = if should_renew { &mut due.renew } else { &mut due.abandoned };
-            receipts.push(receipt);
+            match action {
+                OwnedAction::Renew => due.renew.push(receipt),
+                OwnedAction::Keep => (),
+                OwnedAction::Abandon => due.abandoned.push(receipt),
+            }
         }
         has_capacity
     });
 }
 
-/// Calls `add` for each owned delivery that expires within `times`, with a flag for whether to
-/// renew it. Stops when `add` returns `false`.
+/// Calls `add` for each owned delivery that expires within `times`, with the action that it
+/// needs. Stops when `add` returns `false`.
 fn for_each_owned(
     node: &Node,
-    term: u64,
+    term: LeaderTerm,
     ids: GroupTopic,
     now_ms: u64,
     times: Range<u64>,
-    mut add: impl FnMut(wire::Receipt, bool) -> bool,
+    mut add: impl FnMut(wire::Receipt, OwnedAction) -> bool,
 ) {
-    let dispatcher = node.dispatchers.get_or_create(term, ids);
+    let dispatcher = node.dispatchers.get_or_create(term.number, ids);
     let mut from = (times.start, QueueId(0), QueueOffset(0));
     'steps: loop {
         let state = node.state.read();
@@ -378,11 +425,20 @@ fn for_each_owned(
             // Skip stale index entries. An offset reset may leave very many of them.
             if let Some((record, receipt)) = delivery(consumer_state, ids, queue_id, offset) {
                 let owner = record.client_id().map_or("", |client_id| client_id);
-                let should_renew = now_ms.saturating_sub(record.delivered_ms) < RENEWAL_LIMIT_MS
-                    && *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner))
+                let is_alive = *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner));
+                let age_ms = now_ms.saturating_sub(record.delivered_ms);
+                let is_inherited = record.delivered_ms <= term.inherited_until_ms;
+                let action = if !is_alive || age_ms >= RENEWAL_LIMIT_MS {
+                    OwnedAction::Abandon
+                } else if record.is_renewed() || dispatcher.is_confirmed(&receipt) {
                     // An earlier renewal proves that a previous leader confirmed the delivery.
-                    && (record.is_renewed() || dispatcher.is_confirmed(&receipt));
-                if !add(receipt, should_renew) {
+                    OwnedAction::Renew
+                } else if is_inherited && age_ms < UNCONFIRMED_LIMIT_MS {
+                    OwnedAction::Keep
+                } else {
+                    OwnedAction::Abandon
+                };
+                if !add(receipt, action) {
                     return;
                 }
             }
@@ -412,6 +468,7 @@ pub(crate) mod tests {
     use raftmq_proto::ids::{GroupId, TopicId};
 
     use super::*;
+    use crate::clients::{ClientKind, test_profile};
     use crate::dispatch::{new_pop, take_new};
     use crate::node::test_util::single_node_fixture;
 
@@ -581,6 +638,37 @@ pub(crate) mod tests {
         }
         let renewed = [receipt, receipts[1]].map(is_renewed);
         assert_eq!(renewed, [true, true], "a leadership transfer renews without the delay");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn unconfirmed_delivery_of_an_earlier_leader_stays_with_a_live_owner_for_a_while() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let number = create(&node, 2).await;
+        let inherited = deliver(&node, 0..1, "lives", 1).await;
+        let mut next = ScanSchedule::default();
+        process_due(&node, number, &mut next).await;
+        let term = next.term.unwrap();
+        let abandoned_after = |age_ms: u64| {
+            let mut due = DueActions::default();
+            collect(&node, term, inherited.ids(), term.inherited_until_ms + age_ms, &mut due);
+            assert!(due.renew.is_empty(), "a renewal would count as a confirmation");
+            due.abandoned
+        };
+        assert_eq!(abandoned_after(2 * RENEWAL_MS), []);
+        assert_eq!(abandoned_after(UNCONFIRMED_LIMIT_MS), [inherited]);
+
+        // This leader knows that it did not send the response of its own unconfirmed delivery.
+        while clock::now_ms() <= term.inherited_until_ms {
+            tokio::task::yield_now().await;
+        }
+        let unsent = deliver(&node, 1..2, "lives", 1).await;
+        assert_eq!(abandoned_after(2 * RENEWAL_MS), [unsent]);
+
+        // A remoting client without a connection stands in for an owner that has died.
+        let profile = test_profile(ClientKind::Classic, &[]);
+        node.clients.register("lives", profile, None).unwrap();
+        assert_eq!(abandoned_after(2 * RENEWAL_MS), [inherited, unsent]);
         raft.shutdown().await;
     }
 

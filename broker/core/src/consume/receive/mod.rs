@@ -348,8 +348,7 @@ impl PopAttempt<'_> {
 }
 
 /// Records that these deliveries were sent to their client, so that the broker renews them while
-/// the client is alive. An unconfirmed delivery is not renewed, and is redelivered when its
-/// invisible time expires.
+/// the client is alive. The leader does not renew an unconfirmed delivery.
 pub fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
     let term = node.leading_term();
     for receipt in receipt_handles.iter().filter_map(|text| handle::decode(text)) {
