@@ -25,7 +25,13 @@ fn register(request: raftmq::RegisterRequest) -> Option<()> {
     remoting::route::cluster_info(&table.all_groups(now), true);
     remoting::route::topic_route_data(&table.groups(&name, now).ok()?, true);
     let topic = Resource { name, ..Default::default() };
-    for shape in [Shape::OneAddress, Shape::AnyAddress, Shape::Interleaved, Shape::AllAddresses] {
+    for shape in [
+        Shape::OneAddress,
+        Shape::Java { period: 0 },
+        Shape::Go,
+        Shape::Python { accepts_lists: true },
+        Shape::Node,
+    ] {
         let _ = table.message_queues(&topic, shape, now);
         let _ = table.assignments(&topic, shape, now);
     }

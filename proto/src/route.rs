@@ -1,9 +1,8 @@
 //! Builds the topic routes and assignments that gRPC clients receive.
 //!
-//! The official clients handle multiple addresses in one `Endpoints` inconsistently: some try them
-//! in order, some pick one permanently, and some cannot parse them. All of them, however, retry a
-//! failed send on another broker name. Each node of a broker group is therefore listed as a
-//! separate broker with a single address.
+//! Each node of a broker group is listed as a separate broker, because most clients retry a failed
+//! send on another broker name. Where a client retries on the same broker, that broker also lists
+//! the addresses of other nodes, so that the client's gRPC library can reconnect to one of them.
 //!
 //! Every node accepts every request, and the leader chooses the queue that stores a message. The
 //! listed queues only steer traffic: by default, the leader is listed with the topic's queue count
@@ -12,6 +11,10 @@
 //! describes the adjustments for individual clients.
 //!
 //! The caller supplies the topics and the current leader.
+
+mod shape;
+
+pub use shape::Shape;
 
 use crate::ids::QueueId;
 use crate::names;
@@ -95,63 +98,6 @@ pub(crate) fn queue_count_for_broker(queue_count: u32, broker_index: u32) -> u32
     (queue_count + BROKER_NAME_COUNT - 1 - broker_index) / BROKER_NAME_COUNT
 }
 
-/// The route layout that a client implementation needs to fail over transparently when a node
-/// fails.
-///
-/// The layouts are derived from the clients' source code and from the measurements in
-/// `docs/decisions/0005`. In all other respects, every client receives the same route.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
-    /// Each broker has one address, and the client retries a failed send on another broker (Go, C#
-    /// and others).
-    OneAddress,
-    /// The client retries on another broker, and also uses any reachable address of a broker
-    /// (Java).
-    ///
-    /// Each broker lists all addresses if the topic accepts FIFO messages or a node is unreachable.
-    /// Otherwise it lists one, so that most sends go directly to the leader.
-    AnyAddress,
-    /// The client retries on the next queue in the list, regardless of its broker (Python). All
-    /// nodes get the same number of queues, and adjacent queues belong to different nodes.
-    Interleaved,
-    /// The client isolates a failed broker permanently, and joins a broker's addresses into a gRPC
-    /// target without a scheme (Node.js).
-    ///
-    /// Each broker lists all addresses, starting with its own, which is prefixed with the scheme.
-    /// The queues are also interleaved.
-    AllAddresses,
-    /// The client uses a single queue for all asynchronous sends (C++).
-    ///
-    /// Each broker gets one queue, because the client sorts queues with an invalid comparator that
-    /// can crash the process when there are more than 16.
-    OneQueue,
-}
-
-impl Shape {
-    /// Returns the layout for a value of the `x-mq-language` header.
-    pub fn for_language(language: &str) -> Self {
-        match language {
-            "JAVA" => Self::AnyAddress,
-            "PYTHON" => Self::Interleaved,
-            // The Node.js client reports one of these values.
-            "HTTP" | "NODE_JS" => Self::AllAddresses,
-            "CPP" => Self::OneQueue,
-            _ => Self::OneAddress,
-        }
-    }
-
-    /// Returns whether each broker lists the addresses of all nodes. `is_needed` is true if a retry
-    /// on another broker may not be enough: FIFO sends never switch brokers, and a route that omits
-    /// an unreachable node has fewer brokers to retry on.
-    fn has_all_addresses(self, is_needed: bool) -> bool {
-        match self {
-            Self::AllAddresses => true,
-            Self::AnyAddress => is_needed,
-            Self::OneAddress | Self::Interleaved | Self::OneQueue => false,
-        }
-    }
-}
-
 /// Returns the queues of `topic` for a producer or simple consumer, starting with the leader's
 /// queues.
 ///
@@ -165,27 +111,32 @@ pub fn message_queues(
 ) -> impl Iterator<Item = MessageQueue> {
     let mut members = route.members_leader_first();
     let reachable = members.iter().filter(|member| !member.is_silent).count();
-    // While a node is unreachable, list all addresses, including its own. Before the client
-    // refreshes the route, that node may return and the listed nodes may stop.
-    let has_all = shape.has_all_addresses(has_message_groups(topic) || reachable < members.len());
-    // Unreachable nodes are omitted: the Java and Go clients start only if every node in the route
-    // responds, and a message group that is pinned to a queue of such a node could not be sent. At
-    // least two nodes stay listed, because clients cache a route for 30 s and need an alternative
-    // when a node stops.
+    // A retry on another broker may not be enough: FIFO sends never switch brokers, and a route
+    // that omits an unreachable node has fewer brokers to retry on.
+    let needs_fallback = has_message_groups(topic) || reachable < members.len();
+    // Unreachable nodes are omitted, as brokers and from address lists. The Java and Go clients
+    // start only if every broker in the route responds, and a client abandons its connection to a
+    // frozen node only when the addresses change. At least two nodes stay listed, because clients
+    // cache a route for 30 s and need an alternative when a node stops.
     if reachable > 1 {
         members.retain(|member| !member.is_silent);
     }
     // A send that is tried on only one queue avoids the leader: after a leader failure, it would
     // fail until the next route refresh. A follower holds the send until a new leader is elected.
-    if reachable > 2 && (shape == Shape::OneQueue || has_message_groups(topic)) {
-        members.retain(|member| member.node_id != route.leader_id);
-    }
-    let is_interleaved = !matches!(shape, Shape::OneAddress | Shape::AnyAddress);
-    let queue_count = u64::from(if shape == Shape::OneQueue { 1 } else { topic.queue_count });
-    let node_count = members.len() as u64;
+    let avoids_leader = reachable > 2 && (shape == Shape::Cpp || has_message_groups(topic));
+    let is_avoided = |member: &RouteMember| avoids_leader && member.node_id == route.leader_id;
+    let brokers = members.iter().filter(|member| !is_avoided(member)).map(|&member| {
+        let mut nodes = ring_from(member, &members);
+        nodes.sort_by_key(|node| is_avoided(node));
+        (member, shape.endpoints(route, &nodes, needs_fallback))
+    });
+    let brokers: Vec<_> = brokers.collect();
+    let is_interleaved = matches!(shape, Shape::Python { .. } | Shape::Node | Shape::Cpp);
+    let queue_count = u64::from(if shape == Shape::Cpp { 1 } else { topic.queue_count });
+    let node_count = brokers.len() as u64;
     // Without interleaving, the leader (if listed) gets all queues and every other node gets one.
-    let first_node_queues = match members.first() {
-        Some(first) if first.node_id == route.leader_id => queue_count,
+    let first_node_queues = match brokers.first() {
+        Some((first, _)) if first.node_id == route.leader_id => queue_count,
         _ => 1,
     };
     let count = if is_interleaved {
@@ -199,17 +150,16 @@ pub fn message_queues(
             false if index < first_node_queues => (0, index),
             false => (index - first_node_queues + 1, 0),
         };
-        let member = members[node as usize];
-        let endpoints = member_endpoints(route, member, shape, has_all);
-        message_queue(member, endpoints, topic, resource, id as i32)
+        let (member, endpoints) = &brokers[node as usize];
+        message_queue(member, endpoints.clone(), topic, resource, id as i32)
     })
 }
 
 /// Returns one assignment per node, each with [`ANY_QUEUE`]. Every member of a consumer group can
 /// receive from every queue through any node.
 ///
-/// The order is independent of the leader. Clients restart their receive loops when an assignment
-/// changes, and a failover must not trigger that.
+/// The assignments are independent of the leader and of which nodes are reachable. Clients restart
+/// their receive loops when an assignment changes, and a failover must not trigger that.
 pub fn assignments(
     route: &GroupRoute,
     topic: &RouteTopic,
@@ -218,13 +168,14 @@ pub fn assignments(
 ) -> Vec<Assignment> {
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
     members.sort_by_key(|member| member.node_id);
-    let has_all = shape.has_all_addresses(has_message_groups(topic));
-    let assign = |member| {
-        let endpoints = member_endpoints(route, member, shape, has_all);
+    let shape = shape.for_assignments(route);
+    let assign = |&member| {
+        let nodes = ring_from(member, &members);
+        let endpoints = shape.endpoints(route, &nodes, has_message_groups(topic));
         let queue = message_queue(member, endpoints, topic, resource, ANY_QUEUE);
         Assignment { message_queue: Some(queue) }
     };
-    members.into_iter().map(assign).collect()
+    members.iter().map(assign).collect()
 }
 
 /// Returns the broker group part of a gRPC broker name, which has the form `<group>-<node id>`.
@@ -270,33 +221,11 @@ impl GroupRoute {
     }
 }
 
-/// Returns the address of `member`. If `has_all` is set, the addresses of the other nodes follow,
-/// but only if all of them are IPv4 literals, because some clients accept no other address lists.
-fn member_endpoints(
-    route: &GroupRoute,
-    member: &RouteMember,
-    shape: Shape,
-    has_all: bool,
-) -> Option<Endpoints> {
-    let mut own = endpoints(&member.client_address)?;
-    if !has_all {
-        return Some(own);
-    }
-    let mut others: Vec<&RouteMember> =
-        route.members.iter().filter(|other| other.node_id != member.node_id).collect();
-    others.sort_by_key(|other| other.node_id);
-    let mut all = vec![own.clone()];
-    all.extend(others.iter().filter_map(|other| endpoints(&other.client_address)));
-    if all.iter().any(|endpoint| endpoint.scheme() != AddressScheme::IPv4) {
-        return Some(own);
-    }
-    own.addresses = all.into_iter().flat_map(|endpoint| endpoint.addresses).collect();
-    if shape == Shape::AllAddresses
-        && let Some(first) = own.addresses.first_mut()
-    {
-        first.host = format!("ipv4:{}", first.host);
-    }
-    Some(own)
+/// Returns `members` in the order of their node IDs, starting at `first` and wrapping around.
+fn ring_from<'a>(first: &RouteMember, members: &[&'a RouteMember]) -> Vec<&'a RouteMember> {
+    let mut ring = members.to_vec();
+    ring.sort_by_key(|member| (member.node_id < first.node_id, member.node_id));
+    ring
 }
 
 fn message_queue(
@@ -343,17 +272,39 @@ mod tests {
         message_queues(route, topic, &Resource::default(), shape).collect()
     }
 
-    /// Formats each queue as `<broker name> <port>,…`.
-    fn describe_queues(route: &GroupRoute, topic: &RouteTopic, language: &str) -> Vec<String> {
-        let shape = Shape::for_language(language);
-        let queues = queues(route, topic, shape);
-        let brokers = queues.into_iter().filter_map(|queue| queue.broker);
-        let described = brokers.map(|broker| {
-            let addresses = broker.endpoints.unwrap_or_default().addresses;
-            let ports: Vec<_> = addresses.iter().map(|address| address.port.to_string()).collect();
-            format!("{} {}", broker.name, ports.join(","))
-        });
-        described.collect()
+    const JAVA: Shape = Shape::Java { period: 0 };
+    const PYTHON: Shape = Shape::Python { accepts_lists: true };
+
+    fn fifo() -> RouteTopic {
+        RouteTopic { message_types: vec![MessageType::Fifo.into()], ..topic() }
+    }
+
+    /// Returns a route whose nodes advertise the host names `n1` to `n3`.
+    fn named(leader_id: u64) -> GroupRoute {
+        let mut route = route(leader_id);
+        for member in &mut route.members {
+            member.client_address = format!("n{}:1", member.node_id);
+        }
+        route
+    }
+
+    /// Formats the addresses of a queue's broker as `<host>:<port> …`.
+    fn describe(queue: MessageQueue) -> String {
+        let addresses = queue.broker.unwrap().endpoints.unwrap().addresses;
+        let addresses = addresses.iter().map(|Address { host, port }| format!("{host}:{port}"));
+        addresses.collect::<Vec<_>>().join(" ")
+    }
+
+    /// Returns the addresses of each broker in a route, in the order of their first queues.
+    fn brokers(route: &GroupRoute, topic: &RouteTopic, shape: Shape) -> Vec<String> {
+        let mut seen = std::collections::BTreeSet::new();
+        let all = queues(route, topic, shape).into_iter().map(describe);
+        all.filter(|broker| seen.insert(broker.clone())).collect()
+    }
+
+    fn assigned(route: &GroupRoute, topic: &RouteTopic, shape: Shape) -> Vec<String> {
+        let assignments = assignments(route, topic, &Resource::default(), shape).into_iter();
+        assignments.map(|assignment| describe(assignment.message_queue.unwrap())).collect()
     }
 
     #[test]
@@ -373,16 +324,14 @@ mod tests {
     fn queues_are_generated_lazily() {
         let (route, resource) = (route(2), Resource::default());
         let huge = RouteTopic { queue_count: u32::MAX, ..topic() };
-        for language in ["GO", "PYTHON"] {
-            let shape = Shape::for_language(language);
+        for shape in [Shape::Go, PYTHON] {
             assert_eq!(message_queues(&route, &huge, &resource, shape).take(9).count(), 9);
         }
     }
 
     #[test]
     fn python_routes_interleave_brokers() {
-        let shape = Shape::for_language("PYTHON");
-        let queues = queues(&route(2), &topic(), shape);
+        let queues = queues(&route(2), &topic(), PYTHON);
         let names: Vec<_> =
             queues.into_iter().filter_map(|queue| queue.broker).map(|b| b.name).collect();
         assert_eq!(names.len(), 12);
@@ -390,37 +339,67 @@ mod tests {
     }
 
     #[test]
-    fn nodejs_routes_list_all_addresses_with_a_scheme_prefix() {
-        let shape = Shape::for_language("HTTP");
-        let queues = queues(&route(2), &topic(), shape);
-        let first = queues[0].broker.clone().and_then(|broker| broker.endpoints);
-        let addresses = first.map(|endpoints| endpoints.addresses).unwrap_or_default();
-        let ports: Vec<i32> = addresses.iter().map(|address| address.port).collect();
-        assert_eq!(ports, [8083, 8082, 8084], "the broker's own address must come first");
-        assert_eq!(addresses[0].host, "ipv4:127.0.0.1");
-        assert_eq!(addresses[1].host, "127.0.0.1");
+    fn nodejs_brokers_list_two_addresses_with_a_scheme_prefix() {
+        assert_eq!(
+            brokers(&route(2), &topic(), Shape::Node),
+            [
+                "ipv4:127.0.0.1:8083 127.0.0.1:8084",
+                "ipv4:127.0.0.1:8082 127.0.0.1:8083",
+                "ipv4:127.0.0.1:8084 127.0.0.1:8082",
+            ]
+        );
+    }
+
+    #[test]
+    fn go_brokers_list_two_nodes_in_one_target() {
+        let target = |own, next| format!("ip:/0.0.0.0%20%3Bn{own}:1%3Bn{next}:1%3B@:0");
+        let expected = [target(1, 2), target(2, 3), target(3, 1)];
+        assert_eq!(brokers(&named(1), &topic(), Shape::Go), expected);
+        assert_eq!(assigned(&named(2), &topic(), Shape::Go), expected);
     }
 
     #[test]
     fn single_queue_sends_are_routed_to_followers() {
-        let types = vec![MessageType::Normal.into(), MessageType::Fifo.into()];
-        let fifo = RouteTopic { message_types: types, ..topic() };
-        let at_followers = ["broker-a-1 8082", "broker-a-3 8084"];
-        for language in ["GO", "DOTNET", "RUST"] {
-            assert_eq!(describe_queues(&route(2), &fifo, language), at_followers, "{language}");
-        }
-        assert_eq!(describe_queues(&route(2), &topic(), "CPP"), at_followers);
-        // The Java client uses any reachable address.
-        let all = ["broker-a-1 8082,8083,8084", "broker-a-3 8084,8082,8083"];
-        assert_eq!(describe_queues(&route(2), &fifo, "JAVA"), all);
-        assert_eq!(describe_queues(&route(2), &topic(), "JAVA")[0], "broker-a-2 8083");
+        let followers = ["127.0.0.1:8082", "127.0.0.1:8084"];
+        assert_eq!(brokers(&route(2), &fifo(), Shape::OneAddress), followers);
+        assert_eq!(brokers(&route(2), &topic(), Shape::Cpp), followers);
         // With one follower unreachable, the leader stays listed, so that clients still have two
         // nodes.
         let mut smaller = route(2);
         smaller.members[2].is_silent = true;
-        let names = describe_queues(&smaller, &fifo, "GO");
-        assert!(names.contains(&"broker-a-2 8083".to_owned()), "{names:?}");
-        assert!(names.contains(&"broker-a-1 8082".to_owned()), "{names:?}");
+        let remaining = ["127.0.0.1:8083", "127.0.0.1:8082"];
+        assert_eq!(brokers(&smaller, &fifo(), Shape::OneAddress), remaining);
+    }
+
+    #[test]
+    fn fifo_sends_fall_back_to_the_other_follower() {
+        assert_eq!(
+            brokers(&route(2), &fifo(), JAVA),
+            ["127.0.0.1:8082 127.0.0.1:8084", "127.0.0.1:8084 127.0.0.1:8082"]
+        );
+        assert_eq!(
+            brokers(&route(2), &fifo(), PYTHON),
+            ["127.0.0.1:8082,127.0.0.1:8084@x?:0", "127.0.0.1:8084,127.0.0.1:8082@x?:0"]
+        );
+        // Other sends are retried on another broker, so most can go directly to the leader.
+        for shape in [JAVA, PYTHON] {
+            assert_eq!(brokers(&route(2), &topic(), shape)[0], "127.0.0.1:8083");
+        }
+    }
+
+    #[test]
+    fn every_address_list_has_a_node_of_every_quorum() {
+        let mut route = route(1);
+        for node_id in [4, 5] {
+            let client_address = format!("127.0.0.1:{}", 8081 + node_id);
+            route.members.push(RouteMember { node_id, client_address, ..Default::default() });
+        }
+        for silent in 0..=2 {
+            route.members[5 - silent..].iter_mut().for_each(|member| member.is_silent = true);
+            for broker in brokers(&route, &fifo(), JAVA) {
+                assert_eq!(broker.split(' ').count(), 3, "{broker}");
+            }
+        }
     }
 
     #[test]
@@ -438,45 +417,64 @@ mod tests {
         assert_eq!(names(&route), ["broker-a-1", "broker-a-2", "broker-a-3"]);
     }
 
-    /// The route lists only the two reachable nodes as brokers. During a rolling restart, both may
-    /// be down while the client still caches the route, so it needs the third node's address.
+    /// A client keeps its connection to a frozen node for as long as the addresses stay the same.
     #[test]
-    fn java_routes_keep_the_address_of_an_unreachable_node() {
+    fn address_lists_omit_unreachable_nodes() {
         let mut route = route(3);
-        let address_counts = |route: &GroupRoute| {
-            let queues = queues(route, &topic(), Shape::AnyAddress).into_iter();
-            let counts =
-                queues.map(|queue| queue.broker.unwrap().endpoints.unwrap().addresses.len());
-            counts.collect::<std::collections::BTreeSet<_>>()
-        };
-        let assigned =
-            |route| assignments(route, &topic(), &Resource::default(), Shape::AnyAddress);
-        let before = route.clone();
-        assert_eq!(address_counts(&route), [1].into());
         route.members[0].is_silent = true;
-        assert_eq!(address_counts(&route), [3].into());
-        assert_eq!(assigned(&route), assigned(&before));
+        for shape in [JAVA, PYTHON, Shape::Go, Shape::Node] {
+            for broker in brokers(&route, &topic(), shape) {
+                let lists = ["8082", "8083", "8084"].map(|port| broker.contains(port));
+                assert_eq!(lists, [false, true, true], "{shape:?}: {broker}");
+            }
+        }
     }
 
     #[test]
-    fn host_names_disable_address_lists() {
-        let mut named = route(2);
-        named.members[0].client_address = "broker-0.broker:8081".into();
-        let queues = queues(&named, &topic(), Shape::AllAddresses);
-        let counts = queues.iter().map(|queue| {
-            let endpoints = queue.broker.clone().and_then(|broker| broker.endpoints);
-            endpoints.map_or(0, |endpoints| endpoints.addresses.len())
-        });
-        assert!(counts.into_iter().all(|count| count == 1));
+    fn java_lists_of_host_names_change_with_the_term_and_the_period() {
+        let first = |term, period| {
+            brokers(&GroupRoute { term, ..named(2) }, &fifo(), Shape::Java { period }).remove(0)
+        };
+        assert_eq!(first(7, 258), "n1:1 n3:1 n2:1 127.7.1.2:0");
+        assert_ne!(first(7, 258), first(8, 258));
+        assert_ne!(first(7, 258), first(7, 259));
+        assert_eq!(assigned(&named(2), &fifo(), JAVA), ["n1:1", "n2:1", "n3:1"]);
     }
 
     #[test]
-    fn assignments_do_not_change_with_the_leader() {
-        let resource = Resource::default();
-        assert_eq!(
-            assignments(&route(1), &topic(), &resource, Shape::OneAddress),
-            assignments(&route(3), &topic(), &resource, Shape::OneAddress)
-        );
+    fn brokers_have_one_address_if_the_client_cannot_use_the_list() {
+        for shape in [PYTHON, Shape::Node] {
+            assert_eq!(brokers(&named(2), &fifo(), shape), ["n1:1", "n3:1"]);
+        }
+        let with_tls = Shape::Python { accepts_lists: false };
+        assert_eq!(brokers(&route(2), &fifo(), with_tls), ["127.0.0.1:8082", "127.0.0.1:8084"]);
+        let with_addresses = |address: &dyn Fn(u64) -> String| {
+            let mut route = route(1);
+            for member in &mut route.members {
+                member.client_address = address(member.node_id);
+            }
+            route
+        };
+        let (shared, ipv6) =
+            (with_addresses(&|_| "all:1".into()), with_addresses(&|id| format!("[::{id}]:1")));
+        for shape in [JAVA, Shape::Go] {
+            assert_eq!(brokers(&shared, &fifo(), shape), ["all:1"]);
+            assert_eq!(brokers(&ipv6, &fifo(), shape), ["[::2]:1", "[::3]:1"]);
+        }
+        // A consumer echoes the address in its requests, where its length is limited.
+        let long = with_addresses(&|id| format!("{}:{id}", "n".repeat(250)));
+        assert_eq!(brokers(&long, &topic(), Shape::Go)[0], long.members[0].client_address);
+    }
+
+    #[test]
+    fn assignments_do_not_change_in_a_failover() {
+        for (before, mut after) in [(route(1), route(3)), (named(1), named(3))] {
+            after.term += 1;
+            after.members[0].is_silent = true;
+            for shape in [Shape::OneAddress, JAVA, PYTHON, Shape::Go, Shape::Node] {
+                assert_eq!(assigned(&before, &fifo(), shape), assigned(&after, &fifo(), shape));
+            }
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! proxy). Each method translates its request for the `Service` and encodes the result.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
 use raftmq_proto::limits::LABEL_BYTES_MAX;
@@ -345,6 +345,13 @@ fn record_outcome(
     }
 }
 
+/// Returns the layout of queues and broker addresses that suits the requesting client.
+fn shape<T>(request: &Request<T>) -> route::Shape {
+    let connection = request.extensions().get::<ConnectionInfo>();
+    let is_encrypted = connection.is_some_and(|connection| connection.is_encrypted);
+    route::Shape::for_client(request.metadata(), is_encrypted, SystemTime::now())
+}
+
 type GrpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
@@ -353,10 +360,10 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::QueryRouteRequest>,
     ) -> GrpcResult<v2::QueryRouteResponse> {
+        let shape = shape(&request);
         self.handle_unary("query_route", request, async |caller, request| {
             let topic = request.topic.unwrap_or_default();
             let (group, found) = self.route(&caller, &topic).await?;
-            let shape = route::Shape::for_language(&caller.language);
             let message_queues = route::message_queues(&group, &found, &topic, shape).collect();
             Ok(v2::QueryRouteResponse { status: Some(codes::ok()), message_queues })
         })
@@ -367,6 +374,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::QueryAssignmentRequest>,
     ) -> GrpcResult<v2::QueryAssignmentResponse> {
+        let shape = shape(&request);
         self.handle_unary("query_assignment", request, async |caller, request| {
             let names = [&request.topic, &request.group]
                 .map(|resource| qualified_name(&caller, resource.as_ref()));
@@ -375,7 +383,6 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             raftmq_core::service::validate_names(subject)?;
             let topic = request.topic.unwrap_or_default();
             let (group, found) = self.route(&caller, &topic).await?;
-            let shape = route::Shape::for_language(&caller.language);
             let assignments = route::assignments(&group, &found, &topic, shape);
             Ok(v2::QueryAssignmentResponse { status: Some(codes::ok()), assignments })
         })

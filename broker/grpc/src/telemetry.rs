@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use prost::Message as _;
 use raftmq_proto::limits::{BODY_BYTES_MAX, LITE_TOPIC_BYTES_MAX};
 use raftmq_proto::v2::retry_policy::Strategy;
@@ -38,6 +38,12 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of queued notifications per client. Further ones are dropped, which is safe
 /// for transaction checks because they are repeated.
 const NOTIFICATIONS_MAX: usize = 64;
+/// The time without a command after which the broker ends a Java client's stream.
+///
+/// The client sends its settings every 5 minutes, but only to the endpoints in its current routes.
+/// It never closes the stream to a former endpoint. After 30 minutes, it waits for that stream to
+/// end while it holds a lock that all its requests need (`ClientManagerImpl.clearIdleRpcClients`).
+const JAVA_IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The stream of commands from the broker to a client.
 type ResponseStream = BoxStream<v2::TelemetryCommand>;
@@ -56,6 +62,7 @@ pub(super) fn serve(
 ) -> ResponseStream {
     let request_reservation = RequestPermit::from_request(&request);
     let (notifications, notification_rx) = mpsc::channel(NOTIFICATIONS_MAX);
+    let commands = until_abandoned(request.into_inner(), &caller.language);
     let session = Session {
         service,
         caller,
@@ -64,16 +71,17 @@ pub(super) fn serve(
         notifications,
         stream: None,
     };
-    let state = (request.into_inner(), notification_rx, session);
+    let state = (commands, notification_rx, session);
     let responses = futures::stream::unfold(Some(state), |state| async move {
         let (mut commands, mut notification_rx, mut session) = state?;
         // The stream is being polled again, so the connection has accepted the previous item.
         drop(session.response_permit.take());
         loop {
-            // The stream ends when the client closes it, the connection fails or this node stops.
+            // The stream ends when the client closes or abandons it, the connection fails or this
+            // node stops.
             let command = tokio::select! {
-                command = commands.message() => match command {
-                    Ok(command) => command?,
+                command = commands.next() => match command? {
+                    Ok(command) => command,
                     Err(status) => return Some((Err(status), None)),
                 },
                 Some((notification, permit)) = notification_rx.recv() => match session.to_client(notification) {
@@ -98,6 +106,22 @@ pub(super) fn serve(
         }
     });
     responses.boxed()
+}
+
+/// Returns a client's `commands`. For a Java client, they end after [`JAVA_IDLE_TIMEOUT`] without
+/// one. Some other clients never repeat their settings, or do not reopen a stream that has ended.
+fn until_abandoned<T: Send + 'static>(
+    commands: impl Stream<Item = T> + Send + 'static,
+    language: &str,
+) -> futures::stream::BoxStream<'static, T> {
+    if language != "JAVA" {
+        return commands.boxed();
+    }
+    let next = |mut commands: futures::stream::BoxStream<'static, T>| async move {
+        let command = tokio::time::timeout(JAVA_IDLE_TIMEOUT, commands.next()).await.ok()??;
+        Some((command, commands))
+    };
+    futures::stream::unfold(commands.boxed(), next).boxed()
 }
 
 /// The state of one telemetry stream.
@@ -268,8 +292,8 @@ fn send_attempts(language: &str) -> i32 {
         // The Node.js client, which may report its language as `HTTP`, avoids a broker forever once
         // it has failed. Eventually, all attempts of a send go to the same node.
         "HTTP" | "NODE_JS" => 16,
-        // In the Go client, dialing an unreachable broker takes up to 5 s of an attempt and blocks
-        // other sends.
+        // The Go client closes a connection when a request on it fails, which also fails the
+        // attempts of concurrent sends.
         "GO" => 6,
         _ => 3,
     }
@@ -335,4 +359,22 @@ pub(super) fn client_kind(client_type: v2::ClientType) -> Option<ClientKind> {
         v2::ClientType::LitePushConsumer => ClientKind::LitePushConsumer,
         v2::ClientType::LiteSimpleConsumer => ClientKind::LiteSimpleConsumer,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_idle_streams_of_java_clients_end() {
+        let one_command = || futures::stream::iter([()]).chain(futures::stream::pending());
+        let count = |language| {
+            tokio::time::timeout(
+                2 * JAVA_IDLE_TIMEOUT,
+                until_abandoned(one_command(), language).count(),
+            )
+        };
+        assert_eq!(count("JAVA").await.ok(), Some(1));
+        assert_eq!(count("DOTNET").await.ok(), None);
+    }
 }

@@ -11,6 +11,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use raftmq_proto::raftmq::RouteMember;
@@ -19,7 +20,7 @@ use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::messaging_service_server::MessagingService;
 use raftmq_proto::v2::*;
 use raftmq_proto::{header, names};
-use raftmq_transport::RequestPermit;
+use raftmq_transport::{ConnectionInfo, RequestPermit};
 use tokio_stream::{Stream, StreamExt};
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
@@ -411,7 +412,9 @@ impl Messaging {
 /// Returns the layout of queues and broker addresses in a route that suits the client's SDK. The
 /// SDKs of different languages choose brokers and fail over differently.
 fn shape<T>(request: &Request<T>) -> Shape {
-    Shape::for_language(header(request.metadata(), "x-mq-language"))
+    let connection = request.extensions().get::<ConnectionInfo>();
+    let is_encrypted = connection.is_some_and(|connection| connection.is_encrypted);
+    Shape::for_client(request.metadata(), is_encrypted, SystemTime::now())
 }
 
 /// Returns the topic or consumer group with the client's namespace filled in. Some clients send the
