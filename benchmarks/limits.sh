@@ -21,7 +21,7 @@ run_part() {
     clients)
         build_client_drivers
         serial_test --test slow_disks old_messages
-        serial_test --test failover no_remoting_send_fails
+        FAILOVER_CELLS=killed FAILOVER_DOWNTIME_S=40 serial_test --test failover
         for scenario in delivered_when_due queues_are_rebalanced dead_follower; do
             serial_test --test clients --include-ignored $scenario
         done

@@ -55,10 +55,11 @@ run_shard() {
     simulation) ## ten seeds of each directed plan, the seeds that once failed, and 60 more
         simulation/run.sh plans
         ;;
-    failover) ## ten leader kills under load from the official clients
+    failover-[1-4]) ## the official clients, while a leader or follower stays killed or frozen for two minutes
+        local cells=(leader-killed follower-killed leader-frozen follower-frozen)
         build_client_drivers
         build_release
-        cargo_workspace test --test failover -- --nocapture --test-threads 1
+        FAILOVER_CELLS=${cells[${1#failover-} - 1]} cargo_workspace test --test failover -- --nocapture
         ;;
     client-failover) ## consumers and ordered producers, while a broker or a consumer is killed
         build_client_drivers

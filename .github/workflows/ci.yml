@@ -61,3 +61,6 @@ jobs:
           SHARD: ${{ matrix.shard }}
           # The default of 10 needs more disk space than a hosted runner has.
           BACKUP_GB: 1
+      - name: Publish the failover matrix
+        if: ${{ !cancelled() && startsWith(matrix.shard, 'failover-') }}
+        run: cat target/chaos/failover-*/results.md >> "$GITHUB_STEP_SUMMARY"

@@ -623,7 +623,10 @@ impl Node {
     }
 
     fn client_address(&self) -> String {
-        self.address(self.client_port)
+        match self.site.localhost_port {
+            Some(port) => format!("localhost:{port}"),
+            None => self.address(self.client_port),
+        }
     }
 
     /// Returns the routes of this node, which must be a name server.
@@ -725,8 +728,15 @@ fn broker(
     let (id, host) = (node_id as u64, site.host.to_string());
     let mut args =
         launch::broker_args(id, &site.data_directory, &host, CLIENT_PORT, &members, &name_servers);
-    args.push(format!("--client-advertise={host}:{client_port}"));
-    args.push(format!("--remoting-listen={host}:{REMOTING_PORT}"));
+    if let Some(port) = site.localhost_port {
+        args.retain(|arg| !arg.starts_with("--client-listen="));
+        args.push(format!("--client-listen=127.0.0.1:{port}"));
+        args.push(format!("--client-advertise=localhost:{port}"));
+        args.push(format!("--remoting-listen=127.0.0.1:{}", port + 3));
+    } else {
+        args.push(format!("--client-advertise={host}:{client_port}"));
+        args.push(format!("--remoting-listen={host}:{REMOTING_PORT}"));
+    }
     args.extend(options.iter().map(|option| (*option).to_owned()));
     Ok(Node {
         name: broker_name(node_id),

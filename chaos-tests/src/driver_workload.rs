@@ -1,8 +1,8 @@
 //! Workloads that run an official client and convert its activity into history operations.
 //!
-//! Each `Producer` and each `Consumer` runs in its own driver, a process that wraps an official
-//! client library. A client error does not prove that a send had no effect, so every unacknowledged
-//! send has an unknown outcome.
+//! Each `Producer` and each `Consumer` runs in a driver, a process that wraps an official client
+//! library. A client error does not prove that a send had no effect, so every unacknowledged send
+//! has an unknown outcome.
 //!
 //! A push consumer polls and acknowledges internally. Its receives are therefore recorded as
 //! invoked when the consumer started, and its acknowledgements have an unknown outcome.
@@ -27,9 +27,12 @@ use crate::history::{self, Action, ExternalOperation, MessageKind, Phase, monoto
 /// busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The IDs by which a driver's requests and events refer to its producer or consumer.
+/// The IDs of a producer and of a consumer that have a driver to themselves.
 const PRODUCER: &str = "producer";
 const CONSUMER: &str = "consumer";
+/// The number of message groups or sharding keys of an ordered producer, which is large enough to
+/// reach every broker in a route.
+const ORDERING_KEYS: u64 = 24;
 /// The number of concurrent receive loops of a simple consumer.
 const RECEIVERS: usize = 4;
 /// The maximum number of messages per receive.
@@ -48,9 +51,21 @@ pub struct Producer {
     sending: JoinSet<()>,
 }
 
+/// How a producer's messages are assigned to queues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SendMode {
+    /// The client may choose any queue.
+    Plain,
+    /// Each message has a message group (gRPC) or a sharding key (remoting) that determines its
+    /// queue. Sends still overlap, so the messages of one key have no defined order.
+    Ordered,
+}
+
 #[derive(Clone)]
 struct Sender {
     driver: Arc<Driver>,
+    id: Arc<str>,
+    mode: SendMode,
     topic: Arc<str>,
     sends: Arc<Mutex<Vec<ExternalOperation>>>,
 }
@@ -58,7 +73,15 @@ struct Sender {
 impl Sender {
     async fn send(&self, number: u64) -> bool {
         let value = format!("{}-{number}", self.driver.client.name());
-        let request = async { self.driver.send(PRODUCER, &self.topic, &[&value], json!({})).await };
+        let key = format!("key-{}", number % ORDERING_KEYS);
+        let params = match self.mode {
+            SendMode::Plain => json!({}),
+            SendMode::Ordered if self.driver.client.is_remoting() => {
+                json!({ "how": "select", "key": key })
+            }
+            SendMode::Ordered => json!({ "message_group": key }),
+        };
+        let request = async { self.driver.send(&self.id, &self.topic, &[&value], params).await };
         let action = |result: Option<&Result<Value, history::RequestError>>| {
             let response = result.and_then(|result| result.as_ref().ok());
             let id = response.and_then(|response| response["message_id"].as_str());
@@ -84,8 +107,7 @@ impl Sender {
 }
 
 impl Producer {
-    /// Starts the producer and waits for its first successful send. It then continues in the
-    /// background at `rate` messages per second.
+    /// Starts a producer of plain messages in a new driver, like [`Self::start_in`].
     pub async fn start(
         client: Client,
         directory: &Path,
@@ -95,8 +117,22 @@ impl Producer {
     ) -> anyhow::Result<Self> {
         let directory = directory.join(format!("{}-producer", client.name()));
         let driver = Arc::new(Driver::start(client, endpoint, &directory)?);
-        driver.producer(PRODUCER, topic, json!({})).await?;
-        let sender = Sender { driver, topic: topic.into(), sends: Arc::default() };
+        Self::start_in(driver, PRODUCER, topic, SendMode::Plain, rate).await
+    }
+
+    /// Starts the producer `id` in `driver` and waits for its first successful send. It then
+    /// continues in the background at `rate` messages per second.
+    pub async fn start_in(
+        driver: Arc<Driver>,
+        id: &str,
+        topic: &str,
+        mode: SendMode,
+        rate: u32,
+    ) -> anyhow::Result<Self> {
+        let client = driver.client;
+        driver.producer(id, topic, json!({})).await?;
+        let sender =
+            Sender { driver, id: id.into(), mode, topic: topic.into(), sends: Arc::default() };
         let (begin, mut number) = (Instant::now(), 0);
         while !sender.send(number).await {
             let last_error = sender.sends.lock().last().and_then(|send| send.error.clone());
@@ -137,6 +173,7 @@ impl Producer {
 /// A consumer that runs until it is dropped.
 pub struct Consumer {
     driver: Arc<Driver>,
+    id: String,
     topic: String,
     group: String,
     started_ns: u64,
@@ -145,7 +182,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Starts a consumer. `kind` must be one of [`Client::consumer_kinds`].
+    /// Starts a consumer in a new driver, like [`Self::start_in`].
     pub async fn start(
         client: Client,
         kind: &str,
@@ -154,18 +191,29 @@ impl Consumer {
         topic: &str,
         group: &str,
     ) -> anyhow::Result<Self> {
-        let started_ns = monotonic_ns();
         let directory = directory.join(format!("{}-{kind}", client.name()));
         let driver = Arc::new(Driver::start(client, endpoint, &directory)?);
-        driver.consumer(CONSUMER, group, topic, json!({ "kind": kind })).await?;
+        Self::start_in(driver, CONSUMER, kind, topic, group).await
+    }
+
+    /// Starts the consumer `id` in `driver`. `kind` must be one of [`Client::consumer_kinds`].
+    pub async fn start_in(
+        driver: Arc<Driver>,
+        id: &str,
+        kind: &str,
+        topic: &str,
+        group: &str,
+    ) -> anyhow::Result<Self> {
+        let started_ns = monotonic_ns();
+        driver.consumer(id, group, topic, json!({ "kind": kind })).await?;
         let mut receivers = JoinSet::new();
         if kind == "simple" {
             for _ in 0..RECEIVERS {
-                receivers.spawn(receive_loop(driver.clone()));
+                receivers.spawn(receive_loop(driver.clone(), id.to_owned()));
             }
         }
         let (topic, group) = (topic.to_owned(), group.to_owned());
-        Ok(Self { driver, topic, group, started_ns, _receivers: receivers })
+        Ok(Self { driver, id: id.to_owned(), topic, group, started_ns, _receivers: receivers })
     }
 
     /// Fails if the driver process has exited.
@@ -175,13 +223,13 @@ impl Consumer {
 
     /// Returns the bodies of the messages received so far.
     pub fn values(&self) -> Vec<String> {
-        let events = self.driver.events(CONSUMER);
+        let events = self.driver.events(&self.id);
         bodies_in_order(&events).into_iter().map(str::to_owned).collect()
     }
 
     /// Returns the receives and acknowledgements so far.
     pub fn operations(&self) -> Vec<ExternalOperation> {
-        let mut events = self.driver.events(CONSUMER);
+        let mut events = self.driver.events(&self.id);
         if self.driver.client == Client::RemotingGo {
             // This client redelivers messages after a broker restart (docs/clients.md) and reports
             // every delivery as attempt 1, so drop the duplicates.
@@ -342,9 +390,9 @@ fn delivery_operations(
 }
 
 /// Receives and acknowledges messages until the driver exits, retrying after errors.
-async fn receive_loop(driver: Arc<Driver>) {
+async fn receive_loop(driver: Arc<Driver>, id: String) {
     while driver.ensure_alive().is_ok() {
-        if driver.receive_and_ack(CONSUMER, RECEIVE_BATCH_SIZE).await.is_err() {
+        if driver.receive_and_ack(&id, RECEIVE_BATCH_SIZE).await.is_err() {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }

@@ -99,6 +99,28 @@ pub fn undelivered<'a>(sends: &'a [ExternalOperation], values: &[String]) -> Vec
     sent.filter(|value| !delivered.contains(value)).collect()
 }
 
+/// Returns the times at which each acknowledged message was acknowledged and first delivered, on
+/// the monotonic clock. `received` holds the consumer's operations. Messages that were never
+/// delivered are omitted.
+pub fn delivery_times_ns(
+    sends: &[ExternalOperation],
+    received: &[ExternalOperation],
+) -> Vec<(u64, u64)> {
+    let mut first_ns: HashMap<&str, u64> = HashMap::new();
+    for operation in received {
+        let Action::Receive { deliveries, .. } = &operation.completion else { continue };
+        for delivery in deliveries {
+            first_ns.entry(&delivery.value).or_insert(operation.end_ns);
+        }
+    }
+    let acknowledged = sends.iter().filter(|send| send.phase == Phase::Ok);
+    let times = acknowledged.filter_map(|send| match &send.completion {
+        Action::Send { value, .. } => Some((send.end_ns, *first_ns.get(value.as_str())?)),
+        _ => None,
+    });
+    times.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -145,6 +167,14 @@ mod tests {
             attempt_id: None,
         };
         operation(end_ms, Phase::Ok, action)
+    }
+
+    #[test]
+    fn delivery_times_ignore_redeliveries_and_failed_sends() {
+        let sends =
+            [send(1, "a", Phase::Ok), send(2, "b", Phase::Unknown), send(3, "c", Phase::Ok)];
+        let received = [receive(5, "a"), receive(6, "b"), receive(9, "a")];
+        assert_eq!(delivery_times_ns(&sends, &received), [(1_000_000, 5_000_000)]);
     }
 
     #[test]

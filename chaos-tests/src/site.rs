@@ -6,6 +6,10 @@ use std::path::{Path, PathBuf};
 use crate::launch::unique_host;
 use crate::net::HostProxy;
 
+/// The number of consecutive ports that a broker uses on `localhost`: one for gRPC clients, and
+/// nine for remoting clients.
+pub const LOCALHOST_PORT_COUNT: u16 = 10;
+
 /// The environment in which one server runs.
 #[derive(Clone, Debug)]
 pub struct ServerPlacement {
@@ -18,6 +22,9 @@ pub struct ServerPlacement {
     pub data_directory: PathBuf,
     /// The proxies through which other hosts reach the server, or `None` for direct connections.
     pub proxy: Option<HostProxy>,
+    /// If set, a broker serves clients on 127.0.0.1 instead of `host`, and advertises the host name
+    /// `localhost`. It uses [`LOCALHOST_PORT_COUNT`] ports, starting at this one.
+    pub localhost_port: Option<u16>,
 }
 
 impl ServerPlacement {
@@ -29,6 +36,7 @@ impl ServerPlacement {
             environment: Vec::new(),
             data_directory: directory.join(name),
             proxy: None,
+            localhost_port: None,
         }
     }
 

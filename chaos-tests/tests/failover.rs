@@ -1,158 +1,383 @@
-//! Kills leaders under load from the official clients, and checks that few sends fail and that no
-//! acknowledged message is lost or stored twice.
+//! The failover matrix: one node fails and stays down while every official client sends and
+//! consumes.
 //!
-//! The tests print how long each client was unable to send. The per-client chaos tests
-//! (`chaos list`) cover the loss of all brokers and all other guarantees.
+//! A *cell* combines the node's role, the kind of failure and the kind of address that brokers
+//! advertise. Each cell has its own cluster. The test fails if an acknowledged message is lost, or
+//! if a send fails that the client could have retried on another node. It writes the measurements
+//! of each cell as a Markdown table, which `docs/failover.md` publishes.
+//!
+//! Environment variables restrict a run:
+//!
+//! - `FAILOVER_CELLS`: comma-separated parts of cell names, such as `leader-killed-ips,frozen`.
+//! - `FAILOVER_CLIENTS`: comma-separated client names, such as `go,classic-java`.
+//! - `FAILOVER_DOWNTIME_S`: the time for which the node stays down, 120 by default.
 
 #![allow(missing_docs)]
 
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use futures::future::join_all;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
-use raftmq_chaos_tests::driver::Client;
-use raftmq_chaos_tests::driver_workload::{Consumer, Producer, RemotingConsumers};
-use raftmq_chaos_tests::fault_stats::{FaultStats, by_fault, undelivered};
-use raftmq_chaos_tests::history::monotonic_ns;
+use raftmq_chaos_tests::driver::{Client, Driver};
+use raftmq_chaos_tests::driver_workload::{Consumer, Producer, SendMode};
+use raftmq_chaos_tests::fault_stats::{FaultStats, by_fault, delivery_times_ns, undelivered};
+use raftmq_chaos_tests::history::{ExternalOperation, Phase, monotonic_ns};
+use raftmq_chaos_tests::site::{LOCALHOST_PORT_COUNT, ServerPlacement};
 use raftmq_chaos_tests::{eventually, paths, report_measurement};
+use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest};
+use raftmq_proto::v2::MessageType;
 
-const KILL: &str = "leader killed";
-const KILLS: usize = 10;
-/// Sends per second for each client. At 100, six clients saturate two cores, and the test would
-/// measure CPU contention.
-const RATE: u32 = 40;
-/// The time for which a killed broker stays down.
-const DOWNTIME: Duration = Duration::from_millis(1500);
-/// The time for which all brokers are up before the next kill. After a failed send, the Java, Go
-/// and Node.js clients isolate the broker until a heartbeat to it succeeds, and they send one every
-/// 10 s. A client that has isolated two of three brokers makes all attempts at the third, so
-/// killing the third would fail its sends regardless of the broker's behaviour.
-const RECOVERY_TIME: Duration = Duration::from_secs(11);
-/// The time between kills that lets remoting clients refresh their routes. Routes list only
-/// followers if possible, so refreshed clients are not connected to the next leader to be killed.
-/// Clients poll routes every 30 s, and name servers get a membership update every 2 s.
-const ROUTE_REFRESH_TIME: Duration = Duration::from_secs(35);
+/// Sends per second of each producer. It is low, so that 16 producers and their consumers leave two
+/// cores mostly idle.
+const RATE: u32 = 10;
+const DOWNTIME_DEFAULT_S: u64 = 120;
+/// The time for which all clients run before the fault.
+const WARM_UP: Duration = Duration::from_secs(10);
+/// The time between the last send and the node's return, in which consumers can catch up.
+const CATCH_UP_TIME: Duration = Duration::from_secs(5);
+/// The time allowed for routes to list all nodes, and for each client to start.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time allowed for consuming the remaining messages on a busy machine.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
+const TABLE_HEADER: &str = "\
+| client | messages | sends | failed | last failure, s | longest pause, s | longest delivery, s | lost | stored twice | redelivered |
+|---|---|--:|--:|--:|--:|--:|--:|--:|--:|
+";
 
-/// Returns the tolerated number of failed sends out of about 6,000. The goal is zero, but on a busy
-/// machine a client can time out by itself. The Node.js client isolates brokers forever, and
-/// sometimes has only the killed broker left.
-fn failed_sends_max(client: Client) -> usize {
-    match client {
-        // The Rust client does not retry sends.
-        Client::Rust => usize::MAX,
-        Client::Node => 30,
-        // Its route may be too old to exclude the leader, so the kill can break its connection. It
-        // loses an in-flight send if another thread replaces that connection before the connection
-        // is cleaned up.
-        Client::RemotingJava => 2,
-        _ => 10,
-    }
+#[derive(Clone, Copy, PartialEq)]
+enum Role {
+    Leader,
+    Follower,
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn applications_survive_ten_leader_kills() -> anyhow::Result<()> {
-    let clients = [&Client::GRPC[..], &[Client::RemotingJava]].concat();
-    Box::pin(run_leader_kills("leader-kills", &clients, RECOVERY_TIME, failed_sends_max)).await
+#[derive(Clone, Copy, PartialEq)]
+enum Failure {
+    /// SIGKILL. The node's connections close, and new ones are refused.
+    Killed,
+    /// SIGSTOP. The node's connections stay open without responses, as after a power cut.
+    Frozen,
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_remoting_send_fails_if_routes_refresh_between_leader_kills() -> anyhow::Result<()> {
-    Box::pin(run_leader_kills("leader-kills-classic", &Client::REMOTING, ROUTE_REFRESH_TIME, |_| 0))
-        .await
+/// The kind of address that brokers advertise to clients.
+#[derive(Clone, Copy, PartialEq)]
+enum Addresses {
+    Ips,
+    Names,
 }
 
-async fn run_leader_kills(
-    scratch: &str,
-    clients: &[Client],
-    recovery_time: Duration,
-    failed_max: fn(Client) -> usize,
-) -> anyhow::Result<()> {
-    let directory = paths::scratch(scratch)?;
-    // Build all clients first, so that no compiler competes for CPU with running clients.
-    for client in clients {
-        client.build()?;
-    }
-    let mut cluster = Cluster::start(&directory, ClusterSize::default()).await?;
-    let endpoint = cluster.endpoint();
-    let mut load = Vec::new();
-    for &client in clients {
-        let (name, kind) = (client.name(), client.consumer_kinds()[0]);
-        cluster.create_topics_and_groups(&[name.to_owned()], &[name.to_owned()]).await?;
-        let consumer = Consumer::start(client, kind, &directory, &endpoint, name, name).await?;
-        let readers = if client.is_remoting() {
-            cluster.create_topics_and_groups(&[], &RemotingConsumers::groups(name)).await?;
-            Some(RemotingConsumers::start(&consumer).await?)
-        } else {
-            None
-        };
-        let producer = Producer::start(client, &directory, &endpoint, name, RATE).await?;
-        load.push((client, producer, consumer, readers));
-    }
-    let killed = kill_leaders(&mut cluster, recovery_time).await;
-    let (kills, end_ns) = (killed.with_context(|| cluster.log_tails())?, monotonic_ns());
+#[derive(Clone, Copy)]
+struct Cell {
+    role: Role,
+    failure: Failure,
+    addresses: Addresses,
+}
 
-    let mut sent = Vec::new();
-    for (client, producer, consumer, readers) in load {
-        sent.push((client, producer.finish().await, consumer, readers));
+impl Cell {
+    fn all() -> Vec<Self> {
+        let mut cells = Vec::new();
+        for failure in [Failure::Killed, Failure::Frozen] {
+            for role in [Role::Leader, Role::Follower] {
+                for addresses in [Addresses::Ips, Addresses::Names] {
+                    cells.push(Self { role, failure, addresses });
+                }
+            }
+        }
+        cells
     }
-    for (client, sends, consumer, readers) in sent {
-        let name = client.name();
-        eventually(
-            &format!("the {name} consumer to receive the remaining messages"),
-            DRAIN_TIMEOUT,
-            async || {
-                consumer.ensure_alive()?;
-                let missing = undelivered(&sends, &consumer.values());
-                ensure!(
-                    missing.is_empty(),
-                    "{} messages are missing, for example {:?}",
-                    missing.len(),
-                    missing.first()
-                );
-                let unacked = cluster.unconsumed(name).await?;
-                ensure!(unacked == 0, "{unacked} messages are not acknowledged");
-                Ok(())
-            },
-        )
-        .await?;
-        let (received, stored) = (consumer.operations(), cluster.stored_messages(name).await?);
-        let stats = by_fault(&kills, end_ns, &sends, &received, &stored);
-        let FaultStats { gaps_ms, lost, failed, stored_twice, .. } = &stats[KILL];
-        println!("{name}: {failed} of {} sends failed; send gaps in ms: {gaps_ms:?}", sends.len());
-        ensure!(lost.is_empty(), "{name}: acknowledged messages were lost: {lost:?}");
-        ensure!(stored_twice.is_empty(), "{name}: stored twice: {stored_twice:?}");
-        let errors: Vec<_> = sends.iter().filter_map(|send| send.error.as_ref()).take(10).collect();
-        ensure!(*failed <= failed_max(client), "{name}: {failed} sends failed: {errors:#?}");
-        let longest_ms = gaps_ms.iter().copied().max().unwrap_or(0);
-        report_measurement(&format!("{scratch}_{name}_send_gap_ms"), longest_ms.into());
-        if let Some(readers) = readers {
-            readers.verify(&sends).await.context(name)?;
+
+    /// Returns a name such as `leader-killed-ips`.
+    fn name(self) -> String {
+        let role = if self.role == Role::Leader { "leader" } else { "follower" };
+        let failure = if self.failure == Failure::Killed { "killed" } else { "frozen" };
+        let addresses = if self.addresses == Addresses::Ips { "ips" } else { "names" };
+        format!("{role}-{failure}-{addresses}")
+    }
+
+    fn title(self) -> String {
+        let role = if self.role == Role::Leader { "Leader" } else { "Follower" };
+        let failure = if self.failure == Failure::Killed { "killed" } else { "frozen" };
+        let addresses =
+            if self.addresses == Addresses::Ips { "IP addresses" } else { "host names" };
+        format!("{role} {failure}, {addresses}")
+    }
+
+    /// Returns the number of sends that may fail, or `None` if the client cannot avoid failures.
+    /// `docs/clients.md` cites the client code behind each exception.
+    fn failed_sends_max(self, client: Client, mode: SendMode) -> Option<usize> {
+        use SendMode::{Ordered, Plain};
+        match (self.role, mode, client) {
+            // No client detects a frozen node before its requests time out.
+            _ if self.failure == Failure::Frozen => None,
+            // Ordered sends go through followers, which wait for the next leader.
+            (Role::Leader, Ordered, _) => Some(0),
+            // The Rust client does not retry sends.
+            (_, _, Client::Rust) => None,
+            // The client loses an in-flight send if another thread replaces its broken connection.
+            (Role::Follower, Plain, Client::RemotingJava | Client::RemotingJava4) => Some(1),
+            (_, Plain, _) | (_, Ordered, Client::Java | Client::Go) => Some(0),
+            // These clients accept lists of IP addresses, but not of host names.
+            (_, Ordered, Client::Python | Client::Node) => {
+                (self.addresses == Addresses::Ips).then_some(0)
+            }
+            // A remoting client knows one address for each queue.
+            (_, Ordered, _) => None,
         }
     }
-    cluster.wait_for_convergence().await?;
+}
+
+/// A topic with its consumer, for one client and send mode. The topic and its consumer group have
+/// the same name.
+struct Flow {
+    client: Client,
+    mode: SendMode,
+    topic: String,
+    consumer: Consumer,
+}
+
+/// The times of a cell's events, on the monotonic clock.
+struct Timeline {
+    failed_ns: u64,
+    /// The time at which the producers stopped starting sends.
+    stopped_ns: u64,
+    returned_ns: u64,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn applications_survive_a_node_that_stays_down() -> anyhow::Result<()> {
+    let mut clients = [&Client::GRPC[..], &Client::REMOTING].concat();
+    clients.retain(|client| is_selected("FAILOVER_CLIENTS", |name| name == client.name()));
+    let mut cells = Cell::all();
+    cells.retain(|cell| is_selected("FAILOVER_CELLS", |part| cell.name().contains(part)));
+    ensure!(!clients.is_empty(), "FAILOVER_CLIENTS matches no client");
+    ensure!(!cells.is_empty(), "FAILOVER_CELLS matches no cell");
+    let downtime_s = match std::env::var("FAILOVER_DOWNTIME_S") {
+        Ok(text) => text.parse().context("FAILOVER_DOWNTIME_S must be a number of seconds")?,
+        Err(_) => DOWNTIME_DEFAULT_S,
+    };
+    // Build all clients first, so that no compiler competes for CPU with running clients.
+    for client in &clients {
+        client.build()?;
+    }
+    let mut problems = Vec::new();
+    for cell in cells {
+        let found = Box::pin(run_cell(cell, &clients, Duration::from_secs(downtime_s))).await;
+        let found = found.unwrap_or_else(|error| vec![format!("{error:#}")]);
+        problems.extend(found.iter().map(|problem| format!("{}: {problem}", cell.name())));
+    }
+    ensure!(problems.is_empty(), "{}", problems.join("\n"));
     Ok(())
 }
 
-/// Repeatedly kills and restarts the leader, and returns the time of each kill.
-async fn kill_leaders(
-    cluster: &mut Cluster,
-    recovery_time: Duration,
-) -> anyhow::Result<Vec<(&'static str, u64)>> {
-    // A client's first route may list the leader, which had not reached all followers yet. Give the
-    // clients the same time to refresh it as between kills.
-    tokio::time::sleep(recovery_time).await;
-    let mut kills = Vec::new();
-    for _ in 0..KILLS {
-        let leader = cluster.wait_for_leader().await?;
-        kills.push((KILL, monotonic_ns()));
-        cluster.kill(leader)?;
-        tokio::time::sleep(DOWNTIME).await;
-        cluster.restart(leader)?;
-        cluster.wait_for_catch_up(leader).await?;
-        tokio::time::sleep(recovery_time).await;
-        cluster.ensure_alive()?;
+/// Returns whether the environment variable is unset, or one of its comma-separated items matches.
+fn is_selected(variable: &str, matches: impl Fn(&str) -> bool) -> bool {
+    std::env::var(variable).ok().is_none_or(|list| list.split(',').any(matches))
+}
+
+/// Runs one cell, writes its table to `results.md` in the cell's directory, and returns the
+/// requirements that it violated.
+async fn run_cell(
+    cell: Cell,
+    clients: &[Client],
+    downtime: Duration,
+) -> anyhow::Result<Vec<String>> {
+    let directory = paths::scratch(&format!("failover-{}", cell.name()))?;
+    let mut cluster = start_cluster(&directory, cell.addresses).await?;
+    let leader = cluster.wait_for_leader().await?;
+    let (mut flows, mut producers) = (Vec::new(), Vec::new());
+    for &client in clients {
+        let driver = Driver::start(client, &cluster.endpoint(), &directory.join(client.name()))?;
+        let driver = Arc::new(driver);
+        for mode in [SendMode::Plain, SendMode::Ordered] {
+            let (flow, producer) = start_flow(&cluster, &driver, mode).await?;
+            flows.push(flow);
+            producers.push(producer);
+        }
     }
-    Ok(kills)
+    // The load of starting clients can cause an election, but their routes name the first leader.
+    if cluster.wait_for_leader().await? != leader {
+        cluster.transfer_leadership(leader).await?;
+    }
+    tokio::time::sleep(WARM_UP).await;
+
+    // The follower with the highest ID serves the most queues of remoting clients.
+    let follower = (0..cluster.size()).rfind(|node| *node != leader).context("no follower")?;
+    let node = if cell.role == Role::Leader { leader } else { follower };
+    let failed_ns = monotonic_ns();
+    match cell.failure {
+        Failure::Killed => cluster.kill(node)?,
+        Failure::Frozen => cluster.signal(node, "STOP")?,
+    }
+    tokio::time::sleep(downtime).await;
+    let stopped_ns = monotonic_ns();
+    let sent = join_all(producers.into_iter().map(Producer::finish)).await;
+    tokio::time::sleep(CATCH_UP_TIME).await;
+    let timeline = Timeline { failed_ns, stopped_ns, returned_ns: monotonic_ns() };
+    match cell.failure {
+        Failure::Killed => cluster.restart(node)?,
+        Failure::Frozen => cluster.signal(node, "CONT")?,
+    }
+    cluster.wait_for_catch_up(node).await?;
+
+    let mut problems = Vec::new();
+    // The table is also written if messages are missing, and shows them as lost.
+    if let Err(error) = wait_for_deliveries(&flows, &sent).await {
+        problems.push(format!("{error:#}"));
+    }
+    let mut table = format!("\n### {}\n\n{TABLE_HEADER}", cell.title());
+    for (flow, sends) in flows.iter().zip(&sent) {
+        table += &evaluate(cell, &cluster, &timeline, flow, sends, &mut problems).await?;
+    }
+    println!("{table}");
+    std::fs::write(directory.join("results.md"), table)?;
+    // Stop the clients, so that the log stops growing.
+    drop(flows);
+    cluster.ensure_alive()?;
+    cluster.wait_for_convergence().await?;
+    Ok(problems)
+}
+
+/// Starts a cluster, and waits until its routes list every node as reachable.
+async fn start_cluster(directory: &Path, addresses: Addresses) -> anyhow::Result<Cluster> {
+    let size = ClusterSize::default();
+    let first_port = free_localhost_ports(size.brokers as u16 * LOCALHOST_PORT_COUNT)?;
+    let site_for = |name: &str| {
+        let node_id = name.strip_prefix("broker-").and_then(|id| id.parse::<u16>().ok());
+        let port = node_id.map(|node_id| first_port + (node_id - 1) * LOCALHOST_PORT_COUNT);
+        let localhost_port = port.filter(|_| addresses == Addresses::Names);
+        ServerPlacement { localhost_port, ..ServerPlacement::loopback(directory, name) }
+    };
+    let cluster = Cluster::start_at(directory, size, &[], site_for).await?;
+    eventually("all brokers in the routes", START_TIMEOUT, async || {
+        let routes = cluster.routes().await?;
+        let members = routes.iter().flatten().flat_map(|route| &route.members);
+        let reachable = members.filter(|member| !member.is_silent).count();
+        ensure!(reachable == size.brokers, "{reachable} brokers are reachable");
+        Ok(())
+    })
+    .await?;
+    Ok(cluster)
+}
+
+/// Returns the first of `count` consecutive free ports on 127.0.0.1. They are below the range of
+/// ephemeral ports, so that no client occupies one while its broker is down.
+fn free_localhost_ports(count: u16) -> anyhow::Result<u16> {
+    let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+    let mut firsts = (12_000..15_000).step_by(count.into());
+    firsts.find(|&first| (first..first + count).all(is_free)).context("no ports are free")
+}
+
+fn mode_name(mode: SendMode) -> &'static str {
+    if mode == SendMode::Plain { "plain" } else { "ordered" }
+}
+
+/// Creates a topic and a consumer group, and starts their consumer and producer in `driver`.
+async fn start_flow(
+    cluster: &Cluster,
+    driver: &Arc<Driver>,
+    mode: SendMode,
+) -> anyhow::Result<(Flow, Producer)> {
+    let (client, is_ordered) = (driver.client, mode == SendMode::Ordered);
+    let topic = format!("{}-{}", client.name(), mode_name(mode));
+    // Remoting clients order messages by queue, and need no FIFO topic or group.
+    let fifo = is_ordered && !client.is_remoting();
+    let message_types = vec![if fifo { MessageType::Fifo } else { MessageType::Normal }.into()];
+    let topics = [CreateTopicRequest { name: topic.clone(), message_types, ..Default::default() }];
+    let groups = [CreateGroupRequest { name: topic.clone(), fifo, ..Default::default() }];
+    cluster.create_with(&topics, &groups).await?;
+    let is_orderly = is_ordered && client.is_remoting();
+    let kind = if is_orderly { "orderly" } else { client.consumer_kinds()[0] };
+    // On a busy machine, a Java client takes longer to load its classes than its timeout allows.
+    let mut attempt = 0;
+    let producer = eventually(&format!("the {topic} producer"), START_TIMEOUT, async || {
+        attempt += 1;
+        let id = format!("{topic}-producer-{attempt}");
+        Producer::start_in(driver.clone(), &id, &topic, mode, RATE).await
+    })
+    .await?;
+    let id = format!("{topic}-consumer");
+    let consumer = Consumer::start_in(driver.clone(), &id, kind, &topic, &topic).await?;
+    eventually(&format!("a first message of {topic}"), START_TIMEOUT, async || {
+        ensure!(!consumer.values().is_empty(), "the consumer has received nothing");
+        Ok(())
+    })
+    .await?;
+    Ok((Flow { client, mode, topic, consumer }, producer))
+}
+
+/// Waits until the consumer of each flow has received the acknowledged messages among its sends.
+async fn wait_for_deliveries(
+    flows: &[Flow],
+    sent: &[Vec<ExternalOperation>],
+) -> anyhow::Result<()> {
+    eventually("the consumers to receive the remaining messages", DRAIN_TIMEOUT, async || {
+        for (flow, sends) in flows.iter().zip(sent) {
+            flow.consumer.ensure_alive()?;
+            let missing = undelivered(sends, &flow.consumer.values()).len();
+            ensure!(missing == 0, "{missing} messages of {} are missing", flow.topic);
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Returns the table row of a flow, and adds the requirements that it violated to `problems`.
+async fn evaluate(
+    cell: Cell,
+    cluster: &Cluster,
+    timeline: &Timeline,
+    flow: &Flow,
+    sends: &[ExternalOperation],
+    problems: &mut Vec<String>,
+) -> anyhow::Result<String> {
+    const FAULT: &str = "fault";
+    let &Timeline { failed_ns, stopped_ns, returned_ns } = timeline;
+    let (client, mode, topic) = (flow.client.name(), mode_name(flow.mode), &flow.topic);
+    let (received, stored) = (flow.consumer.operations(), cluster.stored_messages(topic).await?);
+    let stats = by_fault(&[(FAULT, failed_ns)], stopped_ns, sends, &received, &stored);
+    let FaultStats { gaps_ms, lost, stored_twice, redelivered, .. } = &stats[FAULT];
+    let affected: Vec<_> = sends.iter().filter(|send| send.end_ns >= failed_ns).collect();
+    let failed: Vec<_> = affected.iter().filter(|send| send.phase != Phase::Ok).collect();
+
+    if !lost.is_empty() {
+        problems.push(format!("{topic}: acknowledged messages were lost: {lost:?}"));
+    }
+    // A frozen node that resumes forwards old requests, which the leader may no longer recognize.
+    if cell.failure == Failure::Killed && !stored_twice.is_empty() {
+        problems.push(format!("{topic}: messages were stored twice: {stored_twice:?}"));
+    }
+    if cell.failed_sends_max(flow.client, flow.mode).is_some_and(|max| failed.len() > max) {
+        let errors: Vec<_> = failed.iter().filter_map(|send| send.error.as_ref()).take(3).collect();
+        problems.push(format!("{topic}: {} sends failed: {errors:#?}", failed.len()));
+    }
+    if cell.failure == Failure::Killed {
+        let name = format!("failover_{}_{client}_{mode}_pause_ms", cell.name());
+        report_measurement(&name, gaps_ms[0].into());
+    }
+
+    let seconds = |duration_ns: u64| format!("{:.1}", duration_ns as f64 / 1e9);
+    let last_failure_ns = failed.iter().map(|send| send.end_ns - failed_ns).max();
+    let mut deliveries = delivery_times_ns(sends, &received);
+    deliveries.retain(|&(_, delivered_ns)| delivered_ns >= failed_ns);
+    let delay_ns = |&(acknowledged_ns, delivered_ns): &(u64, u64)| {
+        delivered_ns.saturating_sub(acknowledged_ns.max(failed_ns))
+    };
+    let needed_return = deliveries.iter().any(|&(_, delivered_ns)| delivered_ns > returned_ns);
+    let columns = [
+        client.to_owned(),
+        mode.to_owned(),
+        affected.len().to_string(),
+        failed.len().to_string(),
+        last_failure_ns.map_or_else(|| "–".to_owned(), seconds),
+        seconds(gaps_ms[0] * 1_000_000),
+        seconds(deliveries.iter().map(delay_ns).max().unwrap_or(0))
+            + if needed_return { " †" } else { "" },
+        lost.len().to_string(),
+        stored_twice.len().to_string(),
+        redelivered.to_string(),
+    ];
+    Ok(format!("| {} |\n", columns.join(" | ")))
 }

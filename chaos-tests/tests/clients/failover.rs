@@ -1,5 +1,8 @@
-//! Failover scenarios: brokers are killed while clients send and consume.
+//! Failover scenarios: brokers are killed while clients send and consume. A killed broker stays
+//! down until the clients have recovered without it. The failover matrix in `tests/failover.rs`
+//! covers longer outages, frozen brokers and host names.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -17,15 +20,15 @@ use crate::order::ensure_order_of_queues;
 use crate::{TestContext, merged_events, start_driver};
 
 const KILLS: usize = 3;
+/// The number of sends that must succeed while a killed leader is down. They reach every queue.
+const SENDS_WHILE_DOWN: usize = 50;
 /// The IDs of two orderly consumers in one group. Orderly consumers lock their queues.
 const ORDERLY: [&str; 2] = ["one", "other"];
 /// The number of message groups, which is large enough to cover every queue in a route.
 const MESSAGE_GROUPS: usize = 24;
-/// The number of messages per message group. The first ones are in flight when the leader is
+/// The number of messages per message group. The first ones are in flight when the broker is
 /// killed.
 const MESSAGES_PER_GROUP: usize = 20;
-/// The time for which a killed broker stays down.
-const DOWNTIME: Duration = Duration::from_millis(1_500);
 /// The time for which all brokers are up before the next kill. A client that connected to the
 /// killed broker when it was a follower gets a new route within 30 s. It does not need one, because
 /// it sends to other broker names until then.
@@ -69,25 +72,36 @@ pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> 
     }
     start_producer(&driver, &topic).await?;
     let mut sent = BTreeSet::new();
-    let mut longest = Duration::ZERO;
+    let (mut longest, sent_count) = (Duration::ZERO, Cell::new(0));
     let sending = async {
         for number in 0.. {
             let (body, begin) = (number.to_string(), Instant::now());
             driver.send("producer", &topic, &[&body], json!({})).await?;
             longest = longest.max(begin.elapsed());
             sent.insert(body);
+            sent_count.set(sent.len());
             tokio::time::sleep(SEND_INTERVAL).await;
         }
         anyhow::Ok(())
     };
     let killing = async {
+        let mut down = None;
         for _ in 0..KILLS {
+            // The group needs the previous leader for its quorum. The last one never returns.
+            if let Some(node) = down {
+                cluster.restart(node)?;
+                cluster.wait_for_catch_up(node).await?;
+            }
             tokio::time::sleep(RECOVERY_TIME).await;
             let leader = cluster.wait_for_leader().await?;
             cluster.kill(leader)?;
-            tokio::time::sleep(DOWNTIME).await;
-            cluster.restart(leader)?;
-            cluster.wait_for_catch_up(leader).await?;
+            down = Some(leader);
+            let target = sent_count.get() + SENDS_WHILE_DOWN;
+            eventually("sends without the killed leader", DRAIN_TIMEOUT, async || {
+                ensure!(sent_count.get() >= target, "only {} messages are sent", sent_count.get());
+                Ok(())
+            })
+            .await?;
         }
         anyhow::Ok(())
     };
@@ -128,6 +142,16 @@ pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> 
 /// Checks that FIFO sends survive the loss of the leader, although clients retry a message group at
 /// one queue only. The leader stays down, so that no client can depend on its return.
 pub async fn fifo_sends_survive_a_leader_kill(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+    fifo_sends_survive_a_kill(ctx, 0).await
+}
+
+/// Checks that FIFO sends survive the loss of a follower, through which half of them go.
+pub async fn fifo_sends_survive_a_follower_kill(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+    fifo_sends_survive_a_kill(ctx, 1).await
+}
+
+/// Kills the broker that comes `distance` places after the leader, while FIFO sends are in flight.
+async fn fifo_sends_survive_a_kill(ctx: &TestContext<'_>, distance: usize) -> anyhow::Result<()> {
     let (mut cluster, driver) = start(ctx).await?;
     let topic = CreateTopicRequest {
         name: ctx.name("topic"),
@@ -161,12 +185,12 @@ pub async fn fifo_sends_survive_a_leader_kill(ctx: &TestContext<'_>) -> anyhow::
         }
         anyhow::Ok(longest)
     };
-    let leader = cluster.wait_for_leader().await?;
+    let broker = (cluster.wait_for_leader().await? + distance) % cluster.size();
     let sending = async {
         let sent = try_join_all((0..MESSAGE_GROUPS).map(send_all)).await;
         sent.context("a send failed")
     };
-    let (longest, ()) = tokio::try_join!(sending, async { cluster.kill(leader) })?;
+    let (longest, ()) = tokio::try_join!(sending, async { cluster.kill(broker) })?;
     println!("the longest send took {:?}", longest.iter().max());
     Ok(())
 }

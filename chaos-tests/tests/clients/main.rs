@@ -53,21 +53,23 @@ const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.
 /// They are ignored by default. `make extended SHARD=client-failover` runs them, one at a time.
-const MEASURED: [&str; 4] = [
+const MEASURED: [&str; 5] = [
     "queues_are_rebalanced_within_a_second",
     "fifo_sends_survive_a_leader_kill",
+    "fifo_sends_survive_a_follower_kill",
     "sends_and_consumers_survive_leader_kills",
     "dead_followers_queues_recover_after_a_route_refresh",
 ];
 
 /// The scenarios that are skipped for a client, with the reason that `docs/clients.md` shows.
-const UNSUPPORTED: [(Client, &str, &[&str]); 20] = [
+const UNSUPPORTED: [(Client, &str, &[&str]); 21] = [
     (Client::Rust, "no push consumer", &["failed_messages_are_retried_then_dead_lettered"]),
     (Client::Rust, "no push consumer", &["dead_lettering_unblocks_a_message_group"]),
     (Client::Rust, "cannot change it", &["the_invisible_time_can_be_changed"]),
     (Client::Rust, "cannot recall", &["delayed_messages_can_be_recalled"]),
     (Client::Rust, "no priorities", &["higher_priorities_are_delivered_first"]),
     (Client::Rust, "no lite topics", &LITE),
+    (Client::Rust, "does not retry", &["fifo_sends_survive_a_follower_kill"]),
     (Client::Java, "cannot suspend", &["suspended_lite_topic_does_not_block_others"]),
     (Client::Python, "cannot suspend", &["suspended_lite_topic_does_not_block_others"]),
     (Client::Java, "push consumer only", &[SIMPLE_LITE]),
@@ -176,6 +178,7 @@ fn main() -> anyhow::Result<()> {
         lite::invalid_lite_topic_names_are_rejected,
         // The remaining entries measure delays, and are ignored by default.
         failover::fifo_sends_survive_a_leader_kill,
+        failover::fifo_sends_survive_a_follower_kill,
     ];
     let common_scenarios = scenarios![all =>
         produce::every_send_mode_stores_exactly_once,
