@@ -92,7 +92,7 @@ enum Command {
     /// List lite topics, the named queues within a topic of type lite.
     #[command(after_help = commands::lite::AFTER_HELP)]
     Lite(AdminCommand<commands::lite::LiteCommand>),
-    /// List pending transactions, which no producer has committed or rolled back yet.
+    /// List, commit or roll back transactions that no producer has ended yet.
     #[command(after_help = commands::transaction::AFTER_HELP)]
     Transaction(AdminCommand<commands::transaction::TransactionCommand>),
     /// Create, update, list and delete users.

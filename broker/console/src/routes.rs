@@ -35,6 +35,7 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("POST", "/v1/topics/{topic}/messages/recall", "Console/RecallDelayed", "recall_message"),
     ("GET", "/v1/delayed", "Console/ListDelayed", "list_transactions"),
     ("GET", "/v1/transactions", "Admin/ListTransactions", "list_transactions"),
+    ("POST", "/v1/topics/{topic}/transactions", "Admin/ResolveTransaction", "resolve_transaction"),
     ("GET", "/v1/groups", "Console/PageGroups", "list_groups"),
     ("POST", "/v1/groups", "Admin/CreateGroup", "create_group"),
     ("GET", "/v1/groups/{name}", "Admin/DescribeGroup", "describe_group"),

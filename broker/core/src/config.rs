@@ -171,8 +171,8 @@ macro_rules! broker_settings {
             => transaction_check_interval: Duration = Duration::from_secs(30);
 
         transaction_check_max("COUNT"): u32,
-            "Maximum number of transaction checks before the transaction is rolled back; 0 means \
-             unlimited"
+            "Number of checks that must reach a producer before a transaction is rolled back; \
+             0 means unlimited"
             => transaction_check_max: u32 = 15;
 
         delay_max_ms("MS"): u64,

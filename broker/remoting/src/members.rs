@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::limits::{EXPRESSION_BYTES_MAX, LABEL_BYTES_MAX};
+use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::remoting::{Frame, record};
 use serde::Deserialize;
 use serde_json::json;
@@ -24,6 +25,7 @@ use raftmq_core::clients::notification::{ClientQuery, Notification};
 use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile, TopicFilter};
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::Record;
+use raftmq_core::produce::message::PRODUCER_GROUP;
 use raftmq_core::request::{RequestContext, RequestError, Resources, has_control_chars};
 use raftmq_core::service::members::ListMembers;
 
@@ -207,6 +209,17 @@ pub(super) fn register_requester(
     register(request, client_id, BTreeMap::new(), [producer_group.to_owned()].into())
 }
 
+/// Registers the sender of `message` for transaction checks, if it is a half message.
+pub(super) fn register_half_message_sender(request: &ClientRequest<'_>, message: &Record) {
+    if message.message_type() == MessageType::Transaction
+        && let Some(group) = message.properties.get(PRODUCER_GROUP)
+        && is_safe_name(group)
+    {
+        let profile = profile(request, BTreeMap::new(), [group.clone()].into());
+        request.session.accept_checks(&request.caller.access, profile);
+    }
+}
+
 /// Registers the client that sent `request`, and uses this connection for its notifications.
 fn register(
     request: &ClientRequest<'_>,
@@ -214,7 +227,18 @@ fn register(
     groups: BTreeMap<String, Member>,
     producer_groups: BTreeSet<String>,
 ) -> Result<(), RemotingError> {
-    let profile = Profile {
+    let profile = profile(request, groups, producer_groups);
+    let caller = context_with_identity(request, client_id);
+    Ok(request.session.service.heartbeat(&caller, profile, || request.session.identify(&caller))?)
+}
+
+/// Returns the profile of the client that sent `request`, without its user.
+fn profile(
+    request: &ClientRequest<'_>,
+    groups: BTreeMap<String, Member>,
+    producer_groups: BTreeSet<String>,
+) -> Profile {
+    Profile {
         kind: ClientKind::Classic,
         language: language(request).to_owned(),
         address: request.session.peer_address.to_string(),
@@ -223,9 +247,7 @@ fn register(
         groups,
         producer_groups,
         user: None,
-    };
-    let caller = context_with_identity(request, client_id);
-    Ok(request.session.service.heartbeat(&caller, profile, || request.session.identify(&caller))?)
+    }
 }
 
 /// Returns a copy of the request's context with the client ID and language that the request itself
@@ -374,7 +396,7 @@ pub(super) async fn list(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
 pub(super) fn notification(session: &Session, notification: Notification) -> Option<Frame> {
     match notification {
         Notification::CheckTransaction { transaction_id, message } => session
-            .may_send(&message.topic)
+            .authorize_check(&message.topic)
             .then(|| check_transaction(session, &transaction_id, *message)),
         Notification::MembersChanged(group) => {
             let request = Frame::request(codes::NOTIFY_CONSUMER_IDS_CHANGED);

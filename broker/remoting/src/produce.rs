@@ -124,6 +124,9 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     {
         members::register_requester(request, client_id, header.field("producerGroup", "a"))?;
     }
+    if let Some(first) = messages.peek() {
+        members::register_half_message_sender(request, first);
+    }
     let queue = queue(request.session, &header)?;
     let queue_id = Some(queue.queue_id());
     let mut sends = iter::from_fn(|| {
@@ -185,6 +188,8 @@ pub(super) async fn send_merged(
         if is_other_type || message.properties.contains_key(REPLY_TO_CLIENT) {
             return None;
         }
+        let request = ClientRequest { session, caller, frame: header.request };
+        members::register_half_message_sender(&request, &message);
         messages.push(message);
         queues.push(queue(session, &header).ok()?);
     }

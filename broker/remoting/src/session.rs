@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use raftmq_core::clients::QueuedNotification;
 use raftmq_core::clients::notification::ClientQueryResponse;
+use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
 use raftmq_env::sync::Mutex;
@@ -24,6 +24,9 @@ use crate::permissions::request_name;
 /// rewind that group, but one from an admin tool may. For groups beyond this limit, a former member
 /// is mistaken for an admin tool.
 const JOINED_GROUPS_MAX: usize = 256;
+/// The maximum number of producer groups of an `UnidentifiedProducer`. Further groups get
+/// transaction checks after the client's first heartbeat.
+const UNIDENTIFIED_GROUPS_MAX: usize = 16;
 /// The timeout of most requests.
 ///
 /// It leaves time for a leader election, which by default starts at most 1.5 s after the leader
@@ -50,6 +53,9 @@ pub(super) struct Session {
     pub(super) address_strings: [String; 2],
     /// The client's identity, set by its first heartbeat.
     client: Mutex<Option<ClientIdentity>>,
+    /// Set from the first half message until the client has an identity. If both locks are needed,
+    /// this one is acquired before `client`.
+    unidentified_producer: Mutex<Option<UnidentifiedProducer>>,
     /// The hashes of all consumer groups that heartbeats on this connection have listed.
     joined_groups: Mutex<BTreeSet<u64>>,
     notifications: mpsc::Sender<QueuedNotification>,
@@ -70,6 +76,23 @@ struct ClientIdentity {
     access: AuthContext,
 }
 
+/// The registration through which a producer gets transaction checks before its first heartbeat,
+/// which clients send up to 30 s after their first message. Dropping it unregisters the producer.
+struct UnidentifiedProducer {
+    service: Service,
+    /// A client ID that is derived from the address of the connection.
+    id: String,
+    groups: BTreeSet<String>,
+    /// The authenticated user of the first half message.
+    access: AuthContext,
+}
+
+impl Drop for UnidentifiedProducer {
+    fn drop(&mut self) {
+        self.service.node.clients.remove(&self.id);
+    }
+}
+
 impl Session {
     pub(super) fn new(
         service: Service,
@@ -87,6 +110,7 @@ impl Session {
             local_address,
             address_strings,
             client,
+            unidentified_producer: Mutex::default(),
             joined_groups,
             notifications,
             is_java,
@@ -114,11 +138,50 @@ impl Session {
         }
     }
 
+    /// Makes this connection receive the transaction checks of the producer groups in `profile`,
+    /// unless the client has already reported its groups in a heartbeat.
+    pub(super) fn accept_checks(&self, access: &AuthContext, mut profile: Profile) {
+        let mut producer = self.unidentified_producer.lock();
+        if self.is_identified() {
+            return;
+        }
+        let producer = producer.get_or_insert_with(|| UnidentifiedProducer {
+            service: self.service.clone(),
+            id: format!("{}@no-heartbeat", self.peer_address),
+            groups: BTreeSet::new(),
+            access: access.clone(),
+        });
+        if producer.groups.len() >= UNIDENTIFIED_GROUPS_MAX
+            || producer.groups.is_superset(&profile.producer_groups)
+        {
+            return;
+        }
+        producer.groups.append(&mut profile.producer_groups);
+        profile.producer_groups.clone_from(&producer.groups);
+        profile.user = producer.access.user.as_deref().map(str::to_owned);
+        let clients = &self.service.node.clients;
+        // If the registry is full, the checks wait for another producer.
+        if clients.register(&producer.id, profile, None).is_ok()
+            && !clients.is_connected(&producer.id)
+        {
+            clients.stream_opened(&producer.id, self.notifications.clone());
+        }
+    }
+
     /// Returns whether the client may send to `topic`, and therefore may receive transaction
     /// checks, which contain the topic's half messages.
-    pub(super) fn may_send(&self, topic: &str) -> bool {
+    ///
+    /// A client whose secret key has been replaced is detached from the connection until its next
+    /// valid heartbeat. Otherwise, further checks would count as delivered although they are not.
+    pub(super) fn authorize_check(&self, topic: &str) -> bool {
+        let unidentified =
+            self.unidentified_producer.lock().as_ref().map(|producer| producer.access.clone());
         let access = self.client.lock().as_ref().map(|identity| identity.access.clone());
-        let access = access.unwrap_or_default();
+        let access = access.or(unidentified).unwrap_or_default();
+        if self.service.node.has_stale_key(&access) {
+            self.close();
+            return false;
+        }
         let access = AuthContext { request: request_name(codes::END_TRANSACTION), ..access };
         self.service.node.is_authorized(&access, Resources::topic(topic))
     }
@@ -177,11 +240,13 @@ impl Session {
         let (id, language, access) = (id.clone(), language.clone(), access.clone());
         let previous = client.replace(ClientIdentity { id, language, stream, access });
         drop(client);
+        *self.unidentified_producer.lock() = None;
         self.detach_client(previous.filter(|previous| previous.id != caller.client_id));
     }
 
     /// Detaches the client, if it has identified itself, after the connection has closed.
     pub(super) fn close(&self) {
+        *self.unidentified_producer.lock() = None;
         let identity = self.client.lock().take();
         self.detach_client(identity);
     }

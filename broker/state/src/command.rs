@@ -49,7 +49,7 @@ const VERSION: u8 = 2;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/formats.md).
-const LAST_KINDS: [u8; 1] = [39];
+const LAST_KINDS: [u8; 1] = [40];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
@@ -123,6 +123,7 @@ pub enum Command {
     JoinCluster(wire::JoinCluster),
     UndeleteTopic(wire::UndeleteTopic),
     PurgeTopic(wire::PurgeTopic),
+    CountChecks(wire::CountChecks),
     /// A command that creates, updates or deletes a topic, consumer group or user, together with
     /// the version (timestamps and unique ID) of that change.
     Versioned(Box<Command>, wire::MetadataVersion),
@@ -346,6 +347,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::JoinCluster(message) => (37, message.encode_to_vec().into()),
         Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
         Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
+        Command::CountChecks(message) => (40, message.encode_to_vec().into()),
         Command::Versioned(command, version) => {
             let EncodedCommand { kind, body, .. } = encode(command);
             let suffix = wire::Versioned { times: Some(version.clone()) }.encode_to_vec();
@@ -387,6 +389,7 @@ fn estimate_changes(command: &Command) -> usize {
         Command::CreateLiteTopics(create) => create.names.len(),
         Command::SubscribeLite(subscribe) => subscribe.added.len() + subscribe.removed.len(),
         Command::FireTimers(fire) => fire.count as usize,
+        Command::CountChecks(count) => count.transactions.len(),
         Command::LockQueues(lock) => lock.queues.len(),
         _ => 1,
     }
@@ -582,6 +585,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         37 => Command::JoinCluster(message(body)?),
         38 => Command::UndeleteTopic(message(body)?),
         39 => Command::PurgeTopic(message(body)?),
+        40 => Command::CountChecks(message(body)?),
         other => {
             let text = format!(
                 "command kind {other} is not known to {THIS_VERSION}; \

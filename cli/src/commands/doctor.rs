@@ -23,7 +23,7 @@ The exit code is 1 if a problem is found.";
 /// Check a cluster as clients on this machine see it, and suggest a fix for each problem.
 ///
 /// Connects to every address that brokers advertise to clients, and checks the versions, clocks,
-/// settings, disks and certificates of all nodes.
+/// settings, disks and certificates of all nodes. Also reports old pending transactions.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct DoctorArgs {

@@ -1,22 +1,29 @@
-//! `raftmq transaction`: lists pending transactions.
+//! `raftmq transaction`: lists, commits and rolls back pending transactions.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+use raftmq_client::Admin;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::{ListTransactionsRequest, ListTransactionsResponse, Transaction};
+use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
+use raftmq_proto::raftmq::{
+    ListTransactionsRequest, ListTransactionsResponse, ResolveTransactionRequest, Transaction,
+};
 use serde::Serialize;
+use serde_json::json;
 
 use super::AdminCommand;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 pub const AFTER_HELP: &str = "\
 Examples:
   raftmq transaction list                  oldest first
   raftmq transaction list --topic orders --output json
+  raftmq transaction commit orders 7F0000010A2B
+  raftmq transaction rollback orders 7F0000010A2B
 
-The broker checks a pending transaction with the topic's producers several times, and rolls it back
-after the last check.";
+The broker checks a pending transaction with its producers, and rolls it back if they leave
+`transaction_check_max` checks unresolved. While no producer is connected, the transaction waits.";
 
 #[derive(Subcommand)]
 pub enum TransactionCommand {
@@ -29,14 +36,51 @@ pub enum TransactionCommand {
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
         count: u32,
     },
+    /// Commit a pending transaction in place of its producer, which delivers its message
+    Commit(ResolveArgs),
+    /// Roll back a pending transaction in place of its producer, which discards its message
+    Rollback(ResolveArgs),
+}
+
+#[derive(Args)]
+pub struct ResolveArgs {
+    /// Topic of the transaction
+    topic: String,
+
+    /// Transaction id printed by `raftmq transaction list`
+    transaction_id: String,
 }
 
 pub async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    let TransactionCommand::List { topic, count } = args.command;
-    let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
-    let parts = admin.query_all(request, AdminClient::list_transactions).await?;
-    output.print(&merge(parts, count), text)
+    match args.command {
+        TransactionCommand::List { topic, count } => {
+            let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
+            let parts = admin.query_all(request, AdminClient::list_transactions).await?;
+            output.print(&merge(parts, count), text)
+        }
+        TransactionCommand::Commit(args) => resolve(&admin, args, Resolution::Commit, output).await,
+        TransactionCommand::Rollback(args) => {
+            resolve(&admin, args, Resolution::Rollback, output).await
+        }
+    }
+}
+
+/// Ends the transaction in every broker group that has it. A send that was retried may have stored
+/// its half message in several.
+async fn resolve(
+    admin: &Admin,
+    ResolveArgs { topic, transaction_id }: ResolveArgs,
+    resolution: Resolution,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let outcome = if resolution == Resolution::Commit { "committed" } else { "rolled back" };
+    let view = json!({ "topic": topic, "transaction_id": transaction_id, "outcome": outcome });
+    let text = format!("transaction {transaction_id} of topic {topic} is {outcome}");
+    let request =
+        ResolveTransactionRequest { topic, transaction_id, resolution: resolution.into() };
+    admin.apply_to_all(request, AdminClient::resolve_transaction).await?;
+    output.print(&view, |_| text.clone())
 }
 
 /// Merges the responses of all broker groups and keeps the `count` oldest transactions.

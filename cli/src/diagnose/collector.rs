@@ -11,7 +11,7 @@ use raftmq_client::{Admin, AdminError, RpcError, probe, remoting};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, ListSettingsRequest,
-    ListUsersRequest, RouteMember,
+    ListTransactionsRequest, ListUsersRequest, RouteMember, Transaction,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -57,6 +57,7 @@ impl Collector {
             Err(failure) => (Vec::new(), vec![skipped_admin_checks(&failure)]),
         };
         let restart_problems = restart_problems(&self.admin, &broker_groups).await;
+        let oldest_transactions = oldest_transactions(&self.admin, &broker_groups).await;
         let topology = Topology { endpoints, broker_groups };
         let mut targets = advertised(&topology);
         // Neither a name server nor an admin port has listed any address, so ask the endpoints that
@@ -78,6 +79,7 @@ impl Collector {
             topology,
             advertised,
             restart_problems,
+            oldest_transactions,
             servers,
             requested_ms,
             responded_ms,
@@ -308,6 +310,21 @@ async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]
         Some(text).filter(|_| !problem.is_empty())
     });
     join_all(problems).await.into_iter().flatten().collect()
+}
+
+/// Returns the oldest pending transaction of each broker group that has a leader. Ignores errors,
+/// because not every user may list transactions.
+async fn oldest_transactions(
+    admin: &Admin,
+    broker_groups: &[ClusterStatusResponse],
+) -> Vec<Transaction> {
+    let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
+    let oldest = with_leader.map(async |broker_group| {
+        let admin = admin.for_broker_group(broker_group.group.as_str());
+        let request = ListTransactionsRequest { count: 1, ..Default::default() };
+        admin.call(request, AdminClient::list_transactions).await.ok()?.transactions.pop()
+    });
+    join_all(oldest).await.into_iter().flatten().collect()
 }
 
 /// Returns every address that brokers advertise to clients.

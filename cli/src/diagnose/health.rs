@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::names;
-use raftmq_proto::raftmq::{ClusterStatusResponse, MemberStatus, NodeStatusResponse, RouteTopic};
+use raftmq_proto::raftmq::{
+    ClusterStatusResponse, MemberStatus, NodeStatusResponse, RouteTopic, Transaction,
+};
 use raftmq_proto::route::{broker_group_of, is_ordered};
 use raftmq_transport::is_loopback;
 use serde::Serialize;
@@ -17,6 +19,9 @@ const CLOCK_TOLERANCE_MS: u64 = 2_000;
 /// Certificates that expire within this time are reported. Matches the `RaftmqCertificateExpires`
 /// alert.
 const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
+/// Transactions that have been pending for longer are reported. Matches the
+/// `RaftmqHalfMessagesStuck` alert.
+const TRANSACTION_WARNING_MS: u64 = 300_000;
 
 /// The state of a cluster as observed from this machine.
 #[derive(Debug, Default)]
@@ -25,6 +30,8 @@ pub struct Observations {
     pub advertised: Vec<AdvertisedAddress>,
     /// Descriptions of the nodes that would fail to restart.
     pub restart_problems: Vec<String>,
+    /// The oldest pending transaction of each broker group.
+    pub oldest_transactions: Vec<Transaction>,
     /// Data read from the client ports of servers for which no admin port reported a status.
     pub servers: Vec<ServerInfo>,
     /// The local time just before the servers' clocks were queried, as Unix time in milliseconds.
@@ -83,6 +90,7 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     let restarts = observations.restart_problems.iter();
     findings
         .extend(restarts.map(|problem| Finding::new(problem, "fix this before the node restarts")));
+    findings.extend(observations.oldest_transactions.iter().filter_map(check_transaction));
     findings.extend(check_clocks(observations));
     findings.extend(check_endpoints(&observations.topology));
     findings.extend(check_ordered_topics(&observations.topology));
@@ -122,6 +130,18 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn check_transaction(transaction: &Transaction) -> Option<Finding> {
+    let Transaction { topic, transaction_id, pending_ms, checks, .. } = transaction;
+    let problem = format!(
+        "transaction {transaction_id} of topic {topic} has been pending for {}; {checks} checks \
+         have reached a producer",
+        output::duration_ms(*pending_ms)
+    );
+    let fix = "start a producer that responds to transaction checks, or end the transactions \
+               that `raftmq transaction list` shows with `raftmq transaction commit` or `rollback`";
+    (*pending_ms > TRANSACTION_WARNING_MS).then(|| Finding::new(problem, fix))
 }
 
 /// Returns the reason that a voter reports for not being ready, if there is one.
@@ -580,6 +600,20 @@ mod tests {
         // The command must name the broker group, because another group may also have a node 3.
         let fix = &diagnose(&observations)[0].fix;
         assert!(fix.contains("replace-node 3 HOST:PORT --broker-group broker-a`"), "{fix}");
+    }
+
+    #[test]
+    fn only_old_transactions_are_reported() {
+        let problems = |pending_ms| {
+            problems_after(|observations| {
+                let (topic, transaction_id) = ("orders".to_owned(), "A1".to_owned());
+                let oldest =
+                    Transaction { topic, transaction_id, pending_ms, ..Default::default() };
+                observations.oldest_transactions = vec![oldest];
+            })
+        };
+        assert!(problems(TRANSACTION_WARNING_MS).is_empty());
+        assert!(problems(TRANSACTION_WARNING_MS + 1)[0].contains("A1 of topic orders"));
     }
 
     #[test]

@@ -248,7 +248,7 @@ pub fn unsupported_request_message(code: i32) -> String {
         // QUERY_CONSUME_QUEUE
         321 => "inspect the messages of a queue with: raftmq message peek",
         // RESUME_CHECK_HALF_MESSAGE
-        323 => "list pending transactions with: raftmq transaction list",
+        323 => "end a pending transaction with: raftmq transaction commit, or rollback",
         // The replication (HA) and controller requests of RocketMQ
         900..=1100 => "nodes replicate with Raft; show their status with: raftmq cluster status",
         // Flow control for consumers that read cold data

@@ -1,14 +1,18 @@
-//! Lists pending transactions: half messages that are neither committed nor rolled back.
+//! Lists and ends pending transactions: half messages that are neither committed nor rolled back.
 
 use std::collections::BTreeMap;
 
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
 use tonic::Status;
 
-use super::{find_topic, log_time_ms, run_blocking, validate_limit};
+use super::{find_topic, log_time_ms, propose_error_status, run_blocking, validate_limit};
 use crate::node::Node;
+use crate::produce::EndTransaction;
+use crate::request::HandleError;
 use raftmq_state as state;
+use raftmq_state::key_index;
 
 const COUNT_DEFAULT: u32 = 100;
 const COUNT_MAX: u32 = 1000;
@@ -33,6 +37,39 @@ pub async fn list(
         Ok(wire::ListTransactionsResponse { transactions, total_count })
     })
     .await
+}
+
+pub async fn resolve(
+    node: &Node,
+    request: wire::ResolveTransactionRequest,
+) -> Result<wire::ResolveTransactionResponse, Status> {
+    let commit = match request.resolution() {
+        Resolution::Commit => true,
+        Resolution::Rollback => false,
+        Resolution::Unspecified => {
+            return Err(Status::invalid_argument("resolution must be COMMIT or ROLLBACK"));
+        }
+    };
+    let wire::ResolveTransactionRequest { topic, transaction_id, .. } = request;
+    let topic_id = find_topic(&node.state.read(), &topic)?.id();
+    let id = transaction_id.clone().into_bytes();
+    let is_known = run_blocking(node, move |node| {
+        let store = node.raft.store();
+        Ok(key_index::half_message(store, topic_id, &id).is_some()
+            || key_index::transaction_outcome(store, topic_id, &id).is_some())
+    });
+    if !is_known.await? {
+        return Err(Status::not_found(format!(
+            "topic {topic} has no pending transaction {transaction_id}; list the pending ones \
+             with: raftmq transaction list"
+        )));
+    }
+    let end = EndTransaction { topic, transaction_id, commit };
+    end.execute(node).await.map_err(|error| match error {
+        HandleError::Rejected(error) => Status::failed_precondition(error.to_string()),
+        HandleError::RetryOnLeader(error) => propose_error_status(error),
+    })?;
+    Ok(wire::ResolveTransactionResponse {})
 }
 
 /// Returns the `count` oldest half messages of a topic, or of all topics if `topic_id` is `None`,

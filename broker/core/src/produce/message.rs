@@ -6,6 +6,10 @@ use raftmq_proto::raftmq::MessageType;
 /// The property in which remoting clients store the message group.
 pub const SHARDING_KEY: &str = "__SHARDINGKEY";
 
+/// The property that holds the producer group of a remoting client's half message. Any producer in
+/// that group can respond to a transaction check.
+pub const PRODUCER_GROUP: &str = "PGROUP";
+
 /// The property that marks a message as a tombstone for its key in a compacted topic. An empty body
 /// has the same effect, but the official Java clients cannot send one.
 const DELETE_KEY: &str = "DELETE_KEY";

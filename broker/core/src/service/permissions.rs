@@ -80,6 +80,8 @@ impl RequestName {
             "create_topic" => topic(&[Create]),
             "update_topic" => topic(&[Update]),
             "delete_topic" | "undelete_topic" => topic(&[Delete]),
+            // Decides a transaction of any producer, and must appear in the audit log.
+            "resolve_transaction" => topic(&[Update]),
             "create_group" => group(&[Create]),
             "update_group" | "purge_dead_letters" => group(&[Update]),
             // Redriving sends dead letters back to their original topic. It requires `Pub`, because

@@ -7,6 +7,7 @@
 //! - `retention` deletes old messages.
 //! - `tiering` moves old segments to the object store.
 //! - `timers` fires delayed messages and transaction checks.
+//! - `transaction_checks`, which `timers` runs, sends those checks to producers.
 //! - `redelivery` renews the invisible duration of in-flight messages, and redelivers or
 //!   dead-letters them when it ends.
 //!
@@ -21,3 +22,4 @@ pub mod registrar;
 pub mod retention;
 pub mod tiering;
 pub mod timers;
+mod transaction_checks;

@@ -4,19 +4,21 @@
 //! Timers never fire early. The timestamp of the log entry determines which timers fire; this task
 //! only waits for that time.
 //!
-//! The state machine fires the timers, and `produce::transaction` sends the checks to producers.
+//! The state machine fires the timers, and `transaction_checks` sends the checks to producers.
 
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::transaction_checks;
 use crate::log::clock;
 use crate::node::Node;
 use crate::produce::transaction;
 use crate::request::HandleError;
 use raftmq_state::command::{CHANGES_MAX, Command};
-use raftmq_state::{CommandReply, FiredTimers};
+use raftmq_state::{CommandReply, FiredTimers, TransactionCheck};
 
 /// The maximum time between two clock checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,16 +30,20 @@ const FIRE_DEFAULT: u32 = 50;
 const FIRE_MAX: u32 = CHANGES_MAX as u32;
 /// The pause after a failed proposal, for example after a loss of leadership.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The maximum number of due transaction checks that wait to be sent.
+const DUE_CHECKS_MAX: usize = 65_536;
 
 /// Fires timers until `stop` is cancelled.
 pub async fn run(node: Node, stop: CancellationToken) {
+    let (checks, due_checks) = mpsc::channel(DUE_CHECKS_MAX);
     tokio::select! {
         () = stop.cancelled() => (),
-        () = fire_when_due(&node) => (),
+        () = fire_when_due(&node, &checks) => (),
+        () = Box::pin(transaction_checks::run(&node, due_checks)) => (),
     }
 }
 
-async fn fire_when_due(node: &Node) {
+async fn fire_when_due(node: &Node, checks: &mpsc::Sender<TransactionCheck>) {
     let mut next_due = node.next_due.clone();
     let mut fired_until_ms = 0;
     loop {
@@ -55,7 +61,7 @@ async fn fire_when_due(node: &Node) {
         let count = if next_due_ms <= fired_until_ms { FIRE_MAX } else { FIRE_DEFAULT };
         fired_until_ms = now_ms;
         match fire(node, now_ms, count).await {
-            Ok(fired) => handle_fired(node, fired),
+            Ok(fired) => handle_fired(node, fired, checks),
             Err(error) => {
                 tracing::debug!(%error, "failed to fire timers; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -85,6 +91,7 @@ async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, Han
             0 => u32::MAX,
             check_max => check_max,
         },
+        counts_delivered_checks: true,
     });
     match node.proposer.propose(&command).await? {
         CommandReply::Fired(fired) => Ok(fired),
@@ -93,7 +100,7 @@ async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, Han
     }
 }
 
-fn handle_fired(node: &Node, fired: FiredTimers) {
+fn handle_fired(node: &Node, fired: FiredTimers, checks: &mpsc::Sender<TransactionCheck>) {
     let lateness = metrics::histogram!("raftmq_delay_lateness_seconds", node.labels());
     for late_ms in fired.late_ms {
         lateness.record(late_ms as f64 / 1e3);
@@ -101,8 +108,9 @@ fn handle_fired(node: &Node, fired: FiredTimers) {
     for topic_id in fired.rolled_back {
         transaction::count_abandoned(node, topic_id);
     }
-    if !fired.checks.is_empty() {
-        raftmq_env::task::spawn(transaction::send_checks(node.clone(), fired.checks));
+    for check in fired.checks {
+        // A check that does not fit is not counted, and becomes due again after an interval.
+        let _ = checks.try_send(check);
     }
 }
 
@@ -142,8 +150,9 @@ mod tests {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
+        let (checks, _due_checks) = mpsc::channel(1);
         tokio::select! {
-            () = fire_when_due(&node) => (),
+            () = fire_when_due(&node, &checks) => (),
             () = all_delivered => (),
         }
         assert!(applied() - before >= 2);

@@ -99,6 +99,8 @@ impl ApplyContext<'_> {
             | Command::CommitOffsets(_)
             | Command::Redrive(_)
             | Command::Discard(_)
+            // Ignoring a count only makes the broker check the transaction once more.
+            | Command::CountChecks(_)
             // The recovered broker group reevaluates retention itself.
             | Command::Trim(_)
             | Command::TrimQueues(_)

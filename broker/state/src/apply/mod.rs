@@ -267,6 +267,7 @@ impl ApplyContext<'_> {
             Command::FireTimers(command) => Ok(self.fire_timers(&command)),
             Command::Recall(command) => self.recall(&command),
             Command::EndTransaction(command) => self.end_transaction(&command),
+            Command::CountChecks(command) => Ok(self.count_checks(&command)),
             Command::Redrive(command) => self.redrive(&command),
             Command::Discard(command) => self.discard(&command),
             Command::Relocate(relocate) => Ok(self.relocate(&relocate)),

@@ -1,5 +1,6 @@
 //! Transactional messages. A half message stays invisible until its producer commits or rolls back.
-//! If the producer does neither, the broker sends it transaction checks.
+//! If the producer does neither, the broker sends it transaction checks. Only checks that reach a
+//! producer count towards the limit, so a transaction waits for as long as its producers are away.
 //!
 //! A transaction ends exactly once. Its outcome is retained for a day, so that a late or duplicate
 //! request receives the actual outcome.
@@ -154,14 +155,42 @@ impl ApplyContext<'_> {
             fired.rolled_back.push(topic_id);
             return;
         }
-        let next_ms = self.time_ms + command.check_interval_ms.max(1);
+        let interval_ms = command.check_interval_ms.max(1);
+        let mut next_ms = self.time_ms + interval_ms;
+        if command.counts_delivered_checks {
+            // This time applies only if the check reaches no producer. Round it to a multiple of
+            // the interval, so that all waiting transactions share a few log entries per interval.
+            next_ms = (next_ms + interval_ms / 2) / interval_ms * interval_ms;
+        } else if !is_paused {
+            half.checks += 1;
+        }
         half.timer = Some(self.schedule_check(topic_id, next_ms, &entry, transaction_id));
         if !is_paused {
-            half.checks += 1;
             let transaction_id = transaction_id.clone();
             fired.checks.push(TransactionCheck { topic_id, transaction_id, entry });
         }
         self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
+    }
+
+    /// Counts checks that reached a producer, and gives the producer a whole interval to respond.
+    /// Ignores transactions that have ended since.
+    pub(super) fn count_checks(&mut self, command: &wire::CountChecks) -> CommandReply {
+        let next_ms = self.time_ms + command.check_interval_ms.max(1);
+        for wire::TransactionId { topic_id, transaction_id } in &command.transactions {
+            let topic_id = TopicId(*topic_id);
+            if !self.state.topics.contains_key(&topic_id) {
+                continue;
+            }
+            let Some(mut half) = self.half_message(topic_id, transaction_id) else { continue };
+            let entry = IndexEntry::decode(&half.entry);
+            if let Some(timer) = &half.timer {
+                self.remove_timer(timer, &entry);
+            }
+            half.checks = half.checks.saturating_add(1);
+            half.timer = Some(self.schedule_check(topic_id, next_ms, &entry, transaction_id));
+            self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
+        }
+        CommandReply::Done
     }
 
     /// Updates the index entry of a half message whose record was relocated (copied to the tail of

@@ -192,6 +192,7 @@ impl Writer {
             end("committed", TransactionResolution::Commit),
             end("rolled-back", TransactionResolution::Rollback),
             simple::fire_timers(FAR_FUTURE_MS),
+            simple::count_check(topic_id, "undecided"),
         ] {
             self.write_one(command).await;
         }

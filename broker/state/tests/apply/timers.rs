@@ -31,7 +31,7 @@ fn next_due_ms(replica: &Replica) -> u64 {
 }
 
 fn fire_up_to(until_ms: u64, count: u32) -> Command {
-    let fire = wire::FireTimers { until_ms, count, check_interval_ms: 100, check_max: 2 };
+    let fire = wire::FireTimers { until_ms, count, ..Default::default() };
     Command::FireTimers(fire)
 }
 

@@ -125,6 +125,7 @@ fn transaction_is_rolled_back_after_check_limit() {
         assert_eq!(fired.checks.len(), 1, "at {time_ms}");
         assert_eq!(replica.read(&fired.checks[0].entry), "x");
         assert!(fired.rolled_back.is_empty());
+        setup::apply_one(&mut replica, time_ms, commands::count_check(1, "x"));
         assert_eq!(fire(&mut replica, time_ms + 99), FiredTimers::default(), "no check is due yet");
         replica.reload();
     }
@@ -134,6 +135,31 @@ fn transaction_is_rolled_back_after_check_limit() {
     let late = setup::apply_one(&mut replica, 1_201, commands::end_transaction("x", Commit));
     assert_eq!(outcome(late), Outcome::GivenUp);
     assert!(setup::readable(&replica, 1).is_empty());
+}
+
+#[test]
+fn checks_that_reach_no_producer_do_not_count() {
+    let mut replica = replica_with_half_message();
+    for time_ms in (1_000..2_000).step_by(100) {
+        assert_eq!(fire(&mut replica, time_ms).checks.len(), 1, "at {time_ms}");
+    }
+    let reply = setup::apply_one(&mut replica, 2_000, commands::end_transaction("x", Commit));
+    assert_eq!(outcome(reply), Outcome::Committed);
+    // The producer's commit was faster than the count of its check.
+    setup::apply_one(&mut replica, 2_001, commands::count_check(1, "x"));
+    assert_eq!(pending_count(&replica), 0);
+}
+
+#[test]
+fn waiting_transactions_become_due_together_until_a_check_is_counted() {
+    let mut replica = replica_with_half_message();
+    replica.apply(20, &[commands::send_half("y", 1_020), commands::send_half("z", 1_040)]);
+    for time_ms in [1_000, 1_020, 1_040] {
+        assert_eq!(fire(&mut replica, time_ms).checks.len(), 1, "at {time_ms}");
+    }
+    setup::apply_one(&mut replica, 1_045, commands::count_check(1, "z"));
+    let due = [1_099, 1_100, 1_144, 1_145].map(|time_ms| fire(&mut replica, time_ms).checks.len());
+    assert_eq!(due, [0, 2, 0, 1]);
 }
 
 #[test]

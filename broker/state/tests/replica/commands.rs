@@ -145,15 +145,22 @@ pub fn release_client(client_id: &str, visible_at_ms: u64) -> Command {
     Command::ReleaseClient(wire::ReleaseClient { client_id, visible_at_ms })
 }
 
-/// Fires the timers that are due by `until_ms`. A half message is checked every 100 ms, at most
-/// twice.
+/// Fires the timers that are due by `until_ms`. A half message is checked every 100 ms, and
+/// rolled back after two counted checks.
 pub fn fire_timers(until_ms: u64) -> Command {
     Command::FireTimers(wire::FireTimers {
         until_ms,
         count: 1000,
         check_interval_ms: 100,
         check_max: 2,
+        counts_delivered_checks: true,
     })
+}
+
+/// Counts a check of transaction `id` that reached a producer.
+pub fn count_check(topic_id: u32, id: &str) -> Command {
+    let transactions = vec![wire::TransactionId { topic_id, transaction_id: id.to_owned().into() }];
+    Command::CountChecks(wire::CountChecks { transactions, check_interval_ms: 100 })
 }
 
 pub fn recall(timer: &wire::Timer) -> Command {

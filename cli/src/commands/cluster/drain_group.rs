@@ -157,7 +157,10 @@ fn blocker_text(view: &DrainView) -> String {
         );
     }
     match &view.next_due {
-        Some(time) => format!("a delayed message or a transaction check is due at {time}"),
+        Some(time) => format!(
+            "a delayed message or a transaction check is due at {time}. A transaction without a \
+             producer waits until you end it with `raftmq transaction`"
+        ),
         None => format!(
             "clients may not have fetched the new routes yet. If this takes longer than {} s, \
              pause the producers that still send to this broker group, as the gRPC clients for Go, \

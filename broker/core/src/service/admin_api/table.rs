@@ -103,6 +103,8 @@ admin_methods! {
     // that covers all topics.
     list_transactions(ListTransactionsRequest) -> ListTransactionsResponse
         { transactions::list, ConfirmedLeader, about topic(topic) }
+    resolve_transaction(ResolveTransactionRequest) -> ResolveTransactionResponse
+        { transactions::resolve, Leader, about topic(topic) }
     peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
         { messages::peek, HereIf(this_node), about topic(topic) }
     find_messages(FindMessagesRequest) -> FindMessagesResponse

@@ -21,7 +21,7 @@ use crate::replica::commands;
 type Generator = fn(&Model, &Model, &mut SeededRng) -> Option<Command>;
 
 /// The relative frequency of each command generator.
-const WEIGHTS: [(u64, Generator); 21] = [
+const WEIGHTS: [(u64, Generator); 22] = [
     (30, send),
     (40, pop),
     (20, ack),
@@ -30,6 +30,7 @@ const WEIGHTS: [(u64, Generator); 21] = [
     (3, renew),
     (2, release),
     (14, fire),
+    (8, count_checks),
     (6, recall),
     (10, end_transaction),
     (3, subscribe),
@@ -311,7 +312,21 @@ fn fire(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
         count: if rng.chance(50) { 1 + rng.below(4) as u32 } else { 1000 },
         check_interval_ms: 10 + rng.below(20),
         check_max: 2,
+        counts_delivered_checks: rng.chance(80),
     }))
+}
+
+fn count_checks(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
+    let delivered = applied.half_messages.keys().filter(|_| rng.chance(70));
+    let transactions: Vec<_> = delivered
+        .map(|(topic_id, id)| wire::TransactionId {
+            topic_id: *topic_id,
+            transaction_id: id.clone().into(),
+        })
+        .collect();
+    let check_interval_ms = 10 + rng.below(20);
+    (!transactions.is_empty())
+        .then_some(Command::CountChecks(wire::CountChecks { transactions, check_interval_ms }))
 }
 
 fn recall(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {

@@ -220,6 +220,7 @@ impl Model {
             Command::Subscribe(command) => self.subscribe(command),
             Command::Unsubscribe(command) => Ok(self.unsubscribe(command)),
             Command::FireTimers(command) => Ok(self.fire(&command)),
+            Command::CountChecks(command) => Ok(self.count_checks(&command)),
             Command::Recall(command) => self.recall(&command),
             Command::EndTransaction(command) => self.end_transaction(&command),
             Command::Redrive(command) => self.redrive(&command),
@@ -726,17 +727,38 @@ impl Model {
                 continue;
             }
             let half = self.half_messages.get_mut(&key).unwrap();
-            if half.checks == command.check_max {
+            if half.checks >= command.check_max {
                 self.half_messages.remove(&key);
                 self.ended.insert(key, self.outcome_record(Outcome::GivenUp));
                 rolled_back.push(topic_id);
             } else {
-                half.checks += 1;
-                self.set_check(topic_id, self.time_ms + command.check_interval_ms, &message);
+                let interval_ms = command.check_interval_ms;
+                let mut due_ms = self.time_ms + interval_ms;
+                if command.counts_delivered_checks {
+                    let nearest = (due_ms as f64 / interval_ms as f64).round() as u64;
+                    due_ms = nearest * interval_ms;
+                } else {
+                    half.checks += 1;
+                }
+                self.set_check(topic_id, due_ms, &message);
                 checks.push((topic_id, message.id, message.record));
             }
         }
         ModelReply::Fired { delivered, checks, rolled_back }
+    }
+
+    fn count_checks(&mut self, command: &wire::CountChecks) -> ModelReply {
+        for transaction in &command.transactions {
+            let key = (transaction.topic_id, text(&transaction.transaction_id));
+            let Some(half) = self.half_messages.get_mut(&key) else { continue };
+            half.checks += 1;
+            let message = half.message.clone();
+            self.timers.retain(|timer| {
+                !(timer.is_check && timer.topic_id == key.0 && timer.message.id == key.1)
+            });
+            self.set_check(key.0, self.time_ms + command.check_interval_ms, &message);
+        }
+        ModelReply::Done
     }
 
     fn outcome_record(&self, outcome: Outcome) -> wire::TransactionOutcomeRecord {
