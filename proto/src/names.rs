@@ -23,7 +23,7 @@ pub const USER_LEN_MAX: usize = 64;
 /// The name prefix of a consumer group's dead-letter topic.
 pub const DEAD_LETTER_PREFIX: &str = "%DLQ%";
 
-/// The name prefix of a consumer group's retry topic, which only remoting clients use.
+/// The name prefix of a consumer group's retry topic, which only remoting clients fill.
 pub const RETRY_PREFIX: &str = "%RETRY%";
 
 /// The topic to which remoting clients write message traces when tracing is enabled.

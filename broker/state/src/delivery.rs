@@ -91,11 +91,11 @@ impl<'a> PopContext<'a> {
         self.command.ids()
     }
 
-    /// Returns the record for the first delivery of a message.
+    /// Returns the record for the first delivery of a message, or for an imported retry.
     pub fn first_delivery(&self, message_group_hash: u64) -> Inflight {
         Inflight {
             state: self.state.clone(),
-            attempt: 1,
+            attempt: self.command.imported_attempts.max(1),
             visible_at_ms: self.command.visible_at_ms,
             nonce: self.nonce,
             delivered_ms: self.time_ms,

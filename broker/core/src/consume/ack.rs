@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use raftmq_proto::ids::GroupTopic;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{names, raftmq as wire};
 use serde::{Deserialize, Serialize};
 
 use crate::log::clock;
@@ -141,7 +141,7 @@ impl BrokerRequest for ForwardToDeadLetter {
         let command =
             Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted: false });
         node.proposer.propose(&command).await?.into_result()?;
-        count_dead_letter(node, ids);
+        count_dead_letter(node, receipt.ids());
         Ok(())
     }
 }
@@ -194,16 +194,23 @@ fn resolve_ids(node: &Node, group: &str, topic: &str) -> Result<GroupTopic, Requ
     Ok(GroupTopic::new(node.group_id(group)?, topic_id))
 }
 
-/// Decodes a receipt handle and checks that it belongs to this consumer group and topic, and that
-/// this broker group (Raft group) issued it. Another broker group may use the same consumer group
-/// and topic ids.
+/// Decodes a receipt handle and checks that it belongs to this consumer group and topic, or to the
+/// group's retry topic, and that this broker group (Raft group) issued it. Another broker group may
+/// use the same consumer group and topic ids.
 fn decode_receipt(
     node: &Node,
     ids: GroupTopic,
     receipt_handle: &str,
 ) -> Result<wire::Receipt, RequestError> {
-    let found = handle::decode_with_issuer(receipt_handle)
-        .filter(|(receipt, issuer)| receipt.ids() == ids && *issuer == node.raft.broker_group_id());
+    let is_retry = |issued: GroupTopic| {
+        let state = node.state.read();
+        let group = state.groups.get(&ids.group).filter(|_| issued.group == ids.group);
+        let retries = group.and_then(|group| state.topic(&names::retry_topic(&group.name)));
+        retries.is_some_and(|retries| retries.id() == issued.topic)
+    };
+    let found = handle::decode_with_issuer(receipt_handle).filter(|(receipt, issuer)| {
+        *issuer == node.raft.broker_group_id() && (receipt.ids() == ids || is_retry(receipt.ids()))
+    });
     found.map(|(receipt, _)| receipt).ok_or(RequestError::ForeignReceipt)
 }
 

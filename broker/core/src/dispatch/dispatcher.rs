@@ -42,7 +42,7 @@ pub(crate) struct Dispatcher {
     /// A single permit for reading queue index entries from disk. Other receive requests probably
     /// need the same entries, so they wait for the holder to finish its selection and then select
     /// again. The permit also serializes the requests that store a pull consumer group's initial
-    /// offsets.
+    /// offsets, and those that pop from a group's retry topic.
     pub(crate) index_read_permit: Semaphore,
     /// The nonces (unique receipt numbers) of the deliveries that were sent to their client in this
     /// term, by (queue id, offset). The leader auto-renews a delivery's invisible time only if it
@@ -51,6 +51,9 @@ pub(crate) struct Dispatcher {
     /// A single permit for evaluating SQL92 filters, so that a consumer group with many requests
     /// cannot take all the CPU time available for filtering.
     pub(crate) filter_permit: Arc<Semaphore>,
+    /// A single permit for importing the messages of the group's retry topic, if this is its
+    /// dispatcher.
+    pub(crate) import_permit: Arc<Semaphore>,
 }
 
 impl Dispatcher {
@@ -61,6 +64,7 @@ impl Dispatcher {
             index_read_permit: Semaphore::new(1),
             confirmed: Mutex::default(),
             filter_permit: Arc::new(Semaphore::new(1)),
+            import_permit: Arc::new(Semaphore::new(1)),
         }
     }
 

@@ -216,6 +216,7 @@ impl Selection {
             client_id: request.client_id.to_owned(),
             attempt_hash,
             filter_hash: request.filter_hash,
+            imported_attempts: 0,
         });
         PendingPop {
             submitted: slot.submit(&command),

@@ -224,7 +224,9 @@ impl History {
                 let (kind, delivery) = if part.held.contains(&offset) {
                     (Kind::HeldBack, Some(Delivery::Deferred { message_group_hash: 0 }))
                 } else if part.taken.contains(&offset) {
-                    (Kind::HandedOut, Some(context.first_delivery(0).into()))
+                    let is_import = pop.imported_attempts > 0;
+                    let kind = if is_import { Kind::HeldBack } else { Kind::HandedOut };
+                    (kind, Some(context.first_delivery(0).into()))
                 } else {
                     (Kind::PassedOver, None)
                 };
@@ -422,6 +424,7 @@ mod tests {
             client_id: "c".to_owned(),
             attempt_hash: 0,
             filter_hash: 0,
+            imported_attempts: 0,
         })
     }
 

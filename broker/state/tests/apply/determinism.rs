@@ -86,6 +86,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
                 attempt_hash: time % 3,
                 client_id: String::new(),
                 filter_hash: time % 2,
+                imported_attempts: 0,
             })
         },
     );

@@ -7,18 +7,22 @@
 //! 2. `pop` selects messages and waits until their pop is committed.
 //! 3. `deliver` reads the message bodies and builds the response.
 //!
+//! Before the second stage, `retries` looks for messages that remoting consumers of the group have
+//! sent back.
+//!
 //! Invariant: no message is delivered before its pop is committed, so attempt counts and invisible
 //! times survive a leader change.
 
 mod deliver;
 mod pop;
+mod retries;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::ids::GroupTopic;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -47,7 +51,7 @@ pub(super) const THROTTLE_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The response is empty if no message arrived in time, the group is throttled, or the memory
 /// budget for responses is exhausted. The messages of a lost response are redelivered when their
 /// invisible time expires.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Receive {
     /// The topic to receive from. For a consumer of lite topics (named queues within a parent
     /// topic), this is the parent topic.
@@ -188,6 +192,8 @@ impl Drop for EndGuard<'_> {
 struct ReceiveTarget {
     /// The consumer group and the topic.
     ids: GroupTopic,
+    /// The consumer group and its retry topic, if remoting consumers have created one.
+    retry_ids: Option<GroupTopic>,
     /// The group's rate limit in messages per second, or 0 for no limit.
     rate_max: u32,
     /// Whether the topic is a parent of lite topics.
@@ -236,8 +242,10 @@ impl Receive {
         let is_lite = topic.is_lite();
         let one_lite_topic = is_lite
             && self.check_lite_consumer(node, caller)? != Some(ClientKind::LiteSimpleConsumer);
+        let retry_topic = state.topic(&names::retry_topic(&self.group)).filter(|_| !is_lite);
         Ok(ReceiveTarget {
             ids,
+            retry_ids: retry_topic.map(|retries| GroupTopic::new(ids.group, retries.id())),
             rate_max: group.receive_rate_max,
             is_lite,
             is_subscribed: is_lite
@@ -335,7 +343,7 @@ impl PopAttempt<'_> {
             return Ok(Polled::Throttled(THROTTLE_PAUSE_MIN));
         }
         let popped =
-            if should_poll { self.try_pop(allowed, filter_results).await } else { Ok(Vec::new()) };
+            if should_poll { self.pop_any(allowed, filter_results).await } else { Ok(Vec::new()) };
         let count = popped.as_ref().map_or(0, Vec::len);
         node.rate_limiter.refund_receive(group_id, rate_max, allowed, count);
         let messages = popped?;
@@ -344,6 +352,27 @@ impl PopAttempt<'_> {
             return Ok(Polled::Empty);
         }
         Ok(Polled::Messages(messages))
+    }
+
+    /// Pops up to `count` messages from the group's retry topic or, if it has none for this
+    /// request, from the requested topic.
+    async fn pop_any(
+        &self,
+        count: usize,
+        filter_results: &mut FilterResults,
+    ) -> Result<Vec<Delivered>, HandleError> {
+        if let Some(retry_ids) = self.target.retry_ids {
+            let retries = self.try_pop_retries(retry_ids, count).await?;
+            if !retries.is_empty() {
+                // This request may have been woken for a message of the requested topic.
+                self.selector.wake_next(&self.caller.client_id);
+                return Ok(retries);
+            }
+            if retry_ids == self.target.ids {
+                return Ok(retries);
+            }
+        }
+        self.try_pop(count, filter_results).await
     }
 }
 

@@ -247,6 +247,7 @@ fn pop(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comman
         attempt_hash,
         client_id: String::new(),
         filter_hash: wanted_tag.map_or(0, |tag| tag + 1),
+        imported_attempts: 0,
     }))
 }
 

@@ -1,0 +1,304 @@
+//! Delivers the messages in a consumer group's retry topic to its receive requests.
+//!
+//! Remoting consumers that pull send failed messages back to `%RETRY%<group>`, which mixes the
+//! retries of all topics. Consumers that pop do not subscribe to that topic, so a group that
+//! changes to pop takes over its retries in two steps:
+//!
+//! 1. The leader *imports* each message that enters the retry topic: it records the message as an
+//!    expired delivery with the attempts that it has had. In place of the hash of a filter, the
+//!    delivery has the hash of the original topic, by which the state indexes it.
+//! 2. A receive request pops the expired deliveries of its topic, before any other message.
+//!
+//! From the import on, acknowledgements, renewals and dead-lettering work as for any delivery. The
+//! message stays in the retry topic, and the group's offset there does not pass it until it is
+//! consumed. Consumers that pull therefore get it again if the group changes back.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use raftmq_filter::Filter;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::commit_log::ReadError;
+use raftmq_raft_store::state::StateStore;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{Delivered, PopAttempt, Receive, ReceiveTarget};
+use crate::consume::map_rejection;
+use crate::dispatch::{Dispatcher, FilterResults, IndexEntries, evaluate_all, is_quick};
+use crate::log::clock;
+use crate::node::Node;
+use crate::request::HandleError;
+use raftmq_state as state;
+use raftmq_state::command::{self, Command};
+use raftmq_state::{CommandReply, DeliveryStatus, IndexEntry, State};
+
+/// The only queue of a retry topic.
+const QUEUE: QueueId = QueueId(0);
+/// The maximum number of imported messages that a group has not consumed. Each takes about 300
+/// bytes of memory on every node.
+const IMPORTED_MAX: usize = 100_000;
+/// The maximum number of messages that an import reads at once.
+const IMPORT_BATCH_MAX: usize = 256;
+/// The size in bytes at which no more messages are added to an import batch or a response.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+/// The pause after a failed import, for example because the object store is unavailable.
+const IMPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of expired deliveries that one poll scans. It skips those that are about to
+/// be renewed or dead-lettered.
+const SCANNED_MAX: usize = 512;
+/// The maximum number of messages that one poll compares with the request's filter.
+const CANDIDATES_MAX: usize = 32;
+/// The time for which a retry waits for a member whose filter matches it. Any member gets it after
+/// that, because it has already passed a filter of the group.
+const FILTER_WAIT_MS: u64 = 120_000;
+
+/// Returns the value that identifies an original topic in the deliveries of its retries.
+fn origin_hash(topic: &str) -> u64 {
+    command::key_hash(topic)
+}
+
+/// An imported message that can be delivered now.
+struct Candidate {
+    offset: QueueOffset,
+    /// Whether the message has waited for `FILTER_WAIT_MS`.
+    is_overdue: bool,
+}
+
+impl PopAttempt<'_> {
+    /// Pops up to `count` retries of the requested topic, and starts an import if new ones have
+    /// arrived. A request for the retry topic itself gets the retries of any topic. `ids` names the
+    /// group and its retry topic.
+    pub(super) async fn try_pop_retries(
+        &self,
+        ids: GroupTopic,
+        count: usize,
+    ) -> Result<Vec<Delivered>, HandleError> {
+        let (has_new, has_candidates) = {
+            let state = self.node.state.read();
+            (importable(&state, ids).is_some(), self.candidates(&state, ids).is_some())
+        };
+        if !has_new && !has_candidates {
+            return Ok(Vec::new());
+        }
+        let term = self.node.leading_term().ok_or(ProposeError::NotLeader)?;
+        let dispatcher = self.node.dispatchers.get_or_create(term, ids);
+        if has_new && let Ok(permit) = dispatcher.import_permit.clone().try_acquire_owned() {
+            // An import may wait for the object store, which must not delay this request.
+            raftmq_env::task::spawn(import(self.node.clone(), ids, permit));
+        }
+        // Boxing keeps the future of every other receive request small.
+        Box::pin(self.pop_retries(&dispatcher, ids, count)).await
+    }
+
+    /// Returns the oldest deliverable retries of one original topic, with the hash of that topic.
+    fn candidates(&self, state: &State, ids: GroupTopic) -> Option<(u64, Vec<Candidate>)> {
+        let cursor = state.consumer_states.get(&ids)?.cursor(QUEUE)?;
+        let max_attempts = state.groups.get(&ids.group)?.max_attempts;
+        let now_ms = clock::not_before(state.time_ms);
+        let hash = origin_hash(&self.receive.topic);
+        let origins = if ids == self.target.ids { 0..=u64::MAX } else { hash..=hash };
+        cursor.deadlines_by_filter.range(origins).find_map(|(origin, deadlines)| {
+            let expired = deadlines.range(..(now_ms + 1, QueueOffset(0))).take(SCANNED_MAX);
+            let deliverable = expired.filter(|(_, offset)| {
+                cursor.inflight.get(offset).is_some_and(|delivery| {
+                    DeliveryStatus::from_delivery(delivery, now_ms, max_attempts)
+                        == DeliveryStatus::Redeliverable
+                })
+            });
+            let candidates = deliverable.take(CANDIDATES_MAX).map(|(visible_at_ms, offset)| {
+                Candidate { offset: *offset, is_overdue: now_ms - visible_at_ms >= FILTER_WAIT_MS }
+            });
+            let candidates: Vec<_> = candidates.collect();
+            (!candidates.is_empty()).then_some((*origin, candidates))
+        })
+    }
+
+    /// Selects, pops and delivers retries. `dispatcher` belongs to the retry topic.
+    async fn pop_retries(
+        &self,
+        dispatcher: &Dispatcher,
+        ids: GroupTopic,
+        count: usize,
+    ) -> Result<Vec<Delivered>, HandleError> {
+        let Self { node, caller, receive, .. } = *self;
+        // A concurrent request would select the same messages.
+        let Ok(permit) = dispatcher.index_read_permit.try_acquire() else { return Ok(Vec::new()) };
+        let candidates = self.candidates(&node.state.read(), ids);
+        let Some((origin, candidates)) = candidates else { return Ok(Vec::new()) };
+        let mut selected = self.select_retries(dispatcher, ids, candidates).await;
+        selected.truncate(count);
+        if selected.is_empty() {
+            return Ok(Vec::new());
+        }
+        caller
+            .response_permit
+            .resize(selected.iter().map(|(_, entry)| entry.length as usize).sum());
+        let again = selected.iter().map(|(offset, _)| offset.get()).collect();
+        let now_ms = clock::not_before(node.state.read().time_ms);
+        let pop = Command::Pop(wire::Pop {
+            group_id: ids.group.get(),
+            topic_id: ids.topic.get(),
+            queues: vec![wire::QueuePop { queue_id: QUEUE.get(), again, ..Default::default() }],
+            visible_at_ms: now_ms + receive.invisible.as_millis() as u64,
+            renew_client_id: if receive.renew { caller.client_id.clone() } else { String::new() },
+            client_id: caller.client_id.clone(),
+            filter_hash: origin,
+            ..Default::default()
+        });
+        let popped = match node.proposer.propose(&pop).await? {
+            CommandReply::Popped(popped) => popped,
+            CommandReply::Rejected(rejection) => {
+                return Err(map_rejection(rejection, &receive.topic, &receive.group).into());
+            }
+            other => panic!("unexpected reply to a pop: {other:?}"),
+        };
+        drop(permit);
+        let entries: IndexEntries =
+            selected.into_iter().map(|(offset, entry)| ((QUEUE, offset), entry)).collect();
+        // `deliver` would discard an overdue message that does not match the request's filter.
+        let receive = Receive { filter: Filter::All, ..receive.clone() };
+        let target = ReceiveTarget { ids, ..*self.target };
+        let attempt = PopAttempt { receive: &receive, target: &target, ..*self };
+        Ok(attempt.deliver(&popped, &entries, &FilterResults::default()).await?)
+    }
+
+    /// Returns the candidates that this request may receive, with their index entries.
+    async fn select_retries(
+        &self,
+        dispatcher: &Dispatcher,
+        ids: GroupTopic,
+        candidates: Vec<Candidate>,
+    ) -> Vec<(QueueOffset, IndexEntry)> {
+        let (node, filter) = (self.node, &self.receive.filter);
+        let (mut selected, mut undecided, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for Candidate { offset, is_overdue } in candidates {
+            let Some(entry) = node.index_entry(ids.topic, QUEUE, offset).await else { continue };
+            if !is_overdue && !filter.may_match(entry.tag_hash) {
+                continue;
+            }
+            if !is_overdue && filter.needs_properties() {
+                undecided.push((offset, entry));
+            } else {
+                selected.push((offset, entry));
+            }
+            bytes += entry.length as usize;
+            if bytes >= BATCH_BYTES_MAX {
+                break;
+            }
+        }
+        if undecided.is_empty() || !self.caller.response_permit.try_reserve(bytes) {
+            return selected;
+        }
+        let read = node.read_all(undecided.iter().map(|(_, entry)| entry)).await;
+        let is_quick = is_quick([filter], read.iter().flatten());
+        let permits = node.dispatchers.acquire_filter_permits(dispatcher, None, is_quick).await;
+        let messages = read.into_iter().map(|message| (false, message)).collect();
+        let evaluated = evaluate_all(filter, messages, permits).await;
+        for (position, (is_match, message)) in undecided.into_iter().zip(evaluated) {
+            if is_match && message.is_ok() {
+                selected.push(position);
+            }
+        }
+        selected
+    }
+}
+
+/// Returns the offsets in the retry topic that are not imported yet. Returns `None` if there are
+/// none, or if the group has reached `IMPORTED_MAX`.
+fn importable(state: &State, ids: GroupTopic) -> Option<Range<QueueOffset>> {
+    let queue = state.topics.get(&ids.topic)?.queue(QUEUE)?;
+    let cursor = state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(QUEUE));
+    let from = cursor.map_or(queue.min, |cursor| cursor.next_offset);
+    let has_capacity = cursor.is_none_or(|cursor| cursor.inflight.len() < IMPORTED_MAX);
+    (has_capacity && from < queue.max).then_some(from..queue.max)
+}
+
+/// Imports the new messages of the retry topic, and wakes the receive requests that wait for them.
+async fn import(node: Node, ids: GroupTopic, _permit: OwnedSemaphorePermit) {
+    while let Some(origins) = import_batch(&node, ids).await {
+        let topic_ids = origins.iter().filter_map(|topic| node.topic_id(topic).ok());
+        for topic_id in topic_ids.chain([ids.topic]) {
+            node.dispatchers.wake_dispatcher(GroupTopic::new(ids.group, topic_id));
+        }
+        if origins.is_empty() {
+            return;
+        }
+    }
+    // Keep the permit, so that receive requests do not repeat the import immediately.
+    tokio::time::sleep(IMPORT_RETRY_INTERVAL).await;
+}
+
+/// Imports one batch and returns the names of its original topics. Returns `None` if it must be
+/// repeated later. Messages that have no attempts left become dead letters, as do corrupt ones.
+async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> {
+    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    let has_cursor = {
+        let state = node.state.read();
+        state.consumer_states.get(&ids).is_some_and(|consumer| consumer.cursor(QUEUE).is_some())
+    };
+    if !has_cursor {
+        // A pop would create the cursor at the group's start position, which may skip the retries.
+        let queues = vec![wire::QueueOffset::new(QUEUE, QueueOffset(0))];
+        let first = Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues });
+        node.proposer.propose(&first).await.ok()?;
+    }
+    let (offsets, max_attempts, now_ms) = {
+        let state = node.state.read();
+        let max_attempts = state.groups.get(&ids.group)?.max_attempts;
+        (importable(&state, ids), max_attempts, clock::not_before(state.time_ms))
+    };
+    let Some(Range { start, end }) = offsets else { return Some(BTreeSet::new()) };
+    let find = move |store: &StateStore| {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        state::index_entries(store, ids.topic, QUEUE, start, end, |offset, entry| {
+            entries.push((offset, entry));
+            bytes += entry.length as usize;
+            entries.len() < IMPORT_BATCH_MAX && bytes < BATCH_BYTES_MAX
+        });
+        entries
+    };
+    let entries = node.raft.query_state(find).await;
+    let read = node.read_all(entries.iter().map(|(_, entry)| entry)).await;
+    let pop = |offsets: Range<QueueOffset>, taken: Vec<u64>| wire::Pop {
+        group_id,
+        topic_id,
+        queues: vec![wire::QueuePop {
+            queue_id: QUEUE.get(),
+            from_offset: offsets.start.get(),
+            next_offset: offsets.end.get(),
+            taken,
+            ..Default::default()
+        }],
+        visible_at_ms: now_ms,
+        ..Default::default()
+    };
+    let (mut pops, mut origins, mut from) = (Vec::new(), BTreeSet::new(), start);
+    for ((offset, _), message) in entries.iter().zip(read) {
+        let (filter_hash, imported_attempts) = match message {
+            Ok(message) => {
+                origins.insert(message.topic.clone());
+                (origin_hash(&message.topic), message.retries.clamp(1, max_attempts))
+            }
+            Err(ReadError::Remote(_)) => return None,
+            Err(_) => (0, max_attempts),
+        };
+        let one = pop(from..*offset + 1, vec![offset.get()]);
+        pops.push(wire::Pop { filter_hash, imported_attempts, ..one });
+        from = *offset + 1;
+    }
+    if pops.is_empty() {
+        // The remaining messages have been removed.
+        pops.push(pop(start..end, Vec::new()));
+    }
+    let mut submitted = Vec::with_capacity(pops.len());
+    for pop in pops {
+        submitted.push(node.proposer.slot().await.ok()?.submit(&Command::Pop(pop)));
+    }
+    for pop in submitted {
+        pop.outcome().await.ok()?.into_result().ok()?;
+    }
+    Some(origins)
+}
