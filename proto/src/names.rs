@@ -50,6 +50,13 @@ pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
 /// removes the property and stores its value as the message's born time.
 pub const COPY_BORN_MS: &str = "RAFTMQ_BORN_MS";
 
+/// The property that tells which delay or transaction of a delivered message is over, as
+/// `name=value` of the property that requested it.
+///
+/// Remoting clients keep all properties when they send a received message again. With this one, the
+/// broker distinguishes the old request from a new one.
+pub const ALREADY_APPLIED: &str = "RAFTMQ_APPLIED";
+
 /// The gRPC header that holds the client's namespace. Some clients send the namespace only in this
 /// header.
 pub const NAMESPACE_HEADER: &str = "x-mq-namespace";

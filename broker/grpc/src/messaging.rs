@@ -427,7 +427,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let mut handles = Vec::new();
             let received = async {
                 let caller = caller?;
-                let receive = receive::parse_receive(&request, &caller).await?;
+                let receive = receive::parse_receive(&service.node, &request, &caller).await?;
                 let messages = service.call(&caller, &receive).await?;
                 handles = receive.receipt_handles(&messages);
                 Ok((messages, receive.invisible))
@@ -838,7 +838,9 @@ mod tests {
             let receive = v2::ReceiveMessageRequest { auto_renew: true, ..Default::default() };
             let request = request(language, receive);
             let caller = service.context("receive_message", &request).unwrap();
-            let receive = receive::parse_receive(request.get_ref(), &caller).await.unwrap();
+            let receive = receive::parse_receive(&service.service.node, request.get_ref(), &caller)
+                .await
+                .unwrap();
             assert_eq!(receive.one_per_message_group, expected, "{language}");
         }
         raft.shutdown().await;

@@ -15,6 +15,7 @@ use raftmq_core::api_types;
 use raftmq_core::api_types::parse_filter;
 use raftmq_core::consume::{Delivered, Pull, Pulled, RESPONSE_MARGIN, Receive};
 use raftmq_core::log::Record;
+use raftmq_core::node::Node;
 use raftmq_core::request::{RequestContext, RequestError};
 use raftmq_filter::Filter;
 use raftmq_state::RENEWAL_MS;
@@ -34,6 +35,7 @@ const POLLING_MAX: Duration = Duration::from_secs(20);
 const POLLING_MIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn parse_receive(
+    node: &Node,
     request: &v2::ReceiveMessageRequest,
     caller: &RequestContext,
 ) -> Result<Receive, RequestError> {
@@ -48,7 +50,13 @@ pub(super) async fn parse_receive(
         group: qualified_name(caller, request.group.as_ref()),
         filter: filter(request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
-        wait: polling_time(request, caller)?,
+        wait: match request.long_polling_timeout.and_then(duration) {
+            Some(requested) => polling_time(requested, caller)?,
+            None => {
+                let request_timeout = node.clients.request_timeout(&caller.client_id);
+                default_polling_time(caller.remaining(), request_timeout)
+            }
+        },
         invisible,
         renew: request.auto_renew,
         attempt_hash: message_group_hash(request.attempt_id.as_deref()),
@@ -113,24 +121,27 @@ pub(super) fn invisible_duration(
 
 /// Returns the long polling time: the requested time, capped at 20 s and at the time left before
 /// the deadline. Fails if the deadline is too short (see `POLLING_MIN`).
-fn polling_time(
-    request: &v2::ReceiveMessageRequest,
-    caller: &RequestContext,
-) -> Result<Duration, RequestError> {
+fn polling_time(requested: Duration, caller: &RequestContext) -> Result<Duration, RequestError> {
     let available = caller.remaining().saturating_sub(RESPONSE_MARGIN);
-    let requested = request
-        .long_polling_timeout
-        .and_then(duration)
-        .map_or(POLLING_MAX, |requested| requested.min(POLLING_MAX));
+    let requested = requested.min(POLLING_MAX);
     // Some clients set the polling time equal to their request timeout. To accept that, allow one
     // margin for the request's transit and one for the response's.
     let fits = requested <= available + 2 * RESPONSE_MARGIN;
-    let is_unset = request.long_polling_timeout.is_none();
-    if fits || is_unset || available >= POLLING_MIN {
+    if fits || available >= POLLING_MIN {
         return Ok(requested.min(available));
     }
     let (available_ms, requested_ms) = (available.as_millis() as u64, requested.as_millis() as u64);
     Err(RequestError::PollingTime { available_ms, asked_ms: requested_ms })
+}
+
+/// Returns the long polling time of a request that specifies none, as from Java before 5.0.5.
+///
+/// The deadline of such a request is the client's await duration plus its request timeout. Like
+/// RocketMQ's `ReceiveMessageActivity`, the broker leaves half of that timeout for the response. If
+/// the timeout is unknown, it leaves a quarter of the `remaining` time.
+fn default_polling_time(remaining: Duration, request_timeout: Option<Duration>) -> Duration {
+    let margin = request_timeout.map_or(remaining / 4, |timeout| timeout.min(remaining) / 2);
+    remaining.saturating_sub(margin.max(RESPONSE_MARGIN)).min(POLLING_MAX)
 }
 
 /// Returns the response stream of a receive. Messages are converted lazily, because decompressing
@@ -179,6 +190,16 @@ pub(super) fn pull_responses(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn receive_without_a_polling_time_ends_well_before_its_deadline() {
+        let seconds = Duration::from_secs;
+        let cases = [(20, Some(10), 15), (12, Some(10), 7), (8, None, 6), (60, Some(3), 20)];
+        for (remaining, request_timeout, expected) in cases {
+            let wait = default_polling_time(seconds(remaining), request_timeout.map(seconds));
+            assert_eq!(wait, seconds(expected), "{remaining} s, {request_timeout:?}");
+        }
+    }
 
     #[test]
     fn extreme_durations_do_not_panic() {

@@ -246,6 +246,8 @@ impl Session {
         let release =
             settings.user_agent.as_ref().map_or_else(String::new, |agent| agent.version.clone());
         self.register(Profile { release, ..profile(&self.caller, kind, &group) }, topics)?;
+        let timeout = settings.request_timeout.and_then(crate::message::duration);
+        self.service.node.clients.record_request_timeout(&self.caller.client_id, timeout);
         Ok(settings)
     }
 

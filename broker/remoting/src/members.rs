@@ -434,6 +434,7 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
     let physical_offset = PhysicalOffset::new(topic_id, QueueId(0), QueueOffset(0)).encode();
     let (mut half, mut body) =
         (crate::consume::to_record(session, &topic, topic_id, &queued), Vec::new());
+    message::mark_pending(&mut half, &queued.message);
     if queued.message.message_id != transaction_id {
         // The Go client responds with this property rather than the ID in the header. If the
         // application reused a message object, the property still holds the previous transaction's

@@ -1,8 +1,11 @@
 //! Converts between remoting messages and log records.
 //!
 //! RocketMQ stores message metadata in reserved properties (`MessageConst`). Metadata that also
-//! exists in the gRPC API becomes a typed field of the log record. `WAIT` is dropped, as is
-//! `RETRY_TOPIC` outside a retry topic. All other properties are stored unchanged.
+//! exists in the gRPC API becomes a typed field of the log record. `WAIT` and `MSG_REGION` are
+//! dropped, as is `RETRY_TOPIC` outside a retry topic. All other properties are stored unchanged.
+//!
+//! Consumers see the property that delayed a message or made it transactional, and keep it when
+//! they send the message again. `names::ALREADY_APPLIED` keeps it from taking effect twice.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -14,10 +17,10 @@ use raftmq_proto::raftmq::Encoding;
 use raftmq_proto::remoting::{properties, record};
 use raftmq_proto::{names, raftmq as wire};
 
-use raftmq_core::consume::{QueuedMessage, delay_for_level};
+use raftmq_core::consume::{DELAY_LEVEL_SECS, QueuedMessage, delay_for_level};
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message;
-use raftmq_core::produce::message::{SHARDING_KEY, message_type};
+use raftmq_core::produce::message::{PRODUCER_GROUP, SHARDING_KEY, message_type};
 use raftmq_core::request::compression;
 
 /// The system flag for a compressed body (`MessageSysFlag.COMPRESSED_FLAG`).
@@ -26,11 +29,41 @@ const COMPRESSED: i32 = 1;
 const COMPRESSION_SHIFT: u32 = 8;
 /// The system flag for a half message (`MessageSysFlag.TRANSACTION_PREPARED_TYPE`).
 const PREPARED: i32 = 4;
+/// The system flag for a committed message (`MessageSysFlag.TRANSACTION_COMMIT_TYPE`).
+const COMMITTED: i32 = 8;
+
+/// The property and response field without which Java clients discard the trace of a consumption or
+/// a recall (`MessageConst.PROPERTY_MSG_REGION`).
+pub(super) const REGION: &str = "MSG_REGION";
+/// The region of a RocketMQ broker with the default configuration.
+pub(super) const DEFAULT_REGION: &str = "DefaultRegion";
+/// The property that is `true` for a transactional message.
+const TRANSACTION: &str = "TRAN_MSG";
+/// The properties that delay a message: by a level, by seconds, by milliseconds, and until a Unix
+/// time in milliseconds.
+const DELAY_LEVEL: &str = "DELAY";
+const DELAY_SEC: &str = "TIMER_DELAY_SEC";
+const DELAY_MS: &str = "TIMER_DELAY_MS";
+const DELIVER_MS: &str = "TIMER_DELIVER_MS";
+/// The delay properties in the order of their precedence (`HookUtils` in RocketMQ).
+const DELAY_PROPERTIES: [&str; 4] = [DELAY_LEVEL, DELAY_SEC, DELAY_MS, DELIVER_MS];
 
 /// The properties that the broker adds on delivery. If the properties exceed the size limit, these
-/// are dropped in this order.
-const BROKER_PROPERTIES: [&str; 5] =
-    ["CLUSTER", "ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_TOPIC", "RETRY_TOPIC"];
+/// are dropped in this order. `ALREADY_APPLIED` follows the properties that must not appear without
+/// it.
+const BROKER_PROPERTIES: [&str; 11] = [
+    REGION,
+    "CLUSTER",
+    TRANSACTION,
+    DELAY_SEC,
+    DELAY_MS,
+    DELIVER_MS,
+    names::ALREADY_APPLIED,
+    "ORIGIN_MESSAGE_ID",
+    "DLQ_ORIGIN_MESSAGE_ID",
+    "DLQ_ORIGIN_TOPIC",
+    "RETRY_TOPIC",
+];
 
 /// A message as received from a producer.
 pub(super) struct IncomingMessage<'a> {
@@ -54,6 +87,15 @@ pub(super) struct IncomingMessage<'a> {
 /// Converts a producer's message to a log record.
 pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let mut properties = properties::parse(sent.properties);
+    let applied = properties.remove(names::ALREADY_APPLIED).unwrap_or_default();
+    let applied = applied.split_once('=').unwrap_or_default();
+    let is_half = take_transaction(&mut properties, &sent, applied);
+    let delay = take_delay(&mut properties, applied).filter(|_| !is_half && !sent.is_dead_letter);
+    let due = delay.map(|(name, number)| delivery_time(name, number));
+    if let Some((name, number)) = delay.filter(|(name, _)| *name != DELIVER_MS) {
+        // The typed fields do not tell consumers how the producer specified a relative delay.
+        properties.insert(name.to_owned(), number.to_string());
+    }
     let mut take = |name: &str| properties.remove(name).filter(|value| !value.is_empty());
     // `RETRY_TOPIC` is honored only when a client sends a message to a retry topic itself.
     // Elsewhere it could name a topic that the client may not write to. If the message were
@@ -63,9 +105,7 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let topic = original_topic.unwrap_or_else(|| sent.topic.to_owned());
     let keys = take("KEYS").unwrap_or_default();
     let keys = keys.split(' ').filter(|key| !key.is_empty()).map(str::to_owned).collect();
-    let is_half = take("TRAN_MSG").is_some() || sent.system_flag & PREPARED != 0;
     let check_after_s = take("CHECK_IMMUNITY_TIME_IN_SECONDS").and_then(|text| text.parse().ok());
-    let due = take_delivery_time(&mut take).filter(|_| !is_half && !sent.is_dead_letter);
     let (deliver_at_ms, deliver_after_ms) = match due {
         None => (None, 0),
         Some(DeliveryTime::At(at_ms)) => (Some(at_ms), 0),
@@ -76,6 +116,7 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
         }
     };
     take("WAIT");
+    take(REGION);
     let copy_born_ms = take(names::COPY_BORN_MS).and_then(|text| text.parse::<u64>().ok());
     // RocketMQ accepts any born time, so an invalid one is dropped rather than rejected.
     let is_valid = |time_ms: &u64| (1..=TIME_MS_MAX).contains(time_ms);
@@ -115,18 +156,64 @@ enum DeliveryTime {
     After(u64),
 }
 
-fn take_delivery_time(take: &mut impl FnMut(&str) -> Option<String>) -> Option<DeliveryTime> {
-    let mut number = |name: &str| take(name).and_then(|text| text.parse::<u64>().ok());
-    let at_ms = number("TIMER_DELIVER_MS");
-    let after_ms = number("TIMER_DELAY_MS");
-    let after_s = number("TIMER_DELAY_SEC");
-    let level = number("DELAY").filter(|level| *level > 0);
-    let after_level_ms = level.map(|level| delay_for_level(level as usize).as_millis() as u64);
-    let after_ms =
-        after_ms.or(after_s.map(|seconds| seconds.saturating_mul(1000))).or(after_level_ms);
-    at_ms
-        .map(DeliveryTime::At)
-        .or(after_ms.filter(|after_ms| *after_ms > 0).map(DeliveryTime::After))
+/// Removes the transaction property and returns whether the message is a half message. `applied` is
+/// the name and value in `ALREADY_APPLIED`.
+fn take_transaction(
+    properties: &mut BTreeMap<String, String>,
+    sent: &IncomingMessage<'_>,
+    applied: (&str, &str),
+) -> bool {
+    let is_set =
+        properties.remove(TRANSACTION).is_some_and(|text| text.eq_ignore_ascii_case("true"));
+    // Clients derive the system flag from the property. Only a send in a transaction adds the
+    // producer group, which consumers do not receive.
+    let is_inherited = applied.0 == TRANSACTION && !properties.contains_key(PRODUCER_GROUP);
+    let is_retry = sent.topic.starts_with(names::RETRY_PREFIX);
+    (is_set || sent.system_flag & PREPARED != 0) && !is_inherited && !is_retry
+}
+
+/// Removes all delay properties and returns the name and value of the one that applies. `applied`
+/// is the name and value in `ALREADY_APPLIED`.
+fn take_delay(
+    properties: &mut BTreeMap<String, String>,
+    applied: (&str, &str),
+) -> Option<(&'static str, u64)> {
+    let (mut new, mut inherited_level) = (None, None);
+    for name in DELAY_PROPERTIES {
+        let Some(text) = properties.remove(name) else { continue };
+        let Ok(number) = text.parse::<u64>() else { continue };
+        let max = if name == DELAY_LEVEL { DELAY_LEVEL_SECS.len() as u64 } else { u64::MAX };
+        let delay = (number > 0).then_some((name, number.min(max)));
+        if applied != (name, text.as_str()) {
+            new = new.or(delay);
+        } else if name == DELAY_LEVEL {
+            // RocketMQ applies a level again, unlike a timer. Applications rely on that when they
+            // retry a message with the same level, which the broker cannot tell from the old one.
+            inherited_level = delay;
+        }
+    }
+    new.or(inherited_level)
+}
+
+/// Converts a result of [`take_delay`].
+fn delivery_time(name: &str, number: u64) -> DeliveryTime {
+    match name {
+        DELAY_LEVEL => DeliveryTime::After(delay_for_level(number as usize).as_millis() as u64),
+        DELAY_SEC => DeliveryTime::After(number.saturating_mul(1000)),
+        DELAY_MS => DeliveryTime::After(number),
+        _ => DeliveryTime::At(number),
+    }
+}
+
+/// Returns the name and value of the property that made the message transactional or delayed it.
+fn applied_property(message: &wire::Message) -> Option<(&'static str, String)> {
+    if message.message_type() == wire::MessageType::Transaction {
+        return Some((TRANSACTION, "true".to_owned()));
+    }
+    let at_ms = message.deliver_at_ms?;
+    let stored = |name: &'static str| Some((name, message.properties.get(name)?.clone()));
+    let relative = DELAY_PROPERTIES.into_iter().find_map(stored);
+    relative.or_else(|| Some((DELIVER_MS, at_ms.to_string())))
 }
 
 fn encoding(system_flag: i32) -> Encoding {
@@ -169,22 +256,34 @@ pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -
         Encoding::Gzip => compression::transcode_gzip(message).unwrap_or_else(|_| unchanged()),
         _ => unchanged(),
     };
-    let is_half = message.message_type() == wire::MessageType::Transaction;
+    let is_transactional = message.message_type() == wire::MessageType::Transaction;
     record::Record {
         queue_id: location.queue_id as i32,
         flag: message.flag,
         queue_offset: queued.offset.get() as i64,
         physical_offset: location.physical_offset,
-        system_flag: system_flag(encoding),
+        system_flag: system_flag(encoding) | if is_transactional { COMMITTED } else { 0 },
         born_ms: message.born_ms.unwrap_or(queued.stored_ms).min(TIME_MS_MAX) as i64,
         born_host: record::parse_host(&message.born_host),
         stored_ms: queued.stored_ms as i64,
         store_host: location.store_host,
         reconsume_times: i32::try_from(retries(message, location.topic)).unwrap_or(i32::MAX),
-        prepared_offset: if is_half { queued.offset.get() as i64 } else { 0 },
+        prepared_offset: if is_transactional { queued.offset.get() as i64 } else { 0 },
         body,
         topic: location.topic.to_owned(),
         properties: encode_properties(queued, location),
+    }
+}
+
+/// Turns the result of [`to_client`] for a transactional `message` into the record of a half
+/// message, whose transaction is still pending.
+pub(super) fn mark_pending(record: &mut record::Record, message: &wire::Message) {
+    record.system_flag &= !COMMITTED;
+    if message.message_type() == wire::MessageType::Transaction
+        && let Some(group) = message.properties.get(PRODUCER_GROUP)
+    {
+        // The property always fits, because the message was sent with it.
+        add_property(&mut record.properties, PRODUCER_GROUP, group);
     }
 }
 
@@ -198,7 +297,16 @@ fn encode_properties(queued: &QueuedMessage, location: &ClientLocation<'_>) -> S
     let message = &*queued.message;
     let keys = message.keys.iter().filter(|key| !key.is_empty()).map(String::as_str);
     let keys = keys.collect::<Vec<_>>().join(" ");
+    let applied = applied_property(message);
+    let applied = applied.map(|(name, value)| (name, format!("{name}={value}"), value));
     let mut all: BTreeMap<&str, &str> = message::properties(message, &keys).collect();
+    if let Some((name, pair, value)) = &applied {
+        all.insert(name, value);
+        all.insert(names::ALREADY_APPLIED, pair);
+        // With this property, the message would start a new transaction if it were sent again.
+        all.remove(PRODUCER_GROUP);
+    }
+    all.insert(REGION, DEFAULT_REGION);
     // Consumers derive the reply topic from this property.
     all.insert("CLUSTER", location.cluster);
     if queued.is_dead_letter {
@@ -294,6 +402,7 @@ mod tests {
         let expected = [
             ("CLUSTER", "c"),
             ("KEYS", "a b"),
+            ("MSG_REGION", "DefaultRegion"),
             ("ORIGIN_MESSAGE_ID", "id"),
             ("PGROUP", "p"),
             ("RETRY_TOPIC", "t"),
@@ -358,6 +467,68 @@ mod tests {
         let (before_ms, after) = (clock::now_ms(), due_ms("DELAY\u{1}3\u{2}").unwrap());
         assert!((before_ms + 10_000..=clock::now_ms() + 10_000).contains(&after));
         assert!(due_ms("DELAY\u{1}99\u{2}").unwrap() >= before_ms + 7_200_000);
+    }
+
+    /// Sends a message with these properties, and returns what a consumer receives.
+    fn received(properties: &[(&str, &str)]) -> record::Record {
+        let message = from_client(sent(&properties::encode(properties.iter().copied()), 0));
+        let (queue_id, offset) = (QueueId(0), QueueOffset(0));
+        let queued =
+            QueuedMessage { message, queue_id, offset, stored_ms: 8, is_dead_letter: false };
+        let store_host = record::parse_host("10.0.0.2:6");
+        let location = ClientLocation {
+            topic: "t",
+            queue_id: 0,
+            physical_offset: 3,
+            store_host,
+            cluster: "c",
+        };
+        to_client(&queued, &location)
+    }
+
+    /// Sends a received message again, after the application has set the properties in `changed`.
+    fn sent_again(record: &record::Record, changed: &[(&str, &str)], system_flag: i32) -> Record {
+        let text = record.properties.clone() + &properties::encode(changed.iter().copied());
+        from_client(sent(&text, system_flag))
+    }
+
+    #[test]
+    fn consumers_see_the_delay_that_applied() {
+        let seen = |properties: &[(&str, &str)]| {
+            let mut seen = properties::parse(&received(properties).properties);
+            seen.retain(|name, _| DELAY_PROPERTIES.contains(&name.as_str()));
+            seen.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>()
+        };
+        for name in DELAY_PROPERTIES {
+            assert_eq!(seen(&[(name, "5")]), [format!("{name}=5")]);
+        }
+        assert_eq!(seen(&[(DELIVER_MS, "5"), (DELAY_LEVEL, "99")]), ["DELAY=18"]);
+    }
+
+    #[test]
+    fn message_that_is_sent_again_is_not_delayed_by_its_old_timer() {
+        for name in [DELAY_SEC, DELAY_MS, DELIVER_MS] {
+            let record = received(&[(name, "5")]);
+            let again = sent_again(&record, &[], 0);
+            assert_eq!((again.deliver_at_ms, again.properties.get(name)), (None, None), "{name}");
+            assert!(sent_again(&record, &[(name, "6")], 0).deliver_at_ms.is_some(), "{name}");
+            // A client that sends its own copy to the retry topic sets a level.
+            assert_eq!(sent_again(&record, &[(DELAY_LEVEL, "3")], 0).deliver_after_ms, 10_000);
+        }
+        let record = received(&[(DELAY_LEVEL, "2")]);
+        assert_eq!(sent_again(&record, &[(DELAY_LEVEL, "2")], 0).deliver_after_ms, 5_000);
+        assert_eq!(sent_again(&record, &[(DELAY_MS, "7")], 0).deliver_after_ms, 7);
+    }
+
+    #[test]
+    fn committed_message_is_a_half_message_again_only_in_a_new_transaction() {
+        let transaction = [(TRANSACTION, "true"), (PRODUCER_GROUP, "p")];
+        let record = received(&transaction);
+        assert_eq!(record.system_flag, COMMITTED);
+        assert_eq!(properties::parse(&record.properties)[TRANSACTION], "true");
+        assert_eq!(sent_again(&record, &[], PREPARED).message_type(), wire::MessageType::Normal);
+        let again = sent_again(&record, &transaction, PREPARED);
+        assert_eq!(again.message_type(), wire::MessageType::Transaction);
     }
 
     #[test]

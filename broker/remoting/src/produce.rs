@@ -349,7 +349,8 @@ fn send_response(
         .with("queueId", queue_id)
         .with("queueOffset", offset)
         // Go producers write message traces only if this field is set.
-        .with("TRACE_ON", true);
+        .with("TRACE_ON", true)
+        .with(message::REGION, message::DEFAULT_REGION);
     if let Some(half) = message.filter(|message| message.message_type() == MessageType::Transaction)
     {
         let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());
@@ -365,7 +366,7 @@ fn send_response(
 }
 
 /// Wraps a recall handle in the format of RocketMQ's `RecallMessageHandle`, which clients parse to
-/// find the broker.
+/// find the broker and to trace the message ID. They ignore the appended `handle`.
 fn recall_handle(
     session: &Session,
     queue: RemotingQueue,
@@ -374,7 +375,7 @@ fn recall_handle(
 ) -> String {
     let name = broker_name(&session.service.node.config.broker_group, queue.broker_index);
     let due_ms = message.deliver_at_ms.unwrap_or(0);
-    URL_SAFE.encode(format!("v1 {} {name} {due_ms} {handle}", message.topic))
+    URL_SAFE.encode(format!("v1 {} {name} {due_ms} {} {handle}", message.topic, message.message_id))
 }
 
 /// Handles `RECALL_MESSAGE` (`RecallMessageRequestHeader`), which cancels a delayed message.
@@ -384,7 +385,10 @@ pub(super) async fn recall(request: &ClientRequest<'_>) -> Result<Frame, Remotin
     let handle = handle.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
     let recall_handle = handle.rsplit(' ').next().unwrap_or("").to_owned();
     let message_id = request.call(&Recall { topic, recall_handle }).await?;
-    Ok(request.response(codes::SUCCESS).with("msgId", message_id))
+    Ok(request
+        .response(codes::SUCCESS)
+        .with("msgId", message_id)
+        .with(message::REGION, message::DEFAULT_REGION))
 }
 
 /// Handles `END_TRANSACTION` (`EndTransactionRequestHeader`), which clients send as a one-way

@@ -40,6 +40,9 @@ func newConsumer(command command) (client, error) {
 	if command.RetriesMax > 0 {
 		options = append(options, consumer.WithMaxReconsumeTimes(command.RetriesMax))
 	}
+	if command.Trace {
+		options = append(options, consumer.WithTrace(&primitive.TraceConfig{Resolver: resolver(command)}))
+	}
 	switch command.Kind {
 	case "lite":
 		return newPuller(command, selector, options)

@@ -238,12 +238,27 @@ pub async fn request_reply_reaches_the_producer(ctx: &TestContext<'_>) -> anyhow
 }
 
 pub async fn send_produces_a_message_trace(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic, producer) = (ctx.driver, ctx.topic(3).await?, ctx.name("producer"));
-    driver.producer(&producer, &topic, json!({ "trace": true })).await?;
+    wait_for_trace(ctx, &ctx.topic(3).await?, json!({ "trace": true })).await
+}
+
+pub async fn consumption_produces_a_message_trace(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+    let (topic, consumer) = (ctx.topic(3).await?, ctx.name("consumer"));
+    ctx.driver.consumer(&consumer, &ctx.name("group"), &topic, json!({ "trace": true })).await?;
+    wait_for_trace(ctx, &topic, json!({})).await
+}
+
+/// Sends messages with a producer that has these `options`, until one of the messages has a trace.
+async fn wait_for_trace(
+    ctx: &TestContext<'_>,
+    topic: &str,
+    options: serde_json::Value,
+) -> anyhow::Result<()> {
+    let (driver, producer) = (ctx.driver, ctx.name("producer"));
+    driver.producer(&producer, topic, options).await?;
     let mut sent = Vec::new();
     eventually("a trace", EVENT_TIMEOUT, async || {
         // Send in every round, because the client drops a trace that it cannot send in time.
-        let response = driver.send(&producer, &topic, &["traced"], json!({})).await?;
+        let response = driver.send(&producer, topic, &["traced"], json!({})).await?;
         sent.push(response["message_id"].as_str().context("no message id")?.to_owned());
         // The keys of a trace message include the IDs of the messages that it traces.
         let traces = ctx.cluster.messages(names::TRACE_TOPIC).await?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use raftmq_client::remoting;
 use raftmq_client::remoting::RemotingError;
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
-use raftmq_proto::names::{COPY_BORN_MS, COPY_OF, TOOLS_GROUP};
+use raftmq_proto::names::{ALREADY_APPLIED, COPY_BORN_MS, COPY_OF, TOOLS_GROUP};
 use raftmq_proto::remoting::record::{BatchMessage, Record};
 use raftmq_proto::remoting::{Frame, codes, properties, record};
 
@@ -33,8 +33,10 @@ const FLAG_SUBSCRIPTION: i64 = 4;
 const COMPRESSION_MASK: i32 = 0x701;
 /// Properties that the source broker has already acted on. They are removed, because the copy would
 /// otherwise be delayed or treated as a half message again.
-const STRIPPED_PROPERTIES: [&str; 11] = [
+const STRIPPED_PROPERTIES: [&str; 13] = [
+    ALREADY_APPLIED,
     "CLUSTER",
+    "MSG_REGION",
     "DELAY",
     "TIMER_DELAY_SEC",
     "TIMER_DELAY_MS",

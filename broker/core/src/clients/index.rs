@@ -49,6 +49,8 @@ pub struct Client {
     /// The hosts from which the client has sent settings or heartbeats.
     pub(super) hosts: BTreeSet<String>,
     pub(super) sources: HeartbeatSources,
+    /// The request timeout in the settings that a gRPC client has sent to this node.
+    pub(super) request_timeout: Option<Duration>,
 }
 
 /// Returns the host part of a `host:port` address.
@@ -60,7 +62,16 @@ impl Client {
     pub(super) fn new(profile: Profile, sources: HeartbeatSources) -> Self {
         let (streams, peer_reports, published_topics, hosts) = Default::default();
         let last_seen = Instant::now();
-        Self { profile, last_seen, streams, peer_reports, published_topics, hosts, sources }
+        Self {
+            profile,
+            last_seen,
+            streams,
+            peer_reports,
+            published_topics,
+            hosts,
+            request_timeout: None,
+            sources,
+        }
     }
 
     /// Returns whether the client belongs to a user other than `user`. Returns `false` if either

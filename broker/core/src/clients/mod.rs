@@ -297,6 +297,18 @@ impl ClientRegistry {
         }
     }
 
+    /// Records the request timeout in the settings of a gRPC client.
+    pub fn record_request_timeout(&self, id: &str, timeout: Option<Duration>) {
+        if let Some(client) = self.index.lock().by_id.peek_mut(id) {
+            client.request_timeout = timeout;
+        }
+    }
+
+    /// Returns the request timeout of a gRPC client that has sent its settings to this node.
+    pub fn request_timeout(&self, id: &str) -> Option<Duration> {
+        self.index.lock().by_id.peek(id)?.request_timeout
+    }
+
     /// Removes a client and returns whether it was registered.
     pub fn remove(&self, id: &str) -> bool {
         self.index.lock().remove(id).is_some()

@@ -59,7 +59,9 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
         && let Some((topic_id, queued)) = find_pending(request.node(), topic, &key).await
         && RemotingQueue::from_queue_id(queued.queue_id).broker_index == target.index
     {
-        consume::to_record(request.session, topic, topic_id, &queued).encode(&mut body);
+        let mut record = consume::to_record(request.session, topic, topic_id, &queued);
+        crate::message::mark_pending(&mut record, &queued.message);
+        record.encode(&mut body);
     }
     for position in positions {
         if body.len() < RESPONSE_BYTES_MAX

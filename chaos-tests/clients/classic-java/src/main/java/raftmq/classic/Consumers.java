@@ -68,7 +68,7 @@ final class Consumers {
 
         Push(String id, JsonObject command) throws Exception {
             consumer = new DefaultMQPushConsumer(command.get("group").getAsString(), Main.signing(command),
-                    new AllocateMessageQueueAveragely());
+                    new AllocateMessageQueueAveragely(), Main.is(command, "trace"), null);
             consumer.setNamesrvAddr(command.get("name_server").getAsString());
             consumer.setInstanceName(id);
             consumer.setNamespace(Main.text(command, "namespace", null));
