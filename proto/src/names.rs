@@ -50,11 +50,11 @@ pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
 /// removes the property and stores its value as the message's born time.
 pub const COPY_BORN_MS: &str = "RAFTMQ_BORN_MS";
 
-/// The property that tells which delay or transaction of a delivered message is over, as
+/// The property that records which delay or transaction of a delivered message is over, as
 /// `name=value` of the property that requested it.
 ///
-/// Remoting clients keep all properties when they send a received message again. With this one, the
-/// broker distinguishes the old request from a new one.
+/// Remoting clients keep all properties when they send a received message again. This property
+/// lets the broker distinguish the old request from a new request.
 pub const ALREADY_APPLIED: &str = "RAFTMQ_APPLIED";
 
 /// The gRPC header that holds the client's namespace. Some clients send the namespace only in this

@@ -58,7 +58,7 @@ pub async fn receive(
         long_polling_timeout: duration(request.wait_ms),
         ..Default::default()
     };
-    let receive = crate::receive::parse_receive(&request, caller).await?;
+    let receive = crate::receive::parse_receive(&service.node, &request, caller).await?;
     let received = service.call(caller, &receive).await?;
     let messages =
         received.into_iter().map(|message| delivered(message, &topic, receive.invisible));

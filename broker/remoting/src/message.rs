@@ -93,7 +93,7 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let delay = take_delay(&mut properties, applied).filter(|_| !is_half && !sent.is_dead_letter);
     let due = delay.map(|(name, number)| delivery_time(name, number));
     if let Some((name, number)) = delay.filter(|(name, _)| *name != DELIVER_MS) {
-        // The typed fields do not tell consumers how the producer specified a relative delay.
+        // The typed fields do not record how the producer specified a relative delay.
         properties.insert(name.to_owned(), number.to_string());
     }
     let mut take = |name: &str| properties.remove(name).filter(|value| !value.is_empty());
@@ -188,7 +188,7 @@ fn take_delay(
             new = new.or(delay);
         } else if name == DELAY_LEVEL {
             // RocketMQ applies a level again, unlike a timer. Applications rely on that when they
-            // retry a message with the same level, which the broker cannot tell from the old one.
+            // retry a message with the same level, which looks like an inherited level.
             inherited_level = delay;
         }
     }

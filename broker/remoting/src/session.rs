@@ -54,7 +54,7 @@ pub(super) struct Session {
     /// The client's identity, set by its first heartbeat.
     client: Mutex<Option<ClientIdentity>>,
     /// Set from the first half message until the client has an identity. If both locks are needed,
-    /// this one is acquired before `client`.
+    /// this lock is acquired before `client`.
     unidentified_producer: Mutex<Option<UnidentifiedProducer>>,
     /// The hashes of all consumer groups that heartbeats on this connection have listed.
     joined_groups: Mutex<BTreeSet<u64>>,

@@ -118,6 +118,25 @@ async fn policy_changes_take_effect_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ending_a_transaction_as_an_operator_needs_the_update_permission() {
+    let cluster = start_with(1, |_| ()).await;
+    let request = wire::ResolveTransactionRequest {
+        topic: "t".into(),
+        transaction_id: "unknown".into(),
+        resolution: wire::resolve_transaction_request::Resolution::Commit.into(),
+    };
+    let mut admin = cluster.admin(0).await;
+    for (action, expected) in [("Pub", Grpc::PermissionDenied), ("Update", Grpc::NotFound)] {
+        allow(&cluster, "app", "Topic:t", Some(action)).await;
+        wait_for(async || {
+            let resolved = admin.resolve_transaction(signed_by("app", request.clone())).await;
+            resolved.is_err_and(|status| status.code() == expected)
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_cannot_impersonate_a_peer() {
     fn as_peer<T>(mut request: Request<T>, broker_group_id: u64) -> Request<T> {
         let headers = request.metadata_mut();

@@ -1,6 +1,9 @@
 //! Tests of the remoting protocol with hand-written frames, for cases that the official clients
 //! cannot be made to produce.
 
+mod retries;
+mod transactions;
+
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raftmq_proto::remoting::record::{BatchMessage, Record, encode_batch};

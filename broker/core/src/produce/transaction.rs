@@ -1,6 +1,6 @@
 //! Transactional messages: applies a producer's commit or rollback.
 //!
-//! `tasks::transaction_checks` asks producers about the transactions that they have not ended.
+//! `tasks::transaction_checks` sends producers checks for the transactions that they have not ended.
 
 use bytes::Bytes;
 use raftmq_proto::ids::TopicId;

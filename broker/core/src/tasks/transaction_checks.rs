@@ -4,9 +4,9 @@
 //! may end the transaction. Only then does the leader count it in the log, so neither an absent
 //! producer nor a leader change uses up the checks of a transaction.
 //!
-//! The leader remembers the transactions whose check reached nobody. It repeats one check per
-//! second for their producers, and sends the others as soon as that one is delivered. A new leader
-//! finds these transactions again when their next check is due.
+//! The leader keeps a list of the transactions whose check reached no producer. It repeats one
+//! check per second for their producers, and sends the other checks as soon as a producer is back.
+//! A new leader finds these transactions again when their next check is due.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

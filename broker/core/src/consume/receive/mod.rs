@@ -7,7 +7,7 @@
 //! 2. `pop` selects messages and waits until their pop is committed.
 //! 3. `deliver` reads the message bodies and builds the response.
 //!
-//! Before the second stage, `retries` looks for messages that remoting consumers of the group have
+//! Before the second stage, `retries` checks for messages that remoting consumers of the group have
 //! sent back.
 //!
 //! Invariant: no message is delivered before its pop is committed, so attempt counts and invisible

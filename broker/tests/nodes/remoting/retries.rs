@@ -1,0 +1,166 @@
+//! Tests of the retries of a consumer group that changes between pulling and popping.
+
+use std::time::{Duration, Instant};
+
+use raftmq_proto::remoting::record::Record;
+use raftmq_proto::remoting::{codes, properties};
+use raftmq_proto::{raftmq as wire, v2};
+
+use super::{Client, FLAG_SUBSCRIPTION};
+use crate::cluster;
+use crate::cluster::{Cluster, TEST_TIMEOUT};
+
+/// Starts `count` nodes with the topics `t` and `u`, and a group `g` that allows four attempts and
+/// starts at the end of a topic.
+async fn start(count: u64) -> (Cluster, Client) {
+    let cluster = Cluster::start(count).await;
+    cluster.create_topic_and_group("t", "other").await;
+    cluster.create_topic_and_group("u", "another").await;
+    let start = Some(wire::Start { kind: wire::start::Kind::Last.into(), timestamp_ms: 0 });
+    let group =
+        wire::CreateGroupRequest { name: "g".into(), max_attempts: 4, start, ..Default::default() };
+    cluster.admin(0).await.create_group(group).await.unwrap();
+    cluster.wait_for_convergence().await;
+    let client = Client::new(&cluster).await;
+    (cluster, client)
+}
+
+/// Sends a copy of a failed message to the retry topic, as clients do if a send-back fails. `body`
+/// is also the ID and the tag of the message.
+async fn send_retry(client: &mut Client, topic: &str, body: &str, retries: u32) {
+    let text = properties::encode([("RETRY_TOPIC", topic), ("UNIQ_KEY", body), ("TAGS", body)]);
+    let fields = [
+        ("topic", "%RETRY%g".into()),
+        ("properties", text),
+        ("reconsumeTimes", retries.to_string()),
+        ("maxReconsumeTimes", "16".into()),
+    ];
+    client.invoke_with_retry(codes::SEND_MESSAGE, &fields, body).await;
+}
+
+/// Waits for the next gRPC response with messages of `topic`, which must contain exactly one.
+async fn receive(cluster: &Cluster, topic: &str) -> v2::Message {
+    let started = Instant::now();
+    loop {
+        let mut client = cluster.client(cluster.leader().await).await;
+        let mut received = cluster::receive(&mut client, topic, "g", Duration::from_secs(1)).await;
+        if let Some(message) = received.pop() {
+            assert_eq!((received.len(), &*message.topic.as_ref().unwrap().name), (0, topic));
+            return message;
+        }
+        assert!(started.elapsed() < TEST_TIMEOUT, "no message arrived from {topic}");
+    }
+}
+
+fn body_and_attempt(message: &v2::Message) -> (&str, i32) {
+    let attempt = message.system_properties.as_ref().unwrap().delivery_attempt();
+    (std::str::from_utf8(&message.body).unwrap(), attempt)
+}
+
+/// Makes a received message of topic `t` visible again after `seconds`.
+async fn fail(cluster: &Cluster, message: v2::Message, seconds: i64) {
+    let request = v2::ChangeInvisibleDurationRequest {
+        group: Some(cluster::resource("g")),
+        topic: Some(cluster::resource("t")),
+        receipt_handle: message.system_properties.unwrap().receipt_handle.unwrap(),
+        invisible_duration: Some(prost_types::Duration { seconds, nanos: 0 }),
+        ..Default::default()
+    };
+    let mut client = cluster.client(cluster.leader().await).await;
+    let changed = client.change_invisible_duration(cluster::request(request, TEST_TIMEOUT)).await;
+    assert_eq!(cluster::code(&changed.unwrap().into_inner().status), v2::Code::Ok);
+}
+
+/// Returns the offset at which a consumer that pulls resumes in the first queue of `topic`.
+async fn resume_offset(client: &mut Client, topic: &str) -> i64 {
+    let queue = [("topic", topic.into()), ("consumerGroup", "g".into()), ("queueId", "0".into())];
+    let response = client.invoke_with_retry(codes::QUERY_CONSUMER_OFFSET, &queue, "").await;
+    response.int_field("offset").unwrap()
+}
+
+/// Pops the messages of `topic` that have this tag, and returns their bodies and retry counts.
+async fn pop(client: &mut Client, topic: &str, tag: &str) -> Vec<(String, i32)> {
+    let fields = [
+        ("topic", topic.into()),
+        ("consumerGroup", "g".into()),
+        ("exp", tag.into()),
+        ("maxMsgNums", "32".into()),
+        ("pollTime", "20000".into()),
+    ];
+    let response = client.invoke(codes::POP_MESSAGE, &fields, "").await;
+    let records = Record::decode_all(response.body).unwrap().into_iter();
+    records
+        .map(|record| (String::from_utf8_lossy(&record.body).into(), record.reconsume_times))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_was_sent_back_is_received_until_it_is_a_dead_letter() {
+    let (mut cluster, mut client) = start(3).await;
+    client.invoke_with_retry(codes::SEND_MESSAGE, &[("topic", "t".into())], "a").await;
+    let (_, records) = client.pull("t", 0, FLAG_SUBSCRIPTION).await;
+    assert_eq!(client.send_back(&records[0]).await, codes::SUCCESS);
+    for attempt in 2..=4 {
+        let message = receive(&cluster, "t").await;
+        assert_eq!(body_and_attempt(&message), ("a", attempt));
+        fail(&cluster, message, 0).await;
+        if attempt == 2 {
+            cluster.stop_node(cluster.leader().await).await;
+        }
+    }
+    let letter = receive_dead_letter(&cluster).await;
+    assert_eq!(letter.system_properties.unwrap().dead_letter_queue.unwrap().topic, "t");
+}
+
+async fn receive_dead_letter(cluster: &Cluster) -> v2::Message {
+    let (started, wait) = (Instant::now(), Duration::from_secs(1));
+    let mut client = cluster.client(cluster.leader().await).await;
+    loop {
+        if let Some(letter) = cluster::receive(&mut client, "%DLQ%g", "other", wait).await.pop() {
+            return letter;
+        }
+        assert!(started.elapsed() < TEST_TIMEOUT, "no dead letter arrived");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_go_to_receives_with_their_topic_and_filter() {
+    let (cluster, mut client) = start(1).await;
+    let retries = [("u", "a", 3), ("t", "b", 1), ("t", "c", 2), ("t", "exhausted", 9)];
+    for (topic, body, retries) in retries {
+        send_retry(&mut client, topic, body, retries).await;
+    }
+    assert_eq!(pop(&mut client, "t", "c").await, [("c".to_owned(), 2)]);
+    assert_eq!(body_and_attempt(&receive(&cluster, "t").await), ("b", 2));
+    // Java consumers that pop also read the retry topic itself.
+    assert_eq!(pop(&mut client, "%RETRY%g", "*").await, [("a".to_owned(), 3)]);
+    assert_eq!(receive_dead_letter(&cluster).await.body, "exhausted");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_changes_back_to_pulling_resumes_at_its_unacknowledged_messages() {
+    let (cluster, mut client) = start(1).await;
+    let mut grpc = cluster.client(0).await;
+    // The first receive fixes the group's start position.
+    assert!(cluster::receive(&mut grpc, "t", "g", Duration::ZERO).await.is_empty());
+    for topic in ["t", "%RETRY%g"] {
+        for body in ["acknowledged", "waiting"] {
+            if topic == "t" {
+                client.send("t", &[], body).await;
+            } else {
+                send_retry(&mut client, "t", body, 1).await;
+            }
+            let message = receive(&cluster, "t").await;
+            if body == "waiting" {
+                fail(&cluster, message, 3600).await;
+            } else {
+                let acked = cluster::ack(&mut grpc, "t", "g", &[message]).await;
+                assert_eq!(cluster::code(&acked.status), v2::Code::Ok);
+            }
+        }
+    }
+    for topic in ["t", "%RETRY%g"] {
+        assert_eq!(resume_offset(&mut client, topic).await, 1, "{topic}");
+    }
+}
