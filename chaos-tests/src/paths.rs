@@ -11,7 +11,11 @@ use anyhow::{Context, ensure};
 /// temporary directory if the executable was installed elsewhere.
 pub fn target() -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe()?;
-    let target = executable.ancestors().find(|directory| directory.join("CACHEDIR.TAG").exists());
+    // Cargo writes CACHEDIR.TAG only if it creates the directory, which a script may have done.
+    let is_target = |directory: &&Path| {
+        ["CACHEDIR.TAG", ".rustc_info.json"].iter().any(|marker| directory.join(marker).exists())
+    };
+    let target = executable.ancestors().find(is_target);
     let target = target.map_or_else(|| std::env::temp_dir().join("raftmq-chaos"), Path::to_owned);
     std::fs::create_dir_all(&target)?;
     Ok(target)
