@@ -137,6 +137,7 @@ impl From<AdminError> for Failure {
             AdminError::Rejected { code: tonic::Code::Unauthenticated, .. } => {
                 (Exit::Failed, Some(AUTH_HINT))
             }
+            AdminError::UnknownBrokerGroups(_) => (Exit::Unavailable, None),
             AdminError::Rejected { code, .. } => (exit_for_grpc_code(*code), None),
             AdminError::InvalidAddress(_) | AdminError::InvalidBrokerGroup(_) => {
                 (Exit::Usage, None)

@@ -93,6 +93,13 @@ pub enum AdminError {
         /// The server's error message.
         message: String,
     },
+    /// A change must reach every broker group, but a broker could not list them, for the given
+    /// reason. The request had no effect.
+    #[error(
+        "the change could miss a broker group: {0}; repair that, or select one group at a time \
+         with --broker-group"
+    )]
+    UnknownBrokerGroups(String),
     /// An address is not in the form `host:port`.
     #[error(transparent)]
     InvalidAddress(RpcError),
@@ -135,14 +142,30 @@ impl Admin {
         self.for_broker_group(self.broker_group.clone().unwrap_or_default())
     }
 
-    /// Returns one client per broker group of the cluster, or one client for the selected group.
-    pub async fn by_broker_group(&self) -> Vec<Self> {
-        let broker_groups = self.target_broker_groups().await;
-        if broker_groups.is_empty() {
-            vec![self.clone()]
-        } else {
-            broker_groups.into_iter().map(|group| self.for_broker_group(group.name)).collect()
+    /// Returns one client per broker group of the cluster, including groups that are down, or one
+    /// client for the selected group. Use it for changes that must reach the whole cluster.
+    ///
+    /// # Errors
+    /// Fails if no group is selected and the broker groups of the cluster cannot be listed.
+    pub async fn by_broker_group(&self) -> Result<Vec<Self>, AdminError> {
+        if self.broker_group.is_some() {
+            return Ok(vec![self.clone()]);
         }
+        let listed = self.call(ListBrokerGroupsRequest {}, AdminClient::list_broker_groups).await?;
+        if !listed.incomplete.is_empty() {
+            return Err(AdminError::UnknownBrokerGroups(listed.incomplete));
+        }
+        let names = listed.groups.into_iter().map(|group| group.name).chain(listed.silent_groups);
+        Ok(self.for_each_of(names.collect()))
+    }
+
+    /// Returns a client for each of the named broker groups, or this client if there are fewer than
+    /// two.
+    fn for_each_of(&self, names: Vec<String>) -> Vec<Self> {
+        if names.len() < 2 {
+            return vec![self.clone()];
+        }
+        names.into_iter().map(|name| self.for_broker_group(name)).collect()
     }
 
     /// Sets the timeout of each request.
@@ -245,8 +268,8 @@ impl Admin {
     pub async fn broker_groups(&self) -> Vec<BrokerGroup> {
         let request = ListBrokerGroupsRequest {};
         let listed = self.call(request, AdminClient::list_broker_groups).await;
-        // Ignore errors. The caller then sends its request to a single group, which usually fails
-        // for the same reason and reports it.
+        // Ignore errors. The caller then sends its query to a single group, which usually fails for
+        // the same reason and reports it. Changes use `by_broker_group` instead.
         let broker_groups = listed.map_or_else(|_| Vec::new(), |listed| listed.groups);
         if broker_groups.len() > 1 { broker_groups } else { Vec::new() }
     }
@@ -271,37 +294,37 @@ impl Admin {
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Result<Vec<(String, Res)>, AdminError> {
-        collect_results(self.fan_out(request, call).await, false)
+        let names = self.target_broker_groups().await.into_iter().map(|group| group.name);
+        collect_results(self.fan_out(self.for_each_of(names.collect()), request, call).await, false)
     }
 
     /// Sends a change to every broker group, or only to the selected one, and requires each group
     /// that has the resource to apply it.
     ///
     /// # Errors
-    /// Returns an error if no broker group has the resource, or if any group fails. Other groups
-    /// may have applied the change.
+    /// Returns an error if the broker groups cannot be listed, if none has the resource, or if any
+    /// of them fails or is down. In the last case, other groups may have applied the change.
     pub async fn apply_to_all<Req: Clone, Res>(
         &self,
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Result<Vec<(String, Res)>, AdminError> {
-        collect_results(self.fan_out(request, call).await, true)
+        collect_results(self.fan_out(self.by_broker_group().await?, request, call).await, true)
     }
 
     async fn fan_out<Req: Clone, Res>(
         &self,
+        clients: Vec<Self>,
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> GroupResults<Res> {
-        let broker_groups = self.target_broker_groups().await;
-        if broker_groups.is_empty() {
+        if clients.len() == 1 {
             return vec![(String::new(), self.call(request, call).await)];
         }
-        let clients: Vec<_> =
-            broker_groups.iter().map(|group| self.for_broker_group(&group.name)).collect();
         let requests = clients.iter().map(|client| client.call(request.clone(), &call));
         let responses = join_all(requests).await;
-        broker_groups.into_iter().map(|group| group.name).zip(responses).collect()
+        let names = clients.into_iter().map(|client| client.broker_group.unwrap_or_default());
+        names.zip(responses).collect()
     }
 
     /// Sends `request` to one broker group after another, until one has the requested resource.

@@ -65,7 +65,7 @@ impl Queue {
     /// Returns whether messages may be sent to the queue. The queues of a draining broker group
     /// (one being emptied for removal) are read-only.
     pub(crate) fn is_writable(&self) -> bool {
-        self.wire.permission() != Permission::Read
+        !matches!(self.wire.permission(), Permission::Read | Permission::None)
     }
 }
 

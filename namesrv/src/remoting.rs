@@ -139,9 +139,9 @@ fn handle(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
         }
         // No action is needed: a topic disappears once no broker registers it.
         codes::DELETE_TOPIC_IN_NAME_SERVER => request.response(codes::SUCCESS),
-        // Routes always list the queues of all brokers, so this setting has no effect.
-        // `mqadmin deleteSubGroup` deletes the setting before it handles the dead-letter topic, so
-        // the request must succeed.
+        // The value is not stored, but the requests must succeed: `mqadmin updateTopic -o true`
+        // sets it after it has created the topic, and `deleteSubGroup` deletes it before it handles
+        // the dead-letter topic. RocketMQ's routes ignore it too, unless `orderMessageEnable` is set.
         codes::PUT_KV_CONFIG | codes::DELETE_KV_CONFIG
             if request.field("namespace") == "ORDER_TOPIC_CONFIG" =>
         {

@@ -26,7 +26,7 @@ use prost::Message;
 use raftmq_proto::limits::TERM_STEP_MAX;
 use raftmq_proto::raftmq::{
     BrokerGroup, DefinitionsVersion, GroupRoute, ListClusterRequest, ListedRoute, RouteMember,
-    RouteTopic,
+    RouteTopic, TopicPermission,
 };
 use raftmq_proto::route::Shape;
 use raftmq_proto::v2::{Assignment, MessageQueue, Permission, Resource};
@@ -521,7 +521,8 @@ impl RouteTable {
             let mut queues =
                 take_within_budget(budget, route::message_queues(group, topic, resource, shape));
             if group.is_draining && has_other_group {
-                queues.iter_mut().for_each(|queue| queue.permission = Permission::Read.into());
+                let permission = Permission::from(topic.permission().without_writes());
+                queues.iter_mut().for_each(|queue| queue.set_permission(permission));
             }
             queues
         })
@@ -544,20 +545,29 @@ impl RouteTable {
         })
     }
 
-    /// Returns the groups that have `topic`, each with its queue count, for remoting clients.
-    /// Topics that these clients use internally, such as retry topics, are reported in every group.
+    /// Returns the groups that have `topic`, each with its queue count and permission, for remoting
+    /// clients. Topics that these clients use internally, such as retry topics, are reported in every group.
     ///
     /// # Errors
     /// Returns [`NoRoute`] if the topic has no route.
-    pub fn groups(&self, topic: &str, now: Instant) -> Result<Vec<(&GroupRoute, u32)>, NoRoute> {
+    pub fn groups(
+        &self,
+        topic: &str,
+        now: Instant,
+    ) -> Result<Vec<(&GroupRoute, u32, TopicPermission)>, NoRoute> {
         let cluster = topic.strip_suffix(names::REPLY_TOPIC_SUFFIX);
         let is_known_cluster = |name| self.live(now).any(|entry| entry.route.cluster == name);
         if names::is_routable_before_creation(topic) && cluster.is_none_or(is_known_cluster) {
             let queue_count = route::auto_created_topic(topic).queue_count;
-            let groups: Vec<_> = self.live(now).map(|entry| (&entry.route, queue_count)).collect();
+            let groups: Vec<_> = self
+                .live(now)
+                .map(|entry| (&entry.route, queue_count, TopicPermission::ReadWrite))
+                .collect();
             return if groups.is_empty() { Err(NoRoute::NoGroup) } else { Ok(groups) };
         }
-        self.collect(topic, now, |group, topic| vec![(group, topic.queue_count)])
+        self.collect(topic, now, |group, topic| {
+            vec![(group, topic.queue_count, topic.permission())]
+        })
     }
 
     /// Returns all live groups.
@@ -647,6 +657,13 @@ impl RouteTable {
         let mut names: Vec<_> =
             self.unreachable_owners(now).map(|(name, _)| name.clone()).collect();
         names.sort();
+        names
+    }
+
+    /// Like [`Self::unreachable_groups`], but returns only the groups of `cluster`.
+    pub fn unreachable_groups_of(&self, cluster: &str, now: Instant) -> Vec<String> {
+        let mut names = self.unreachable_groups(now);
+        names.retain(|name| self.owners.get(name).is_some_and(|owner| owner.cluster == cluster));
         names
     }
 

@@ -20,6 +20,7 @@ pub mod codec;
 pub mod ids;
 pub mod limits;
 pub mod names;
+mod permission;
 pub mod remoting;
 pub mod route;
 pub mod signature;

@@ -51,7 +51,7 @@ pub fn auto_created_topic(name: &str) -> RouteTopic {
         name: name.to_owned(),
         queue_count: if names::is_broker_managed_topic(name) { 1 } else { QUEUES_DEFAULT },
         message_types: vec![MessageType::Normal.into()],
-        compacted: false,
+        ..Default::default()
     }
 }
 
@@ -151,15 +151,17 @@ pub fn message_queues(
             false => (index - first_node_queues + 1, 0),
         };
         let (member, endpoints) = &brokers[node as usize];
-        message_queue(member, endpoints.clone(), topic, resource, id as i32)
+        let queue = message_queue(member, endpoints.clone(), topic, resource, id as i32);
+        MessageQueue { permission: Permission::from(topic.permission()).into(), ..queue }
     })
 }
 
 /// Returns one assignment per node, each with [`ANY_QUEUE`]. Every member of a consumer group can
 /// receive from every queue through any node.
 ///
-/// The assignments are independent of the leader and of which nodes are reachable. Clients restart
-/// their receive loops when an assignment changes, and a failover must not trigger that.
+/// The assignments are independent of the leader, of which nodes are reachable, and of the topic's
+/// permission. Clients restart their receive loops when an assignment changes, and neither a
+/// failover nor a permission change must trigger that.
 pub fn assignments(
     route: &GroupRoute,
     topic: &RouteTopic,

@@ -32,6 +32,14 @@ function limits(group) {
   });
 }
 
+function setPaused(name, paused) {
+  ask({
+    title: paused ? t('Pause delivery') : t('Resume delivery'),
+    typed: () => command('group', 'update', name, '--paused', String(paused)),
+    run: async () => void await change('PATCH', path`v1/groups/${name}`, { paused }),
+  });
+}
+
 function reset(group, topics) {
   const place = ({ to, at, offset }) => ({ first: 'first', last: 'last', time: at && new Date(at).toISOString(), offset: `offset:${offset}` })[to];
   const fields = ({ topic, lite_topic, queue, to, at, offset }) => ({
@@ -75,20 +83,23 @@ const remove = (name) => askToDelete(t('Delete the consumer group'), name, comma
 const behind = (queue) => queue.ready_count + queue.inflight_count + queue.held_count;
 
 function one(name) {
-  // Errors are ignored, because a follower learns of a new group shortly after its creation.
+  // Errors are ignored, because the summary reports them.
   const past = () => get(path`v1/groups/${name}/lag`).catch(() => ({ samples: [] }));
-  const summary = ({ group, progress, clients, filters, refused, expired }) => {
+  const summary = ({ group, progress, clients, filters, refused, expired, unreadable_topics }) => {
     const topics = [...new Set(progress.map((queue) => queue.topic))];
     const several = filters.filter(({ expressions }) => expressions.length > 1);
     const total = progress.reduce((sum, queue) => sum + behind(queue), 0);
     return [
       refused && note(refused, 'bad'),
+      group.paused && note(t('Delivery to this group is paused.'), 'bad'),
+      unreadable_topics.map((topic) => note(t('The permission of {0} does not allow receiving.', topic), 'bad')),
       total > 0 && !clients.some((client) => client.alive) && note(t('Messages are waiting, but no consumer is connected.'), 'bad'),
       expired.map(({ topic, count, last_ms_ago }) => note([
         t('{0} messages of {1} expired before this group consumed them, most recently {2} ago.', number(count), topic, duration(last_ms_ago)), ' ',
         link(t('Increase the retention'), 'topics', topic)], 'bad')),
       several.map(({ topic, expressions }) => note(t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')))),
       h('p', { class: 'row' }, topics.length > 0 && action(t('Reset offsets'), () => reset(name, topics)),
+        action(group.paused ? t('Resume delivery') : t('Pause delivery'), () => setPaused(name, !group.paused)),
         action(t('Edit limits'), () => limits(group)), link(t('Dead letters'), 'dead-letters', name),
         action(t('Delete the consumer group'), () => remove(name))),
       figures({
@@ -128,10 +139,10 @@ function one(name) {
 export function groups([name]) {
   if (name) return one(name);
   const row = (group) => [
-    link(group.name, 'groups', group.name), number(group.topic_count), number(group.lag_count), duration(group.lag_ms),
+    link(group.name, 'groups', group.name), group.paused ? t('paused') : t('active'), number(group.topic_count), number(group.lag_count), duration(group.lag_ms),
     number(group.inflight_count), number(group.received_per_second),
   ];
-  const headings = [t('Group'), `>${t('Topics')}`, `>${t('Lag')}`, `>${t('Oldest message')}`, `>${t('In flight')}`, `>${t('Received per second')}`];
+  const headings = [t('Group'), t('State'), `>${t('Topics')}`, `>${t('Lag')}`, `>${t('Oldest message')}`, `>${t('In flight')}`, `>${t('Received per second')}`];
   return [
     h('h1', {}, t('Consumer groups')), action(t('Create a consumer group'), create),
     pages({ NAME: t('Name'), COUNT: t('Lag'), RATE: t('Received per second') }, (wanted) => get('v1/groups', wanted),

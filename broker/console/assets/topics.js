@@ -21,6 +21,15 @@ const TYPES = {
 const TYPE_NAMES = { NORMAL: t('normal'), FIFO: t('FIFO'), DELAY: t('delay'), TRANSACTION: t('transaction'), PRIORITY: t('priority'), LITE: t('lite') };
 const typeOf = (topic) => (topic.compacted ? t('compacted') : topic.message_types.map((type) => TYPE_NAMES[type] ?? type).join(', '));
 
+/** The value of the CLI's `--permission` option and the label for each topic permission. */
+const PERMISSIONS = {
+  READ_WRITE: ['read-write', t('read and write')],
+  READ_ONLY: ['read-only', t('read-only')],
+  WRITE_ONLY: ['write-only', t('write-only')],
+  NO_ACCESS: ['none', t('no access')],
+};
+const permissionOf = (topic) => PERMISSIONS[topic.permission]?.[1] ?? topic.permission;
+
 export function createTopic() {
   ask({
     title: t('Create a topic'),
@@ -80,7 +89,8 @@ function update(topic) {
   // Only changed values are sent, because lite and dead-letter topics reject a queue count, and
   // compacted topics reject a retention time.
   const unlike = (value, before) => (value === before ? undefined : value);
-  const changed = ({ rate: most, queues, minutes }) => ({
+  const changed = ({ rate: most, queues, minutes, permission }) => ({
+    permission: unlike(permission, topic.permission),
     send_rate_max: Number(most),
     queue_count: unlike(Number(queues), topic.queue_count),
     retention_ms: unlike(Math.round(minutes * MINUTE_MS), topic.retention_ms),
@@ -97,11 +107,16 @@ function update(topic) {
       minutes: {
         label: t('Retention in minutes (0: use the broker setting)'), type: 'number', min: 0, step: 'any', value: topic.retention_ms / MINUTE_MS,
       },
+      permission: {
+        label: t('Permission'), value: topic.permission,
+        options: Object.fromEntries(Object.entries(PERMISSIONS).map(([key, [, label]]) => [key, label])),
+      },
     },
     typed: (values) => {
-      const { send_rate_max: most, queue_count: queues, retention_ms: kept_ms } = changed(values);
+      const { send_rate_max: most, queue_count: queues, retention_ms: kept_ms, permission } = changed(values);
       const kept = kept_ms === undefined ? undefined : `${kept_ms}ms`;
-      return command('topic', 'update', topic.name, '--send-rate', most, ...option('--queues', queues), ...option('--retention', kept));
+      return command('topic', 'update', topic.name, '--send-rate', most, ...option('--queues', queues), ...option('--retention', kept),
+        ...option('--permission', PERMISSIONS[permission]?.[0]));
     },
     run: async (values) => void await change('PATCH', path`v1/topics/${topic.name}`, changed(values)),
   });
@@ -122,6 +137,7 @@ function one(name) {
       [t('Messages')]: number(queues.reduce((sum, queue) => sum + (queue.message_count ?? queue.max_offset - queue.min_offset), 0)),
       [t('Sent')]: listed ? rate(listed.sent_per_second) : '–',
       [t('Type')]: typeOf(topic),
+      [t('Permission')]: permissionOf(topic),
       [t('Retention')]: topic.retention_ms ? duration(topic.retention_ms) : '–',
       [t('Rate limit')]: topic.send_rate_max ? rate(topic.send_rate_max) : '–',
       [t('Created')]: time(topic.created_ms),
@@ -140,10 +156,10 @@ function one(name) {
 export function topics([name]) {
   if (name) return one(name);
   const row = (topic) => [
-    link(topic.name, 'topics', topic.name), typeOf(topic), number(topic.queue_count), number(topic.message_count),
+    link(topic.name, 'topics', topic.name), typeOf(topic), permissionOf(topic), number(topic.queue_count), number(topic.message_count),
     number(topic.sent_per_second), number(topic.group_count),
   ];
-  const headings = [t('Topic'), t('Type'), `>${t('Queues')}`, `>${t('Messages')}`, `>${t('Sent per second')}`, `>${t('Consumer groups')}`];
+  const headings = [t('Topic'), t('Type'), t('Permission'), `>${t('Queues')}`, `>${t('Messages')}`, `>${t('Sent per second')}`, `>${t('Consumer groups')}`];
   return [
     h('h1', {}, t('Topics')), action(t('Create a topic'), createTopic),
     pages({ NAME: t('Name'), COUNT: t('Messages'), RATE: t('Sent per second') }, (wanted) => get('v1/topics', wanted),

@@ -14,6 +14,7 @@ pub(super) fn to_status(error: &RequestError) -> Status {
     match i32::from(raftmq_grpc::code(error)) / 100 {
         401 => admin_api::auth_status(error),
         404 => Status::not_found(text),
+        403 if matches!(error, RequestError::Restricted(_)) => Status::failed_precondition(text),
         403 | 429 => Status::resource_exhausted(text),
         400..500 => Status::invalid_argument(text),
         _ => Status::unavailable(text),

@@ -37,6 +37,8 @@ const TIMERS_MAX: usize = 10_000;
 /// The time for which the overview waits for the leader. It is short, because the overview is also
 /// useful without a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(800);
+/// The time for which any other read waits for a leader. It exceeds the duration of an election.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for sending, receiving, acknowledging and recalling messages. It must exceed the 20
 /// s for which a receive may long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
@@ -83,8 +85,16 @@ impl ConsoleHandler {
         admin_api::audit_change(&self.access, details, result.as_ref().err().map(Status::message));
     }
 
+    /// Waits until this node has applied every write that has been acknowledged so far.
+    async fn catch_up(&self) -> Result<(), Status> {
+        let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
+        self.console.service.catch_up(deadline).await.map_err(|error| to_status(&error))
+    }
+
+    /// Returns statistics that reflect every write that has been acknowledged so far.
     async fn snapshot(&self) -> Result<Arc<StatsSnapshot>, Status> {
-        let snapshot = self.console.stats.snapshot(self.node()).await;
+        self.catch_up().await?;
+        let snapshot = self.console.stats.current_snapshot(self.node()).await;
         snapshot.ok_or_else(shutting_down)
     }
 }
@@ -191,6 +201,7 @@ impl wire::console_server::Console for ConsoleHandler {
     ) -> AdminResult<wire::LagHistory> {
         let name = &request.get_ref().group;
         self.authorize(Resources::group(name))?;
+        self.catch_up().await?;
         let group_id = self.node().state.read().group(name).map(|group| group.id());
         let group_id = group_id.ok_or_else(|| admin::group_not_found(name))?;
         let samples = self.console.stats.lags(group_id);
@@ -211,6 +222,7 @@ impl wire::console_server::Console for ConsoleHandler {
         let wire::ListDelayedRequest { topic, count, after } = request.into_inner();
         // An empty name selects all topics, so the caller needs permission for all topics.
         self.authorize(Resources::topic(&topic))?;
+        self.catch_up().await?;
         let count = validate_limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
         let (topic_id, next_due_ms) = {
             let state = self.node().state.read();

@@ -1,9 +1,9 @@
 //! Statistics about topics and consumer groups for the console.
 //!
 //! Requests search and sort a snapshot instead of the replicated state, whose lock would stall the
-//! applying of sends. A snapshot is built on demand if the cached one is stale, and once a minute
-//! for rates and the lag history of the last hour. It reflects what this node has applied, even if
-//! it is not the leader.
+//! applying of sends. A snapshot is built on demand if the cached one is too old for the request,
+//! and once a minute for rates and the lag history of the last hour. It reflects what this node has
+//! applied, even if it is not the leader.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -21,8 +21,11 @@ use raftmq_core::gauges::Lag;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 
-/// The maximum age of a cached snapshot.
+/// The maximum age of the snapshot for the overview and the samples.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(2);
+/// The minimum time from the start of one build to the start of the next, as a multiple of the
+/// duration of the first. It limits the share of a CPU core that requests for lists can use.
+const BUILD_INTERVAL_FACTOR: u32 = 4;
 /// The time for which `snapshot_or_stale` waits for a new snapshot before it uses an older one.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(50);
 /// The minimum time window for computing a rate.
@@ -80,7 +83,9 @@ impl Totals {
 
 /// A snapshot of the statistics of all topics and consumer groups, sorted by name.
 pub(super) struct StatsSnapshot {
+    /// The time at which the build started.
     taken_at: Instant,
+    build_time: Duration,
     pub(super) topics: Vec<Row<TopicId, wire::TopicFigures>>,
     pub(super) groups: Vec<Row<GroupId, wire::GroupFigures>>,
     dead_letters: u64,
@@ -147,12 +152,29 @@ impl Stats {
     }
 
     /// Returns a snapshot no older than [`SNAPSHOT_TTL`], or `None` if the node is shutting down.
-    pub(super) async fn snapshot(&self, node: &Node) -> Option<Arc<StatsSnapshot>> {
+    async fn snapshot(&self, node: &Node) -> Option<Arc<StatsSnapshot>> {
+        self.cached_or_built(node, |snapshot| snapshot.taken_at.elapsed() < SNAPSHOT_TTL).await
+    }
+
+    /// Returns a snapshot that contains everything that this node has applied so far, or `None` if
+    /// the node is shutting down.
+    pub(super) async fn current_snapshot(&self, node: &Node) -> Option<Arc<StatsSnapshot>> {
+        let requested_at = Instant::now();
+        self.cached_or_built(node, |snapshot| snapshot.taken_at > requested_at).await
+    }
+
+    async fn cached_or_built(
+        &self,
+        node: &Node,
+        is_recent: impl Fn(&StatsSnapshot) -> bool,
+    ) -> Option<Arc<StatsSnapshot>> {
         let mut latest = self.latest.clone().lock_owned().await;
-        if let Some(snapshot) = &*latest
-            && snapshot.taken_at.elapsed() < SNAPSHOT_TTL
-        {
-            return Some(snapshot.clone());
+        if let Some(snapshot) = &*latest {
+            if is_recent(snapshot) {
+                return Some(snapshot.clone());
+            }
+            let interval = snapshot.build_time * BUILD_INTERVAL_FACTOR;
+            tokio::time::sleep(interval.saturating_sub(snapshot.taken_at.elapsed())).await;
         }
         let is_old_enough = |old: &&Arc<StatsSnapshot>| old.taken_at.elapsed() >= RATE_WINDOW_MIN;
         let baseline = self.history.lock().snapshots.iter().rfind(is_old_enough).cloned();
@@ -238,7 +260,7 @@ impl StatsSnapshot {
             baseline.map_or(f64::INFINITY, |baseline| (at - baseline.taken_at).as_secs_f64());
         let (groups, passed) = group_rows(node, baseline, seconds);
         let (topics, dead_letters) = topic_rows(node, baseline, seconds, &passed);
-        Self { taken_at: at, topics, groups, dead_letters, passed }
+        Self { taken_at: at, build_time: at.elapsed(), topics, groups, dead_letters, passed }
     }
 }
 
@@ -249,7 +271,11 @@ fn group_rows(
     seconds: f64,
 ) -> (Vec<Row<GroupId, wire::GroupFigures>>, PassedCounts) {
     let mut groups = BTreeMap::from_iter(node.state.map_groups(|group| {
-        let stats = wire::GroupFigures { name: group.name.clone(), ..Default::default() };
+        let stats = wire::GroupFigures {
+            name: group.name.clone(),
+            paused: group.paused,
+            ..Default::default()
+        };
         (group.id(), Row { id: group.id(), total: 0, stats })
     }));
     let (now_ms, mut passed) = (now_ms(), HashMap::new());
@@ -308,6 +334,7 @@ fn topic_rows(
             sent_per_second: new as f64 / seconds,
             group_count: consumers.get(&record.id()).copied().unwrap_or_default(),
             lite_topic_count: topic.lite.len() as u64,
+            permission: record.permission,
         };
         Some(Row { id: record.id(), total, stats })
     });

@@ -165,6 +165,10 @@ def groups(browser, cluster):
     assert here.get("groups/archive")["group"].items() >= {"max_attempts": 5, "fifo": True}.items()
     browser.act("Edit limits", "update_group", rate="200", attempts="9")
     assert here.get("groups/archive")["group"].items() >= {"max_attempts": 9, "receive_rate_max": 200}.items()
+    for title, paused in [("Pause delivery", True), ("Resume delivery", False)]:
+        browser.act(title, "update_group")
+        assert here.get("groups/archive")["group"]["paused"] == paused
+        browser.sees("Resume delivery" if paused else "Pause delivery")
     cluster.receive("archive", "payments")
     for offset, place in [(0, {"to": "first"}), (3, {"to": "last"}), (1, {"to": "offset", "offset": "1", "queue": "0"}), (0, {"to": "time", "at": "2020-01-01T00:00"})]:
         command = browser.act("Reset offsets", "reset_offset", preview="From", topic="payments", **place)

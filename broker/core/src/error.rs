@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use raftmq_proto::ids::{QueueId, QueueOffset};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::limits::{
     BODY_BYTES_MAX, KEYS_MAX, LABEL_BYTES_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX,
 };
@@ -12,7 +12,7 @@ use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 
 use raftmq_filter::FilterError;
-use raftmq_state::ApplyError;
+use raftmq_state::{ApplyError, State};
 
 /// The reason why a request was rejected. The message is for users and names the limit or the
 /// remedy.
@@ -173,6 +173,9 @@ pub enum RequestError {
          members that joined first keep the queues, so move the others to a separate group"
     )]
     MixedGroup(String),
+    /// An operator has restricted the topic or paused the consumer group.
+    #[error(transparent)]
+    Restricted(#[from] Restriction),
     /// An invalid argument that no other variant covers.
     #[error("{0}")]
     Invalid(String),
@@ -192,6 +195,42 @@ pub enum RequestError {
     /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] ApplyError),
+}
+
+/// An operator's restriction of a topic or consumer group, which lasts until an operator lifts it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum Restriction {
+    /// The permission of the named topic does not allow sends.
+    #[error(
+        "topic {0} is not writable; allow sends with: raftmq topic update {word} --permission \
+         read-write",
+        word = shell_quote(.0)
+    )]
+    TopicNotWritable(String),
+    /// The permission of the named topic does not allow receives and pulls.
+    #[error(
+        "topic {0} is not readable; allow receives with: raftmq topic update {word} --permission \
+         read-write",
+        word = shell_quote(.0)
+    )]
+    TopicNotReadable(String),
+    /// The named consumer group is paused.
+    #[error(
+        "consumer group {0} is paused; resume it with: raftmq group update {word} --paused false",
+        word = shell_quote(.0)
+    )]
+    GroupPaused(String),
+}
+
+impl Restriction {
+    /// Returns the restriction that keeps a consumer group from receiving from a topic, if any.
+    pub(crate) fn of_delivery(state: &State, ids: GroupTopic) -> Option<Self> {
+        let (group, topic) = (state.groups.get(&ids.group)?, &state.topics.get(&ids.topic)?.record);
+        if group.paused {
+            return Some(Self::GroupPaused(group.name.clone()));
+        }
+        (!topic.permission().is_readable()).then(|| Self::TopicNotReadable(topic.name.clone()))
+    }
 }
 
 /// The resource limit that a request exceeded. The values come from the rejecting node.
@@ -429,6 +468,7 @@ impl RequestError {
                 | Self::MessageType { .. }
                 | Self::NoQueue { .. }
                 | Self::OffsetOutside { .. }
+                | Self::Restricted(_)
         )
     }
 

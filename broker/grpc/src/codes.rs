@@ -50,7 +50,7 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::MixedGroup(_)
         | RequestError::Invalid(_) => Code::BadRequest,
         RequestError::OverLimit(_) => Code::TooManyRequests,
-        RequestError::DiskFull(_) => Code::Forbidden,
+        RequestError::DiskFull(_) | RequestError::Restricted(_) => Code::Forbidden,
         RequestError::TooLarge(_) => Code::PayloadTooLarge,
         RequestError::Unavailable(_) => Code::HaNotAvailable,
         RequestError::Rejected(apply_error) => apply_error_code(apply_error),
@@ -97,6 +97,7 @@ fn apply_error_code(error: &ApplyError) -> Code {
         // Clients retry on this code until they reach the broker group to which the topic has
         // moved.
         ApplyError::TopicMoved => Code::HaNotAvailable,
+        ApplyError::TopicNotWritable => Code::Forbidden,
         ApplyError::TooManyLiteTopics { .. } => Code::LiteTopicQuotaExceeded,
         ApplyError::TooManyLiteSubscriptions { .. } => Code::LiteSubscriptionQuotaExceeded,
         // Only admin requests modify users, so clients never see these errors.

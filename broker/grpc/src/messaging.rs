@@ -236,6 +236,7 @@ impl MessagingService {
     ) -> Result<(GroupRoute, RouteTopic), RequestError> {
         let (node, topic) = (&self.service.node, qualified_name(caller, Some(topic)));
         self.service.ensure_exists(caller, Resources::topic(&topic)).await?;
+        self.service.try_catch_up().await;
         let group = node.route_without_topics();
         let state = node.state.read();
         let found =

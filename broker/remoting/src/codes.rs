@@ -59,7 +59,8 @@ fn response_code(error: &RequestError) -> i32 {
         | RequestError::WrongSignature(_)
         | RequestError::UserDisabled(_)
         | RequestError::NotAllowed { .. }
-        | RequestError::NotSuper(_) => NO_PERMISSION,
+        | RequestError::NotSuper(_)
+        | RequestError::Restricted(_) => NO_PERMISSION,
         RequestError::Filter(_) => SUBSCRIPTION_PARSE_FAILED,
         RequestError::NoOffset { .. } => QUERY_NOT_FOUND,
         RequestError::OffsetOutside { .. } => PULL_OFFSET_MOVED,

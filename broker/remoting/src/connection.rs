@@ -592,15 +592,15 @@ async fn dispatch_other(request: &ClientRequest<'_>) -> Result<Frame, RemotingEr
         codes::SEARCH_OFFSET_BY_TIMESTAMP | codes::GET_MAX_OFFSET | codes::GET_MIN_OFFSET => {
             consume::query_offset(request).await
         }
-        codes::VIEW_MESSAGE_BY_ID => consume::view_message(request).await,
-        codes::QUERY_MESSAGE => admin::find::query_messages(request).await,
-        codes::GET_EARLIEST_MSG_STORETIME => admin::find::earliest_store_time(request).await,
         codes::LOCK_BATCH_MQ | codes::UNLOCK_BATCH_MQ => consume::lock(request).await,
         codes::HEART_BEAT => members::heartbeat(request).await,
         codes::UNREGISTER_CLIENT => members::unregister(request).await,
         codes::CHECK_CLIENT_CONFIG => members::check_config(request).await,
         codes::GET_CONSUMER_LIST_BY_GROUP => members::list(request).await,
-        codes::GET_ROUTEINFO_BY_TOPIC => route::topic_route(request),
+        codes::GET_ROUTEINFO_BY_TOPIC => {
+            request.session.service.try_catch_up().await;
+            route::topic_route(request)
+        }
         codes::GET_BROKER_CLUSTER_INFO => route::cluster_info(request),
         _ => admin::dispatch(request).await,
     }

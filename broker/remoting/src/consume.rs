@@ -342,13 +342,17 @@ pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, Remotin
 /// Handles `GET_MIN_OFFSET`, `GET_MAX_OFFSET` and `SEARCH_OFFSET_BY_TIMESTAMP`
 /// (`GetMinOffsetRequestHeader`, `GetMaxOffsetRequestHeader` and `SearchOffsetRequestHeader`).
 pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let time_ms = request.unsigned_field("timestamp").unwrap_or(0);
     let query = QueryOffset {
         topic: request.field("topic").to_owned(),
         queue_id: request.queue()?.queue_id().get().into(),
         position: match request.code {
             codes::GET_MIN_OFFSET => Position::Begin,
             codes::GET_MAX_OFFSET => Position::End,
-            _ => Position::Time(request.unsigned_field("timestamp").unwrap_or(0)),
+            _ if request.field("boundaryType").eq_ignore_ascii_case("upper") => {
+                Position::LastUntil(time_ms)
+            }
+            _ => Position::Time(time_ms),
         },
     };
     let offset = request.call(&query).await?;

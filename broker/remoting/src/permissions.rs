@@ -40,12 +40,14 @@ pub(super) fn request_name(code: i32) -> RequestName {
         codes::DELETE_TOPIC_IN_BROKER => "delete_topic",
         codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => "create_group",
         codes::DELETE_SUBSCRIPTION_GROUP => "delete_group",
-        codes::INVOKE_BROKER_TO_RESET_OFFSET => "reset_offset",
+        codes::INVOKE_BROKER_TO_RESET_OFFSET | codes::CLONE_GROUP_OFFSET => "reset_offset",
         codes::GET_TOPIC_CONFIG
         | codes::GET_TOPIC_STATS_INFO
         | codes::QUERY_TOPIC_CONSUME_BY_WHO => "describe_topic",
         codes::GET_SUBSCRIPTION_GROUP_CONFIG
         | codes::GET_CONSUME_STATS
+        | codes::QUERY_CONSUME_TIME_SPAN
+        | codes::QUERY_SUBSCRIPTION_BY_CONSUMER
         | codes::QUERY_TOPICS_BY_CONSUMER
         | codes::GET_CONSUMER_CONNECTION_LIST => "describe_group",
         codes::GET_ALL_TOPIC_CONFIG | codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => "list_topics",

@@ -226,6 +226,28 @@ async fn repeating_a_group_creation_needs_no_update_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cloning_offsets_needs_permission_to_see_the_source_group() {
+    let cluster = start_with(1, |_| ()).await;
+    let commit = Frame::request(codes::UPDATE_CONSUMER_OFFSET).with("bname", "broker-a.0");
+    let commit = commit.with("topic", "t").with("consumerGroup", "g").with("queueId", 0);
+    assert_eq!(
+        invoke(&cluster, "admin", commit.with("commitOffset", 0)).await.code,
+        codes::SUCCESS
+    );
+    let group = wire::CreateGroupRequest { name: "copy".into(), ..Default::default() };
+    cluster.admin(0).await.create_group(signed_by("admin", group)).await.unwrap();
+    allow(&cluster, "app", "Topic:t", Some("Update")).await;
+    allow(&cluster, "app", "Group:copy", Some("Update")).await;
+    let clone = || {
+        Frame::request(codes::CLONE_GROUP_OFFSET).with("srcGroup", "g").with("destGroup", "copy")
+    };
+    wait_for(async || invoke(&cluster, "app", clone()).await.remark.contains("Get on Group:g"))
+        .await;
+    allow(&cluster, "app", "Group:g", Some("Get")).await;
+    wait_for(async || invoke(&cluster, "app", clone()).await.code == codes::SUCCESS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn remoting_tools_can_create_disabled_users_and_edit_fetched_records() {
     let cluster = start_with(1, |_| ()).await;
     let as_admin = async |code, body: Value| {

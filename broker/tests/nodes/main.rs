@@ -25,3 +25,4 @@ mod remoting;
 mod replica;
 mod retention;
 mod tiering;
+mod tools;

@@ -719,9 +719,6 @@ async fn admin_tools_get_accurate_responses_about_groups() {
     let fields = [("consumerGroup", "elsewhere".into())];
     let progress = tool.invoke(codes::GET_CONSUME_STATS, &fields, "").await;
     assert!(progress.body.ends_with(br#""offsetTable":{}}"#), "{progress:?}");
-    let disabled = json!({ "groupName": "g", "consumeEnable": false }).to_string();
-    let rejected = tool.invoke(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, &[], disabled).await;
-    assert_eq!(rejected.code, codes::SYSTEM_ERROR, "{rejected:?}");
     let heartbeat = json!({ "clientID": "p", "producerDataSet": [{ "groupName": "senders" }] });
     tool.invoke(codes::HEART_BEAT, &[], heartbeat.to_string()).await;
     for (group, expected) in [("senders", codes::SUCCESS), ("", codes::SYSTEM_ERROR)] {
@@ -746,6 +743,12 @@ async fn admin_tools_list_a_broadcast_group_as_a_consumer_of_its_topic() {
     let describe = wire::DescribeTopicRequest { name: "t".into(), this_node: false };
     let topic = cluster.admin(0).await.describe_topic(describe).await.unwrap().into_inner();
     assert_eq!(topic.groups, ["g"]);
+    for (topic, expected) in [("t", json!("*")), ("other", json!(null))] {
+        let fields = [("group", "g".into()), ("topic", topic.into())];
+        let found = tool.invoke(codes::QUERY_SUBSCRIPTION_BY_CONSUMER, &fields, "").await;
+        let found: serde_json::Value = serde_json::from_slice(&found.body).unwrap();
+        assert_eq!(found["subscriptionData"]["subString"], expected, "{found}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

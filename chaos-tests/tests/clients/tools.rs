@@ -124,6 +124,7 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
 
     mqadmin_shows_settings(ctx, &topic, &group).await?;
     mqadmin_moves_offsets(ctx, &topic, &group).await?;
+    mqadmin_restricts_and_clones(ctx, &topic, &group).await?;
 
     ctx.mqadmin(&["deleteTopic", "-c", "DefaultCluster", "-t", &topic]).await?;
     eventually("the topic to be deleted", EVENT_TIMEOUT, async || {
@@ -179,23 +180,46 @@ async fn mqadmin_moves_offsets(
     let send = [&["sendMessage", "-p", "by hand", "-k", "last-key"], &queue[..]].concat();
     let sent = ctx.mqadmin(&send).await?;
     ensure!(sent.contains("SEND_OK"), "{sent}");
-    // A follower may report the queue's offsets before it has applied the send.
-    let status = eventually("the message to be the last of its queue", EVENT_TIMEOUT, async || {
-        let status = ctx.mqadmin(&["topicStatus", "-t", topic]).await?;
-        let end =
-            status.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
-                ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
-                _ => None,
-            });
-        let last = (end.context("the queue is not listed")? - 1).to_string();
-        let found = ctx.mqadmin(&[&["queryMsgByOffset", "-o", &last], &queue[..]].concat()).await?;
-        ensure!(found.contains("last-key"), "{found}");
-        Ok(status)
-    })
-    .await?;
+    let status = ctx.mqadmin(&["topicStatus", "-t", topic]).await?;
+    let end =
+        status.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
+            _ => None,
+        });
+    let last = (end.context("the queue is not listed")? - 1).to_string();
+    let found = ctx.mqadmin(&[&["queryMsgByOffset", "-o", &last], &queue[..]].concat()).await?;
+    ensure!(found.contains("last-key"), "{found}");
 
     ctx.mqadmin(&["skipAccumulatedMessage", "-g", group, "-t", topic]).await?;
     let progress = ctx.mqadmin(&["consumerProgress", "-g", group]).await?;
     ensure!(sum(&progress, 4) == sum(&status, 3), "{progress}");
+    Ok(())
+}
+
+/// Makes the topic read-only, creates a paused group, and clones the offsets of `group` to it.
+async fn mqadmin_restricts_and_clones(
+    ctx: &TestContext<'_>,
+    topic: &str,
+    group: &str,
+) -> anyhow::Result<()> {
+    let (cluster, clone) = (["-c", "DefaultCluster"], ctx.name("clone"));
+    ctx.mqadmin(&[&["updateTopicPerm", "-t", topic, "-p", "4"], &cluster[..]].concat()).await?;
+    // Name servers learn of the change from the leader's next registration.
+    eventually("the route to be read-only", EVENT_TIMEOUT, async || {
+        let route = ctx.mqadmin(&["topicRoute", "-t", topic]).await?;
+        ensure!(route.matches(r#""perm":4"#).count() >= 3, "{route}");
+        Ok(())
+    })
+    .await?;
+
+    ctx.mqadmin(&[&["updateSubGroup", "-g", &clone, "-s", "false"], &cluster[..]].concat()).await?;
+    let shown = ctx.mqadmin(&["getConsumerConfig", "-g", &clone]).await?;
+    let enabled = shown.lines().find(|line| line.starts_with("consumeEnable"));
+    ensure!(enabled.is_some_and(|line| line.trim().ends_with(" false")), "{shown}");
+
+    ctx.mqadmin(&["cloneGroupOffset", "-s", group, "-d", &clone, "-t", topic]).await?;
+    let original = ctx.mqadmin(&["consumerProgress", "-g", group]).await?;
+    let cloned = ctx.mqadmin(&["consumerProgress", "-g", &clone]).await?;
+    ensure!(sum(&cloned, 4) == sum(&original, 4), "{cloned}");
     Ok(())
 }

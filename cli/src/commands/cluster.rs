@@ -355,7 +355,9 @@ fn is_transient(error: &AdminError) -> bool {
             true
         }
         AdminError::Rejected { code, .. } => *code == tonic::Code::ResourceExhausted,
-        AdminError::InvalidAddress(_) | AdminError::InvalidBrokerGroup(_) => false,
+        AdminError::InvalidAddress(_)
+        | AdminError::InvalidBrokerGroup(_)
+        | AdminError::UnknownBrokerGroups(_) => false,
     }
 }
 

@@ -1,6 +1,8 @@
 //! `raftmq doctor`: checks a cluster from a client's point of view and reports problems with their
 //! remedies.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use serde::Serialize;
 
@@ -46,6 +48,9 @@ struct Report {
     address_count: usize,
     /// The number of nodes whose versions, clocks, settings and disks were checked.
     node_count: usize,
+    /// The restricted topics and paused consumer groups. They are not problems, because an operator
+    /// has set them on purpose.
+    restrictions: BTreeSet<String>,
     unchecked: Vec<SkippedCheck>,
 }
 
@@ -65,6 +70,7 @@ pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
         endpoint_count: topology.endpoints.len(),
         address_count: observations.advertised.len(),
         node_count: topology.members().count(),
+        restrictions: Box::pin(collector.restrictions(topology)).await,
         unchecked: observations.unchecked,
     };
     args.output.print(&report, text)?;
@@ -78,6 +84,9 @@ fn text(report: &Report) -> String {
     }
     if text.is_empty() {
         text.push_str("found nothing wrong\n");
+    }
+    for restriction in &report.restrictions {
+        text.push_str(&format!("note: {restriction}\n"));
     }
     let Report { endpoint_count, address_count, node_count, unchecked, .. } = report;
     text.push_str(&format!(
@@ -98,7 +107,11 @@ mod tests {
     fn healthy_cluster_is_reported_as_such() {
         let (endpoint_count, address_count, node_count) = (1, 4, 1);
         let (findings, unchecked) = (Vec::new(), Vec::new());
-        let report = Report { findings, endpoint_count, address_count, node_count, unchecked };
-        assert!(text(&report).starts_with("found nothing wrong\n"));
+        let restrictions = ["consumer group g is paused".to_owned()].into();
+        let report =
+            Report { findings, endpoint_count, address_count, node_count, restrictions, unchecked };
+        assert!(
+            text(&report).starts_with("found nothing wrong\nnote: consumer group g is paused\n")
+        );
     }
 }

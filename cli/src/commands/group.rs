@@ -27,8 +27,10 @@ Examples:
   raftmq group create billing --fifo --start last
   raftmq group update readers --receive-rate 500   messages per second; 0 means no limit
   raftmq group update readers --max-attempts 5 --backoff 1s,10s,1m
+  raftmq group update readers --paused true        stop delivery until --paused false
   raftmq group describe readers     show its lag per queue and its clients
   raftmq group reset-offset readers --topic orders --to 2026-01-31T10:00:00Z
+  raftmq group reset-offset auditors --topic orders --to group:readers   copy offsets
   raftmq group list --output json";
 
 #[derive(Subcommand)]
@@ -38,7 +40,7 @@ pub enum GroupCommand {
     /// Update a consumer group; omitted settings keep their values
     #[command(group(
         ArgGroup::new("change")
-            .args(["receive_rate", "max_attempts", "backoff", "lite_subscriptions"])
+            .args(["receive_rate", "max_attempts", "backoff", "lite_subscriptions", "paused"])
             .required(true)
             .multiple(true)
     ))]
@@ -60,6 +62,9 @@ pub enum GroupCommand {
         /// Maximum lite topic subscriptions per client and topic, up to 100000
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         lite_subscriptions: Option<u32>,
+        /// Whether the group is paused, so that its consumers receive no messages
+        #[arg(long, value_name = "BOOL")]
+        paused: Option<bool>,
     },
     /// List all consumer groups
     List {
@@ -87,20 +92,29 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     match args.command {
         GroupCommand::Create(create) => create::run(create, &admin, output).await,
-        GroupCommand::Update { name, receive_rate, max_attempts, backoff, lite_subscriptions } => {
+        GroupCommand::Update {
+            name,
+            receive_rate,
+            max_attempts,
+            backoff,
+            lite_subscriptions,
+            paused,
+        } => {
             let request = UpdateGroupRequest {
                 name,
                 receive_rate_max: receive_rate,
                 max_attempts,
                 backoff,
                 lite_subscriptions_max: lite_subscriptions,
+                paused,
             };
             let group = admin.query_any(request, AdminClient::update_group).await?;
             output.print(&GroupView::from(group), |group| {
                 let (name, attempts) = (&group.name, group.max_attempts);
+                let state = if group.paused { "is paused; once resumed, it" } else { "now" };
                 format!(
-                    "consumer group {name} now receives {}, with at most {attempts} attempts per \
-                     message, backoff {}",
+                    "consumer group {name} {state} receives {}, with at most {attempts} attempts \
+                     per message, backoff {}",
                     messages_per_second(group.receive_rate_max),
                     group.backoff()
                 )
@@ -132,6 +146,7 @@ struct GroupView {
     name: String,
     max_attempts: u32,
     fifo: bool,
+    paused: bool,
     /// The start position: `first`, `last` or a timestamp.
     start: String,
     /// The retry backoff, or `None` if the group uses the default delays.
@@ -150,6 +165,7 @@ impl From<ConsumerGroup> for GroupView {
             name: group.name,
             max_attempts: group.max_attempts,
             fifo: group.fifo,
+            paused: group.paused,
             start: position_text(group.start.unwrap_or_default()),
             backoff: group.backoff.map(BackoffView::from),
             receive_rate_max: group.receive_rate_max,
@@ -185,6 +201,7 @@ fn list_text(groups: &[GroupView]) -> String {
         .column(">MAX ATTEMPTS", |group| group.max_attempts)
         .column("ORDER", |group| group.order())
         .column("START", |group| &group.start)
+        .column("PAUSED", |group| if group.paused { "yes" } else { "no" })
         .column("CREATED", |group| &group.created)
         .text_or("no consumer groups yet; create one with `raftmq group create NAME`")
 }

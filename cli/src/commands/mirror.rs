@@ -21,7 +21,7 @@ To switch over, move the clients to the other cluster: see docs/mirror.md.";
 
 /// The features that are not mirrored, printed at startup. Keep the list in sync with
 /// `docs/mirror.md`.
-const NOT_COPIED: &str = "compacted topics, lite topics, dead letters, users, policies, rate limits, retention and backoff";
+const NOT_COPIED: &str = "compacted topics, lite topics, dead letters, users, policies, rate limits, retention, backoff, topic permissions and pauses";
 
 /// Discovery of new topics, queues and groups runs once per this many reports, and at least once
 /// per `DISCOVERY_INTERVAL_MAX`.

@@ -8,7 +8,8 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
-    ListTopicsRequest, QueueRange, Topic, UndeleteTopicRequest, UpdateTopicRequest,
+    ListTopicsRequest, QueueRange, Topic, TopicPermission, UndeleteTopicRequest,
+    UpdateTopicRequest,
 };
 use raftmq_proto::v2::MessageType;
 use serde::Serialize;
@@ -28,6 +29,7 @@ Examples:
   raftmq topic create prices --type compacted  keeps the newest message of each key forever
   raftmq topic update orders --send-rate 500   messages per second; 0 means no limit
   raftmq topic update orders --queues 32 --retention 12h
+  raftmq topic update orders --permission read-only
   raftmq topic describe orders
   raftmq topic undelete orders                 within 24 hours of its deletion
   raftmq topic list --output json";
@@ -39,7 +41,7 @@ pub enum TopicCommand {
     /// Update a topic; omitted settings keep their values
     #[command(group(
         ArgGroup::new("change")
-            .args(["send_rate", "queues", "retention", "lite_topics", "lite_expiration"])
+            .args(["send_rate", "queues", "retention", "lite_topics", "lite_expiration", "permission"])
             .required(true)
             .multiple(true)
     ))]
@@ -119,6 +121,17 @@ pub struct UpdateArgs {
     /// such as 24h; 0s deletes it as soon as it is empty
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     lite_expiration: Option<Duration>,
+    /// What clients may do: read-write, read-only (sends are rejected), write-only (receives are
+    /// rejected) or none
+    #[arg(long, value_parser = parse_permission, value_name = "PERMISSION")]
+    permission: Option<TopicPermission>,
+}
+
+fn parse_permission(text: &str) -> Result<TopicPermission, String> {
+    use TopicPermission::{NoAccess, ReadOnly, ReadWrite, WriteOnly};
+    let mut all = [ReadWrite, ReadOnly, WriteOnly, NoAccess].into_iter();
+    all.find(|permission| permission.name() == text)
+        .ok_or_else(|| "expected read-write, read-only, write-only or none".to_owned())
 }
 
 /// The topic type, which determines the messages that a topic accepts.
@@ -176,6 +189,7 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 compacted: create.kind == TopicType::Compacted,
                 lite_topics_max: create.lite_topics.unwrap_or_default(),
                 lite_expiration_ms: create.lite_expiration.map_or(0, ms),
+                permission: TopicPermission::ReadWrite.into(),
             };
             let created = admin.call(request, AdminClient::create_topic).await?;
             output.print(&TopicView::from(created), created_text)
@@ -188,6 +202,7 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 retention_ms: update.retention.map(ms),
                 lite_topics_max: update.lite_topics,
                 lite_expiration_ms: update.lite_expiration.map(ms),
+                permission: update.permission.map(i32::from),
             };
             let topic = admin.query_any(request, AdminClient::update_topic).await?;
             output.print(&TopicView::from(topic), updated_text)
@@ -242,6 +257,8 @@ struct TopicView {
     /// The accepted message type, `MIXED` if there are several, or `COMPACTED`.
     message_type: String,
     message_types: Vec<&'static str>,
+    /// The value of `--permission`.
+    permission: &'static str,
     /// The send rate limit in messages per second, or 0 for no limit.
     send_rate_max: u32,
     /// The topic's retention time, or `None` if the broker's retention applies.
@@ -295,6 +312,7 @@ impl From<Topic> for TopicView {
                 _ => "MIXED".to_owned(),
             },
             message_types,
+            permission: topic.permission().name(),
             name: topic.name,
             queue_count: topic.queue_count,
             send_rate_max: topic.send_rate_max,
@@ -306,6 +324,15 @@ impl From<Topic> for TopicView {
 }
 
 impl TopicView {
+    /// Returns a sentence fragment with the topic's permission, or an empty string if the topic is
+    /// readable and writable.
+    fn restriction(&self) -> String {
+        if self.permission == TopicPermission::ReadWrite.name() {
+            return String::new();
+        }
+        format!(", permission {}", self.permission)
+    }
+
     /// Returns a sentence fragment with the topic's retention time, or an empty string if the
     /// broker's retention applies.
     fn retention(&self) -> String {
@@ -375,9 +402,10 @@ fn updated_text(topic: &TopicView) -> String {
         None => format!("{queue_count} queues"),
     };
     format!(
-        "topic {name} now has {parts}, accepts {}{}",
+        "topic {name} now has {parts}, accepts {}{}, permission {}",
         messages_per_second(topic.send_rate_max),
-        topic.retention()
+        topic.retention(),
+        topic.permission
     )
 }
 
@@ -386,6 +414,7 @@ fn list_text(topics: &[TopicView]) -> String {
         .column("NAME", |topic| &topic.name)
         .column("TYPE", |topic| &topic.message_type)
         .column(">QUEUES", |topic| topic.queue_count)
+        .column("PERMISSION", |topic| topic.permission)
         .column("CREATED", |topic| &topic.created)
         .text_or("no topics yet; create one with `raftmq topic create NAME`")
 }
@@ -406,9 +435,10 @@ fn describe_text(description: &DescriptionView) -> String {
         .column(">MESSAGES", |queue| queue.message_count);
     let groups = groups_text(description);
     format!(
-        "topic {}\n  type {}, accepts {}{}, created {}\n  consumer groups: {groups}\n\n{table}",
+        "topic {}\n  type {}{}, accepts {}{}, created {}\n  consumer groups: {groups}\n\n{table}",
         topic.name,
         topic.message_type,
+        topic.restriction(),
         messages_per_second(topic.send_rate_max),
         topic.retention(),
         topic.created,
@@ -422,9 +452,10 @@ fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
         ms => format!("{} after the last send", output::duration_ms(ms)),
     };
     format!(
-        "topic {name}\n  type LITE, accepts {}, created {}\n  {} lite topics, at most {}; a lite \
+        "topic {name}\n  type LITE{}, accepts {}, created {}\n  {} lite topics, at most {}; a lite \
          topic without subscribers is deleted {expiration}\n  consumer groups: {}\n  list them: \
          raftmq lite list {}",
+        topic.restriction(),
         messages_per_second(topic.send_rate_max),
         topic.created,
         lite.topic_count,

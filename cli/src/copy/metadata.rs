@@ -42,6 +42,27 @@ const SYSTEM_GROUP_PREFIXES: [&str; 9] = [
     "CID_SYS_",
 ];
 
+/// The consumer group settings that are copied. RaftMQ rejects the others unless they have their
+/// default values.
+const COPIED_GROUP_FIELDS: [&str; 7] = [
+    "groupName",
+    "consumeBroadcastEnable",
+    "consumeEnable",
+    "consumeFromMinEnable",
+    "consumeMessageOrderly",
+    "groupRetryPolicy",
+    "retryMaxTimes",
+];
+
+/// The state in which a consumer group that is paused at the source is created in the target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum PausedGroups {
+    StayPaused,
+    /// A mirror does not copy later changes, so a copied pause would outlast the original and block
+    /// a switchover.
+    AreResumed,
+}
+
 /// The settings of consumer groups, by group name.
 type GroupSettings = serde_json::Map<String, Value>;
 
@@ -208,15 +229,8 @@ pub async fn create_mirror_topic(
         return Err(RemotingError::Permanent(text));
     }
     create_topic(from, to, topic, sources).await?;
-    for _ in 0..50 {
-        // Followers apply the creation slightly later than the leader.
-        let queues = queues(to, topic).await?;
-        if queues.len() >= sources.len() {
-            return Ok(queues);
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
-    Err(not_visible_yet(topic))
+    let queues = queues(to, topic).await?;
+    if queues.len() >= sources.len() { Ok(queues) } else { Err(not_visible_yet(topic)) }
 }
 
 /// The identity of a topic in one RaftMQ broker group.
@@ -326,8 +340,7 @@ async fn existing_queues(
     Ok(Some(queues))
 }
 
-/// Waits until a new topic is visible. Name servers and followers learn about it slightly later
-/// than the leader.
+/// Waits until a new topic is visible. Name servers learn about it slightly later than brokers.
 async fn wait_for_topic(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, RemotingError> {
     for _ in 0..100 {
         if let Some(queues) = existing_queues(cluster, topic).await? {
@@ -355,8 +368,18 @@ pub async fn create_tools_group(cluster: &Cluster) -> Result<(), RemotingError> 
 /// Creates each consumer group on the target brokers that lack it. Every broker is checked, because
 /// an interrupted copy may have created the group on only some of them. If the target rejects a
 /// group, the other groups are still copied.
-pub async fn copy_groups(from: &Cluster, to: &Cluster) -> Result<(), RemotingError> {
-    let groups = application_groups(from).await?;
+pub async fn copy_groups(
+    from: &Cluster,
+    to: &Cluster,
+    paused: PausedGroups,
+) -> Result<(), RemotingError> {
+    let mut groups = application_groups(from).await?;
+    for settings in groups.values_mut().filter_map(Value::as_object_mut) {
+        settings.retain(|field, _| COPIED_GROUP_FIELDS.contains(&field.as_str()));
+        if paused == PausedGroups::AreResumed {
+            settings.remove("consumeEnable");
+        }
+    }
     let mut known = Vec::new();
     for broker in to.brokers().await? {
         known.push((groups_at(to, &broker).await?, broker));
@@ -397,10 +420,6 @@ pub async fn application_groups(cluster: &Cluster) -> Result<GroupSettings, Remo
         groups.extend(groups_at(cluster, &broker).await?);
     }
     groups.retain(|name, _| !is_system_group(name));
-    for settings in groups.values_mut().filter_map(Value::as_object_mut) {
-        // RaftMQ rejects a request that disables a group.
-        settings.remove("consumeEnable");
-    }
     Ok(groups)
 }
 
@@ -452,8 +471,36 @@ mod tests {
             recorder.lock().push((broker.to_owned(), settings));
             request.response(codes::SUCCESS)
         });
-        copy_groups(&from.await, &to.await).await.unwrap();
+        copy_groups(&from.await, &to.await, PausedGroups::StayPaused).await.unwrap();
         assert_eq!(*created.lock(), [("b".to_owned(), changed)]);
+    }
+
+    #[tokio::test]
+    async fn only_supported_group_settings_are_copied() {
+        let list = |request: &Frame, groups: Value| {
+            let groups = json!({ "subscriptionGroupTable": groups });
+            request.response(codes::SUCCESS).with_body(groups.to_string())
+        };
+        for (paused, expected) in [
+            (PausedGroups::StayPaused, json!({ "groupName": "g", "consumeEnable": false })),
+            (PausedGroups::AreResumed, json!({ "groupName": "g" })),
+        ] {
+            let from = cluster(move |request| {
+                let group =
+                    json!({ "groupName": "g", "consumeEnable": false, "retryQueueNums": 2 });
+                list(request, json!({ "g": group }))
+            });
+            let created = Arc::new(Mutex::new(Value::Null));
+            let recorder = created.clone();
+            let to = cluster(move |request| {
+                if request.code == codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP {
+                    *recorder.lock() = serde_json::from_slice(&request.body).unwrap();
+                }
+                list(request, json!({}))
+            });
+            copy_groups(&from.await, &to.await, paused).await.unwrap();
+            assert_eq!(*created.lock(), expected);
+        }
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl Migration {
         let mut new = prepare_all(from, to, names).await;
         // Create groups after topics. In RaftMQ, a group that is older than a topic ignores its
         // configured start position and reads the topic from the beginning.
-        metadata::copy_groups(from, to).await?;
+        metadata::copy_groups(from, to, metadata::PausedGroups::StayPaused).await?;
         // A dead-letter topic can exist only after its group exists.
         new.extend(prepare_all(from, to, dead_letters).await);
         for queue in new.iter().flat_map(|topic| &topic.queues).flatten() {

@@ -87,8 +87,8 @@ impl Mirror {
         let started =
             join_all(names.iter().map(|name| MirroredTopic::start(&self.clusters, name))).await;
         self.topics.extend(names.into_iter().zip(started));
-        metadata::copy_groups(one, other).await?;
-        metadata::copy_groups(other, one).await?;
+        metadata::copy_groups(one, other, metadata::PausedGroups::AreResumed).await?;
+        metadata::copy_groups(other, one, metadata::PausedGroups::AreResumed).await?;
         let groups = metadata::application_groups(one).await?;
         self.groups = groups.into_iter().map(|(name, _)| name).collect();
         Ok(())

@@ -10,8 +10,9 @@ use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, RpcError, probe, remoting};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, ListSettingsRequest,
-    ListTransactionsRequest, ListUsersRequest, RouteMember, Transaction,
+    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, ListGroupsRequest,
+    ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest, ListUsersRequest, RouteMember,
+    TopicPermission, Transaction,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -85,6 +86,31 @@ impl Collector {
             responded_ms,
             unchecked,
         }
+    }
+
+    /// Describes the restricted topics and the paused consumer groups. Listing them needs a quorum
+    /// and a permission, so the result is empty if a broker group in `topology` has no leader, and
+    /// failures are ignored.
+    pub async fn restrictions(&self, topology: &Topology) -> BTreeSet<String> {
+        let (admin, broker_groups) = (&self.admin, &topology.broker_groups);
+        let mut found = BTreeSet::new();
+        if broker_groups.is_empty()
+            || broker_groups.iter().any(|group| status::leader(group).is_none())
+        {
+            return found;
+        }
+        let topics = admin.query_all(ListTopicsRequest::default(), AdminClient::list_topics).await;
+        for topic in topics.into_iter().flatten().flat_map(|(_, part)| part.topics) {
+            if topic.permission() != TopicPermission::ReadWrite {
+                let permission = topic.permission().name();
+                found.insert(format!("topic {} has permission {permission}", topic.name));
+            }
+        }
+        let groups = admin.query_all(ListGroupsRequest::default(), AdminClient::list_groups).await;
+        let groups = groups.into_iter().flatten().flat_map(|(_, part)| part.groups);
+        let paused = groups.filter(|group| group.paused);
+        found.extend(paused.map(|group| format!("consumer group {} is paused", group.name)));
+        found
     }
 
     /// Collects enough of the topology to find broker groups that are down. Returns an empty

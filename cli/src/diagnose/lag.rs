@@ -125,6 +125,18 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
             "raftmq message peek {topic} --queue {queue_id} --offset {commit_offset} --count 1{broker_group_flag}"
         )
     };
+    if group.paused {
+        let resume = format!("raftmq group update {} --paused false", shell_quote(name));
+        return Finding::new(format!("{name} is paused"), resume);
+    }
+    let has_lag = |topic: &&String| {
+        let mut queues = described.progress.iter().filter(|queue| queue.topic == **topic);
+        queues.any(|queue| LagView::from(queue).lag_count > 0)
+    };
+    if let Some(topic) = described.unreadable_topics.iter().find(has_lag) {
+        let allow = format!("raftmq topic update {} --permission read-write", shell_quote(topic));
+        return Finding::new(format!("the permission of {topic} does not allow receives"), allow);
+    }
     if alive_count == 0 && (lag.lag_count > 0 || described.progress.is_empty()) {
         return Finding::new(format!("no consumer of {name} is running: start one"), describe);
     }
@@ -343,6 +355,15 @@ mod tests {
         assert!(found.problem.contains("50 messages arrive per second, and they acknowledge 20"));
         assert_eq!(found.fix, "raftmq group describe readers");
         assert!(found.evidence[0].starts_with("360 messages behind"), "{found:?}");
+    }
+
+    #[test]
+    fn restrictions_are_diagnosed() {
+        let paused = diagnose_after(|described| described.group.as_mut().unwrap().paused = true);
+        assert_eq!(paused.fix, "raftmq group update readers --paused false");
+        let unreadable =
+            diagnose_after(|group| group.unreadable_topics = vec!["orders".to_owned()]);
+        assert_eq!(unreadable.fix, "raftmq topic update orders --permission read-write");
     }
 
     #[test]

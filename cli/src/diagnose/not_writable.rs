@@ -149,6 +149,16 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
             return Finding::new(format!("the leader does not respond: {text}"), status);
         }
     };
+    let topic = described.topic.clone().unwrap_or_default();
+    if !topic.permission().is_writable() {
+        return Finding::new(
+            format!(
+                "the permission of {name} is {}: sends are rejected",
+                topic.permission().name()
+            ),
+            format!("raftmq topic update {quoted_name} --permission read-write"),
+        );
+    }
     if !described.refused.is_empty() {
         return Finding::new(format!("all sends are rejected: {}", described.refused), status);
     }
@@ -168,7 +178,6 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
             doctor_command(endpoint),
         );
     }
-    let topic = described.topic.clone().unwrap_or_default();
     let limit = topic.send_rate_max;
     if is_at_rate_limit(rate, limit) {
         return Finding::new(

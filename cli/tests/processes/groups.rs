@@ -363,3 +363,62 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     client("message receive chats --group readers --lite-topic session", &brokers[1]);
     assert_eq!(remaining()["unconsumed_count"], 0);
 }
+
+#[test]
+fn restrictions_and_copied_offsets_reach_every_broker_group() {
+    let mut broker_groups = BrokerGroups::start();
+    for create in ["topic create t --queues 1", "group create readers", "group create copy"] {
+        broker_groups.a.ok(create);
+    }
+    broker_groups.a.ok("topic update t --permission read-only");
+    broker_groups.a.ok("group update readers --paused true");
+    broker_groups.run_b();
+    let BrokerGroups { a, b, name_servers } = &broker_groups;
+    let settings = |cluster: &Cluster| {
+        let topic = cluster.ok("topic describe t --this-node");
+        let group = cluster.ok("group describe readers --this-node");
+        (topic["permission"].clone(), group["paused"].clone())
+    };
+    assert_eq!(settings(b), ("read-only".into(), true.into()));
+    let endpoint = name_servers.nodes[0].client();
+    let report = a.cli(&format!("doctor --endpoint {endpoint}")).out();
+    for note in ["topic t has permission read-only", "consumer group readers is paused"] {
+        assert!(report.contains(note), "{report}");
+    }
+    let finding = a.ok(&format!("why not-writable t --endpoint {endpoint}"));
+    assert_eq!(finding["next"], "raftmq topic update t --permission read-write");
+    b.ok("topic update t --permission read-write");
+    b.ok("group update readers --paused false");
+    assert_eq!(settings(a), ("read-write".into(), false.into()));
+
+    for broker_group in [a, b] {
+        client("message send t hello", &broker_group.nodes[0].client());
+    }
+    a.ok("group reset-offset readers --topic t --to last --execute");
+    a.ok("group reset-offset copy --topic t --to group:readers --execute");
+    let progress = a.ok("group describe copy")["progress"].clone();
+    assert_eq!(
+        [&progress[0]["commit_offset"], &progress[1]["commit_offset"]],
+        [1, 1],
+        "{progress}"
+    );
+}
+
+#[test]
+fn a_reset_fails_if_it_could_miss_a_broker_group() {
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.a.ok("topic create t");
+    broker_groups.a.ok("group create readers");
+    broker_groups.run_b();
+    let reset = "group reset-offset readers --topic t --to last --execute";
+    broker_groups.b.nodes[0].kill();
+    eventually("the route of the dead group expires", || {
+        let output = broker_groups.a.cli(reset);
+        assert_ne!(output.code(), 0, "{}", output.out());
+        output.err().contains("no name server lists a leader for broker group b").then_some(())
+    });
+    broker_groups.name_servers.nodes[0].kill();
+    let rejected = broker_groups.a.cli(reset);
+    assert!(rejected.err().contains("could miss a broker group"), "{}", rejected.err());
+    broker_groups.a.ok(&format!("{reset} --broker-group a"));
+}

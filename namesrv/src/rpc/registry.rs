@@ -100,6 +100,8 @@ impl NameServer for Registry {
         let response = self.table.read(|table, now| ListClusterResponse {
             groups: table.cluster(query, now),
             cluster_id: table.cluster_id(&query.cluster, now),
+            silent_groups: table.unreachable_groups_of(&query.cluster, now),
+            incomplete: String::new(),
         });
         self.table.responses.respond(&request, response)
     }

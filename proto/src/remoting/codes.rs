@@ -102,16 +102,23 @@ pub const RESET_CONSUMER_CLIENT_OFFSET: i32 = 220;
 pub const INVOKE_BROKER_TO_RESET_OFFSET: i32 = 222;
 /// Lists the groups that consume a topic (`RequestCode.QUERY_TOPIC_CONSUME_BY_WHO`).
 pub const QUERY_TOPIC_CONSUME_BY_WHO: i32 = 300;
+/// Returns the store times of the oldest, newest and last consumed message of each queue
+/// (`RequestCode.QUERY_CONSUME_TIME_SPAN`).
+pub const QUERY_CONSUME_TIME_SPAN: i32 = 303;
 /// Returns the runtime state of a consumer (`RequestCode.GET_CONSUMER_RUNNING_INFO`).
 pub const GET_CONSUMER_RUNNING_INFO: i32 = 307;
 /// Makes a consumer process one specific message (`RequestCode.CONSUME_MESSAGE_DIRECTLY`).
 pub const CONSUME_MESSAGE_DIRECTLY: i32 = 309;
+/// Copies the offsets of one consumer group to another (`RequestCode.CLONE_GROUP_OFFSET`).
+pub const CLONE_GROUP_OFFSET: i32 = 314;
 /// Returns throughput over the last minute, hour and day (`RequestCode.VIEW_BROKER_STATS_DATA`).
 pub const VIEW_BROKER_STATS_DATA: i32 = 315;
 /// Lists all producers by producer group (`RequestCode.GET_ALL_PRODUCER_INFO`).
 pub const GET_ALL_PRODUCER_INFO: i32 = 328;
 /// Lists the topics that a group consumes (`RequestCode.QUERY_TOPICS_BY_CONSUMER`).
 pub const QUERY_TOPICS_BY_CONSUMER: i32 = 343;
+/// Returns a group's subscription to one topic (`RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER`).
+pub const QUERY_SUBSCRIPTION_BY_CONSUMER: i32 = 345;
 /// Returns the configuration of one topic (`RequestCode.GET_TOPIC_CONFIG`).
 pub const GET_TOPIC_CONFIG: i32 = 351;
 /// Returns the configuration of one consumer group (`RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG`).
@@ -236,11 +243,26 @@ pub fn unsupported_request_message(code: i32) -> String {
         PUT_KV_CONFIG | DELETE_KV_CONFIG => "its name servers have no key-value store",
         // WIPE_WRITE_PERM_OF_BROKER, ADD_WRITE_PERM_OF_BROKER
         205 | 327 => "drain a node before stopping it with: raftmq cluster drain-node",
-        // INVOKE_BROKER_TO_GET_CONSUMER_STATUS, QUERY_CONSUME_TIME_SPAN,
-        // QUERY_SUBSCRIPTION_BY_CONSUMER, POP_ROLLBACK
-        223 | 303 | 345 | 200_056 => "show a consumer group's progress with: raftmq group describe",
-        // CLONE_GROUP_OFFSET
-        314 => "set the offsets of the target group with: raftmq group reset-offset",
+        // INVOKE_BROKER_TO_GET_CONSUMER_STATUS, POP_ROLLBACK
+        223 | 200_056 => "show a consumer group's progress with: raftmq group describe",
+        // GET_BROKER_LITE_INFO, GET_PARENT_TOPIC_INFO
+        200_074 | 200_075 => {
+            "show the topics of type LITE with: raftmq topic list, raftmq topic describe"
+        }
+        // GET_LITE_TOPIC_INFO, GET_LITE_CLIENT_INFO
+        200_076 | 200_077 => "list lite topics and their subscribers with: raftmq lite list",
+        // GET_LITE_GROUP_INFO
+        200_078 => {
+            "show a group's lag in lite topics with: raftmq group describe, raftmq lite list"
+        }
+        // TRIGGER_LITE_DISPATCH
+        200_079 => {
+            "brokers dispatch lite topics automatically; diagnose a backlog with: raftmq why lag"
+        }
+        // SWITCH_TIMER_ENGINE
+        5001 => {
+            "brokers have only one timer engine; show a delayed message with: raftmq message find"
+        }
         // CHECK_ROCKSDB_CQ_WRITE_PROGRESS, EXPORT_ROCKSDB_CONFIG_TO_JSON
         354 | 355 => "check the health of all nodes with: raftmq doctor",
         // UPDATE_AND_CREATE_STATIC_TOPIC
@@ -269,10 +291,10 @@ mod tests {
 
     #[test]
     fn unsupported_requests_suggest_the_equivalent_command() {
-        // The `mqadmin` commands getConsumerStatus, wipeWritePerm, cloneGroupOffset,
-        // rocksDBConfigToJson and updateStaticTopic, followed by an HA request and a controller
-        // request.
-        for code in [223, 205, 314, 355, 513, 907, 1002] {
+        // The `mqadmin` commands getConsumerStatus, wipeWritePerm, rocksDBConfigToJson,
+        // updateStaticTopic and switchTimerEngine, followed by an HA request, a controller request
+        // and the requests about lite topics.
+        for code in [223, 205, 355, 513, 5001, 907, 1002].into_iter().chain(200_074..=200_079) {
             assert!(
                 unsupported_request_message(code).contains("raftmq "),
                 "{}",

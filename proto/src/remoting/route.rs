@@ -11,12 +11,8 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use crate::raftmq::{GroupRoute, RouteMember};
+use crate::raftmq::{GroupRoute, RouteMember, TopicPermission};
 use crate::route::{BROKER_NAME_COUNT, queue_count_for_broker};
-
-/// The read permission of a queue (`PermName.PERM_READ` in RocketMQ).
-const READ: u32 = 4;
-const READ_AND_WRITE: u32 = 6;
 
 /// Returns the broker name `<group>.<index>`. It cannot collide with the names in gRPC routes,
 /// `<group>-<node id>`, because broker group names contain no dot.
@@ -64,20 +60,26 @@ pub fn address_at(member: &RouteMember, broker_index: u32) -> String {
 
 /// Encodes the body of a `GET_ROUTEINFO_BY_TOPIC` response (`TopicRouteData` in RocketMQ).
 ///
-/// `groups` pairs each broker group with the topic's queue count in that group. If `standard_json`
-/// is false, integer keys are unquoted, as older clients expect.
-pub fn topic_route_data(groups: &[(&GroupRoute, u32)], standard_json: bool) -> Vec<u8> {
-    let brokers = groups.iter().flat_map(|(route, _)| brokers(route, standard_json));
+/// `groups` lists each broker group with the topic's queue count and permission in that group. If
+/// `standard_json` is false, integer keys are unquoted, as older clients expect.
+pub fn topic_route_data(
+    groups: &[(&GroupRoute, u32, TopicPermission)],
+    standard_json: bool,
+) -> Vec<u8> {
+    let brokers = groups.iter().flat_map(|(route, ..)| brokers(route, standard_json));
     let brokers = brokers.map(|(_, text)| text).collect::<Vec<_>>().join(",");
-    let has_writable_group = groups.iter().any(|(route, _)| !route.is_draining);
-    let queues = groups.iter().flat_map(|(route, queue_count)| {
-        let permission =
-            if route.is_draining && has_writable_group { READ } else { READ_AND_WRITE };
+    let has_writable_group = groups.iter().any(|(route, ..)| !route.is_draining);
+    let queues = groups.iter().flat_map(|(route, queue_count, permission)| {
+        let permission = if route.is_draining && has_writable_group {
+            permission.without_writes()
+        } else {
+            *permission
+        };
         (0..BROKER_NAME_COUNT).map(move |broker_index| {
             let readable = queue_count_for_broker(*queue_count, broker_index);
             json!({
                 "brokerName": broker_name(&route.group, broker_index),
-                "perm": permission,
+                "perm": permission.perm(),
                 "readQueueNums": readable,
                 "topicSysFlag": 0,
                 // A broker name without queues still accepts sends, so that a producer can fail
@@ -182,20 +184,23 @@ mod tests {
     #[test]
     fn draining_group_is_read_only_unless_it_is_the_only_group() {
         let (drained, other) = (GroupRoute { is_draining: true, ..route(1, &[]) }, route(1, &[]));
-        let permissions = |groups: &[(&GroupRoute, u32)]| {
+        let permissions = |groups: &[&GroupRoute], permission| {
+            let groups: Vec<_> = groups.iter().map(|route| (*route, 3, permission)).collect();
             let parsed: serde_json::Value =
-                serde_json::from_slice(&topic_route_data(groups, true)).unwrap();
+                serde_json::from_slice(&topic_route_data(&groups, true)).unwrap();
             let queues = parsed["queueDatas"].as_array().unwrap().iter();
             queues.filter_map(|queue| queue["perm"].as_u64()).collect::<Vec<_>>()
         };
-        assert_eq!(permissions(&[(&drained, 3)]), [6, 6, 6]);
-        assert_eq!(permissions(&[(&drained, 3), (&other, 3)]), [4, 4, 4, 6, 6, 6]);
+        assert_eq!(permissions(&[&drained], TopicPermission::ReadWrite), [6, 6, 6]);
+        let both = [&drained, &other];
+        assert_eq!(permissions(&both, TopicPermission::ReadWrite), [4, 4, 4, 6, 6, 6]);
+        assert_eq!(permissions(&both, TopicPermission::WriteOnly), [0, 0, 0, 2, 2, 2]);
     }
 
     #[test]
     fn route_json_matches_the_client_format() {
         let (route, text) = (route(1, &[]), |json| String::from_utf8(json).unwrap());
-        let topic = text(topic_route_data(&[(&route, 1)], false));
+        let topic = text(topic_route_data(&[(&route, 1, TopicPermission::ReadWrite)], false));
         let broker = r#"{"brokerAddrs":{0:"10.0.0.3:1"},"brokerName":"g.0","cluster":"c","enableActingMaster":false}"#;
         assert!(topic.starts_with(&format!(r#"{{"brokerDatas":[{broker},"#)), "{topic}");
         let queues = r#"{"brokerName":"g.1","perm":6,"readQueueNums":0,"topicSysFlag":0,"writeQueueNums":1}"#;

@@ -541,6 +541,16 @@ impl Member {
         })
     }
 
+    /// Waits until this node has applied the entry at `index`.
+    ///
+    /// # Errors
+    /// Fails if Raft stops first.
+    pub async fn wait_for_index(&self, index: u64) -> Result<(), String> {
+        let wait = self.raft.wait(None);
+        let applied = wait.applied_index_at_least(Some(index), "the read index is applied").await;
+        applied.map(drop).map_err(|error| error.to_string())
+    }
+
     /// Transfers leadership if this node is the leader and there is another voter. Logs a failure.
     pub async fn try_transfer_leader(&self) {
         if self.members().iter().filter(|member| member.voter).count() > 1

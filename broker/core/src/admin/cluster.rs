@@ -78,9 +78,18 @@ pub async fn broker_groups(
         definitions: route.definitions,
         is_draining: route.is_draining,
     };
-    let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
-    let groups = std::iter::once(local).chain(others).collect();
-    Ok(wire::ListClusterResponse { groups, cluster_id: route.cluster_id })
+    let incomplete =
+        |reason| wire::ListClusterResponse { incomplete: reason, ..Default::default() };
+    let mut listed = match node.first_usable_listing(Default::default()).await {
+        Ok(Some(listed)) => listed,
+        Ok(None) if node.config.name_servers.is_empty() => wire::ListClusterResponse::default(),
+        Ok(None) => incomplete("no name server lists the broker groups of the cluster".to_owned()),
+        Err(reason) => incomplete(reason),
+    };
+    listed.groups.retain(|group| group.name != local.name);
+    listed.silent_groups.retain(|name| *name != local.name);
+    listed.groups.insert(0, local);
+    Ok(wire::ListClusterResponse { cluster_id: route.cluster_id, ..listed })
 }
 
 /// Sets the replication lag of each follower from the leader's matched indexes.

@@ -17,7 +17,8 @@ use raftmq_state::{CommandReply, LITE_SUBSCRIPTIONS_DEFAULT, Queue, QueueCursor}
 
 /// The default maximum number of delivery attempts.
 pub(crate) const ATTEMPTS_DEFAULT: u32 = 17;
-const ATTEMPTS_MAX: u32 = 1000;
+/// The highest allowed maximum number of delivery attempts.
+pub const ATTEMPTS_MAX: u32 = 1000;
 /// The maximum number of delays in a custom backoff list.
 const DELAYS_MAX: usize = 64;
 /// The maximum delay between two attempts, which equals the maximum invisible duration.
@@ -40,6 +41,7 @@ pub async fn create(
         receive_rate_max: request.receive_rate_max,
         lite_subscriptions_max: lite_subscriptions(request.lite_subscriptions_max)?,
         lite_exclusive: request.lite_exclusive,
+        paused: request.paused,
     });
     match propose_metadata_change(node, &command).await? {
         CommandReply::Group(group) => Ok(to_wire(&group)),
@@ -68,6 +70,7 @@ pub async fn update(
             .lite_subscriptions_max
             .map(lite_subscriptions)
             .transpose()?,
+        paused: request.paused,
     };
     match propose_metadata_change(node, &Command::UpdateGroup(update)).await? {
         CommandReply::Group(group) => Ok(to_wire(&group)),
@@ -162,6 +165,10 @@ pub async fn describe(
             expressions: subscriptions.map(|filter| filter.expression.clone()).collect(),
         })
     });
+    let unreadable_topics = node.state.flat_map_in_steps(&consumed, |state, ids| {
+        let topic = &state.topics.get(&ids.topic)?.record;
+        (!topic.permission().is_readable()).then(|| topic.name.clone())
+    });
     let now_ms = log_time_ms(node);
     let term = node.leading_term().unwrap_or_default();
     let expired = node.state.flat_map_in_steps(&consumed, |state, ids| {
@@ -191,7 +198,15 @@ pub async fn describe(
     });
     let unreadable = || node.raft.tier_read_failure().filter(|_| has_remote_backlog);
     let refused = node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
-    Ok(wire::DescribeGroupResponse { group, progress, clients, refused, filters, expired })
+    Ok(wire::DescribeGroupResponse {
+        group,
+        progress,
+        clients,
+        refused,
+        filters,
+        expired,
+        unreadable_topics,
+    })
 }
 
 /// Returns a consumer group's progress in each queue of a topic, paired with the topic ID. Lite
@@ -289,6 +304,7 @@ fn to_wire(group: &wire::GroupRecord) -> wire::ConsumerGroup {
         receive_rate_max: group.receive_rate_max,
         lite_subscriptions_max: group.lite_subscriptions_max,
         lite_exclusive: group.lite_exclusive,
+        paused: group.paused,
     }
 }
 

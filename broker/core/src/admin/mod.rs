@@ -28,6 +28,8 @@ use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use tonic::Status;
 
+pub use self::groups::ATTEMPTS_MAX;
+pub use self::topics::topic_to_wire;
 use crate::log::{Record, clock};
 use crate::node::Node;
 use crate::request::RequestError;
@@ -87,6 +89,7 @@ fn apply_error_status(error: ApplyError) -> Status {
         | ApplyError::NotLite(_)
         | ApplyError::LiteTopicGone
         | ApplyError::TopicMoved
+        | ApplyError::TopicNotWritable
         | ApplyError::TooManyFilters(_) => Status::failed_precondition(text),
     }
 }

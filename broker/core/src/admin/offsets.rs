@@ -11,7 +11,7 @@ use crate::clients::notification::{Notification, Recipient};
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
-use raftmq_state::{Queue, QueueCursor};
+use raftmq_state::{ConsumerState, Queue, QueueCursor, State, Topic};
 
 /// A consumer group's position in one queue before the reset.
 struct Cursor {
@@ -19,15 +19,19 @@ struct Cursor {
     queue: Queue,
     from_offset: QueueOffset,
     inflight_count: u64,
+    /// The committed offset of the source group if offsets are copied, and otherwise the first
+    /// offset of the queue.
+    source_offset: QueueOffset,
 }
 
 pub async fn reset(
     node: &Node,
     request: wire::ResetOffsetRequest,
 ) -> Result<wire::ResetOffsetResponse, Status> {
-    let Some(to) = request.to else {
+    let Some(to) = request.to.clone() else {
         return Err(Status::invalid_argument(
-            "no reset target; specify an offset, a time, or the beginning or end of the queue",
+            "no reset target; specify an offset, a time, the beginning or end of the queue, or \
+             another consumer group",
         ));
     };
     let (ids, cursors) = current_cursors(node, &request)?;
@@ -92,6 +96,10 @@ fn current_cursors(
     let topic = topic.ok_or_else(|| topic_not_found(&request.topic))?;
     let ids = GroupTopic::new(group.id(), topic.id());
     let consumer_state = state.consumer_states.get(&ids);
+    let source = match &request.to {
+        Some(To::SourceGroup(name)) => Some(source_state(&state, name, topic)?),
+        _ => None,
+    };
     let cursor = |(queue_id, queue): (QueueId, Queue)| {
         let existing = consumer_state.and_then(|existing| existing.cursor(queue_id));
         Cursor {
@@ -100,10 +108,26 @@ fn current_cursors(
             // A group that never received from the topic has no cursor there yet.
             from_offset: existing.map_or(queue.min, |existing| existing.next_offset),
             inflight_count: existing.map_or(0, QueueCursor::unconsumed_count),
+            source_offset: source
+                .and_then(|source| source.cursor(queue_id))
+                .map_or(queue.min, QueueCursor::commit_offset),
         }
     };
     let queues = lite::select_queues(topic, &request.lite_topic, request.queue_id.map(QueueId))?;
     Ok((ids, queues.into_iter().map(cursor).collect()))
+}
+
+/// Returns the progress in `topic` of the consumer group whose offsets are copied.
+fn source_state<'a>(
+    state: &'a State,
+    name: &str,
+    topic: &Topic,
+) -> Result<&'a ConsumerState, Status> {
+    let group = state.group(name).ok_or_else(|| group_not_found(name))?;
+    state.consumer_states.get(&GroupTopic::new(group.id(), topic.id())).ok_or_else(|| {
+        let topic = &topic.record.name;
+        Status::not_found(format!("consumer group {name} has no offsets to copy in topic {topic}"))
+    })
 }
 
 fn resolve_target(
@@ -112,9 +136,10 @@ fn resolve_target(
     cursor: &Cursor,
     to: &To,
 ) -> Result<wire::ResetQueue, Status> {
-    let Cursor { queue_id, queue, from_offset, inflight_count } = *cursor;
+    let Cursor { queue_id, queue, from_offset, inflight_count, source_offset } = *cursor;
     let to_offset = match to {
         To::Offset(offset) => validate_offset(QueueOffset(*offset), queue_id, queue)?,
+        To::SourceGroup(_) => source_offset.clamp(queue.min, queue.max),
         To::Position(start) => match Kind::try_from(start.kind) {
             Ok(Kind::First) => queue.min,
             Ok(Kind::Last) => queue.max,

@@ -1,7 +1,7 @@
 //! Creates, updates, deletes, restores and describes topics.
 
-use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
 use raftmq_proto::{names, raftmq as wire, route};
 use tonic::{Code, Status};
@@ -31,6 +31,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     }
     check_retention(node, &message_types, request.compacted, request.retention_ms)?;
     check_lite(&message_types, request.lite_topics_max > 0 || request.lite_expiration_ms > 0)?;
+    check_permission(&request.name, request.permission)?;
     check_name_available(node, &request.name).await?;
     let is_ordered = route::is_ordered(&message_types, request.compacted);
     let queue_count =
@@ -42,6 +43,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
         retention_ms: request.retention_ms,
         send_rate_max: request.send_rate_max,
         compacted: request.compacted,
+        permission: request.permission,
         lite_topics_max: validate_limit(
             "lite_topics_max",
             request.lite_topics_max,
@@ -114,6 +116,7 @@ async fn update_local(
         retention_ms: request.retention_ms,
         lite_topics_max: request.lite_topics_max,
         lite_expiration_ms: request.lite_expiration_ms,
+        permission: request.permission,
     };
     check_not_moved(node, &update.name)?;
     let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
@@ -121,6 +124,7 @@ async fn update_local(
     check_retention(node, &topic.message_types, topic.compacted, retention_ms)?;
     let has_lite_limits = update.lite_topics_max.is_some() || update.lite_expiration_ms.is_some();
     check_lite(&topic.message_types, has_lite_limits)?;
+    check_permission(&topic.name, update.permission.unwrap_or_default())?;
     validate_limit("lite_topics_max", update.lite_topics_max.unwrap_or(0), 0, LITE_TOPICS_MAX)?;
     let queue_count = update.queue_count;
     if let Some(count) = queue_count {
@@ -185,6 +189,22 @@ fn check_retention(
         return Err(Status::invalid_argument(text));
     }
     Ok(())
+}
+
+/// Validates a permission. A topic that the broker manages cannot be restricted, because consumers
+/// would lose the retries and dead letters that they send to it.
+fn check_permission(topic: &str, permission: i32) -> Result<(), Status> {
+    match TopicPermission::try_from(permission) {
+        Err(_) => Err(Status::invalid_argument(format!("invalid topic permission {permission}"))),
+        Ok(TopicPermission::ReadWrite) => Ok(()),
+        Ok(_) if names::is_broker_managed_topic(topic) => {
+            Err(Status::failed_precondition(format!(
+                "topic {topic} is managed by the broker and is always readable and writable; to \
+                 stop consumption, pause the consumer group"
+            )))
+        }
+        Ok(_) => Ok(()),
+    }
 }
 
 /// Rejects lite topic limits on a topic that is not of type LITE.
@@ -366,7 +386,8 @@ fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic 
     to_wire(topic, node.state.read().topics.get(&topic.id()).map_or(0, |topic| topic.lite.len()))
 }
 
-fn topic_to_wire(topic: &Topic) -> wire::Topic {
+/// Converts a topic to its form in the admin API.
+pub fn topic_to_wire(topic: &Topic) -> wire::Topic {
     to_wire(&topic.record, topic.lite.len())
 }
 
@@ -384,6 +405,7 @@ fn to_wire(topic: &wire::TopicRecord, lite_topic_count: usize) -> wire::Topic {
         retention_ms: topic.retention_ms,
         send_rate_max: topic.send_rate_max,
         compacted: topic.compacted,
+        permission: topic.permission,
     }
 }
 

@@ -46,10 +46,18 @@ impl ClientRegistry {
         self.member_ids(group).into_iter().filter_map(copy).collect()
     }
 
-    /// Returns the consumer groups whose registered remoting members subscribe to `topic`. Omits
-    /// groups in which no member uses client-side rebalancing.
-    pub(crate) fn groups_of_topic(&self, topic: &str) -> Vec<String> {
-        let mut groups: Vec<_> = self.index.lock().rebalancing_by_group.0.keys().cloned().collect();
+    /// Returns the consumer groups whose registered remoting members subscribe to `topic`.
+    pub(crate) fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
+        let mut groups: BTreeSet<_> = {
+            let index = self.index.lock();
+            index
+                .rebalancing_by_group
+                .0
+                .keys()
+                .chain(index.pop_by_group.0.keys())
+                .cloned()
+                .collect()
+        };
         // Lock once per group to limit contention. RocketMQ requires all members of a group to have
         // the same subscriptions, so checking one is enough.
         groups.retain(|group| {
@@ -257,6 +265,20 @@ mod tests {
             [1, 0]
         );
         assert!(own.has_changed().unwrap() && !other.has_changed().unwrap());
+    }
+
+    #[test]
+    fn groups_of_a_topic_include_those_that_only_pop() {
+        let clients = ClientRegistry::new(Arc::default());
+        for (group, receives) in [("pops", true), ("pulls", false)] {
+            let mut profile = test_profile(ClientKind::Classic, &[group]);
+            let member = profile.groups.get_mut(group).unwrap();
+            member.receives = receives;
+            member.filters.insert("t".to_owned(), TopicFilter::default());
+            clients.register(group, profile, Some(2)).unwrap();
+        }
+        assert_eq!(Vec::from_iter(clients.groups_of_topic("t")), ["pops", "pulls"]);
+        assert!(clients.groups_of_topic("other").is_empty());
     }
 
     #[test]

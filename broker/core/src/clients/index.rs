@@ -117,7 +117,7 @@ pub(super) struct ClientIndex {
     /// The remoting members of each consumer group that use client-side rebalancing.
     pub(super) rebalancing_by_group: IdIndex,
     /// The remoting members of each consumer group that use pop.
-    pop_by_group: IdIndex,
+    pub(super) pop_by_group: IdIndex,
     /// The gRPC members of each consumer group.
     pub(super) grpc_by_group: IdIndex,
     /// The IDs of the clients that each other node has reported.

@@ -44,7 +44,7 @@ pub use self::send_back::{DELAY_LEVEL_SECS, SendBack, delay_for_level};
 use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::request::{RequestContext, RequestError};
+use crate::request::{RequestContext, RequestError, Restriction};
 use raftmq_state::{ApplyError, ConsumerState, IndexEntry, State};
 
 /// The time that a long-polling request reserves before its deadline for the response to reach the
@@ -83,6 +83,11 @@ impl QueuedMessage {
 /// Returns a consumer group's progress in a topic, if it has consumed from the topic.
 fn find_consumer<'a>(state: &'a State, group: &str, topic: &str) -> Option<&'a ConsumerState> {
     state.consumer_states.get(&GroupTopic::new(state.group(group)?.id(), state.topic(topic)?.id()))
+}
+
+/// Checks that the consumer group is not paused and that the topic is readable.
+fn check_unrestricted(state: &State, ids: GroupTopic) -> Result<(), RequestError> {
+    Restriction::of_delivery(state, ids).map_or(Ok(()), |restriction| Err(restriction.into()))
 }
 
 /// Converts the rejection of a command into an error that names the missing topic or group.

@@ -328,6 +328,9 @@ pub enum Position {
     End,
     /// The first message stored at or after this Unix time in milliseconds.
     Time(u64),
+    /// The last message stored at or before this Unix time in milliseconds. If there is none, the
+    /// offset is 0, as for `BoundaryType.UPPER` in RocketMQ.
+    LastUntil(u64),
 }
 
 /// A request for the offset that corresponds to a position in a queue.
@@ -353,14 +356,18 @@ impl BrokerRequest for QueryOffset {
         confirm_leadership(node).await?;
         let ResolvedQueue { topic_id, queue_id, queue } =
             find_queue(node, &self.topic, self.queue_id)?;
+        let first_since = |time_ms| {
+            node.raft.query_state(move |store: &StateStore| {
+                state::offset_at(store, topic_id, queue_id, queue, time_ms)
+            })
+        };
         Ok(match self.position {
             Position::Begin => queue.min,
             Position::End => queue.max,
-            Position::Time(time_ms) => {
-                let look_up = move |store: &StateStore| {
-                    state::offset_at(store, topic_id, queue_id, queue, time_ms)
-                };
-                node.raft.query_state(look_up).await
+            Position::Time(time_ms) => first_since(time_ms).await,
+            Position::LastUntil(time_ms) => {
+                let later = first_since(time_ms.saturating_add(1)).await;
+                if later > queue.min { later.saturating_sub(1) } else { QueueOffset(0) }
             }
         })
     }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::offsets::ResolvedQueue;
 use super::receive::THROTTLE_PAUSE_MIN;
 use super::{
-    QueuedMessage, find_consumer, long_poll_timeout, map_read_error, offsets,
+    QueuedMessage, check_unrestricted, find_consumer, long_poll_timeout, map_read_error, offsets,
     record_delivery_metrics,
 };
 use crate::admission::memory::ResponsePermit;
@@ -92,7 +92,8 @@ impl Pulled {
 
 /// A follower's report to the leader of the messages that it read for a pull. The response is
 /// whether the follower may deliver them. It may not if, unknown to the follower, the topic was
-/// recreated or the group was given a rate limit, which only the leader enforces.
+/// recreated, delivery was restricted, or the group was given a rate limit, which only the leader
+/// enforces.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReportPull {
     pull: Pull,
@@ -126,7 +127,7 @@ impl BrokerRequest for ReportPull {
     }
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<bool, HandleError> {
-        let resolved = self.pull.resolve_if_unthrottled(node);
+        let resolved = self.pull.resolve_if_unlimited(node);
         let resolved = resolved.filter(|(_, queue)| queue.topic_id == self.topic_id);
         let Some((group_id, found)) = resolved else { return Ok(false) };
         if let Some(offset) = self.pull.offset_to_commit(node, caller) {
@@ -184,15 +185,18 @@ impl BrokerRequest for Pull {
             if let Some(offset) = commit.take() {
                 offsets::buffer_commit(node, group_id, &found, offset).await?;
             }
-            let rate_max =
-                node.state.read().groups.get(&group_id).map_or(0, |group| group.receive_rate_max);
+            let ids = GroupTopic::new(group_id, found.topic_id);
+            let rate_max = {
+                let state = node.state.read();
+                check_unrestricted(&state, ids)?;
+                state.groups.get(&group_id).map_or(0, |group| group.receive_rate_max)
+            };
             let allowed = if caller.response_permit.has_capacity() {
                 node.rate_limiter.try_acquire_receive(group_id, rate_max, self.count)
             } else {
                 Err(THROTTLE_PAUSE_MIN)
             };
             let count = *allowed.as_ref().unwrap_or(&0);
-            let ids = GroupTopic::new(group_id, found.topic_id);
             let dispatcher =
                 self.filter.needs_properties().then(|| node.dispatchers.get_or_create(term, ids));
             let permit = &caller.response_permit;
@@ -280,7 +284,7 @@ impl Pull {
         if node.last_slow_read.lock().is_some_and(|at| at.elapsed() < FOLLOWER_READ_BACKOFF) {
             return None;
         }
-        let (_, found) = self.resolve_if_unthrottled(node)?;
+        let (_, found) = self.resolve_if_unlimited(node)?;
         if self.offset >= found.queue.max.get() as i64 - self.count as i64
             || !caller.response_permit.has_capacity()
         {
@@ -305,11 +309,14 @@ impl Pull {
             .then_some((pulled, report))
     }
 
-    /// Returns the consumer group id and the queue if both exist and the group has no rate limit.
-    fn resolve_if_unthrottled(&self, node: &Node) -> Option<(GroupId, ResolvedQueue)> {
+    /// Returns the consumer group id and the queue if both exist, the group has no rate limit, and
+    /// delivery is not restricted.
+    fn resolve_if_unlimited(&self, node: &Node) -> Option<(GroupId, ResolvedQueue)> {
         let group_id =
             node.state.read().group(&self.group).filter(|group| group.receive_rate_max == 0)?.id();
-        Some((group_id, offsets::find_queue(node, &self.topic, self.queue_id).ok()?))
+        let found = offsets::find_queue(node, &self.topic, self.queue_id).ok()?;
+        check_unrestricted(&node.state.read(), GroupTopic::new(group_id, found.topic_id)).ok()?;
+        Some((group_id, found))
     }
 
     /// Returns the offset that this pull commits, if any. A piggybacked offset is committed unless

@@ -204,31 +204,54 @@ impl Node {
         Ok(if own.is_some_and(is_own) { others } else { Vec::new() })
     }
 
+    /// Returns the name of the other broker group that has the FIFO or compacted topic, if a name
+    /// server lists one.
+    pub async fn ordered_topic_owner(&self, topic: &str) -> Option<String> {
+        let request =
+            wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
+        let owners = self.other_broker_groups(request).await.ok()?;
+        owners.into_iter().next().map(|owner| owner.name)
+    }
+
     /// Returns the registered group with this group's name, if any, and all other groups.
     async fn broker_groups(
         &self,
         request: wire::ListClusterRequest,
     ) -> Result<(Option<wire::BrokerGroup>, Vec<wire::BrokerGroup>), String> {
+        let listed = self.first_usable_listing(request).await?.unwrap_or_default();
+        let (mut own, others): (Vec<_>, Vec<_>) =
+            listed.groups.into_iter().partition(|group| group.name == self.config.broker_group);
+        Ok((own.pop(), others))
+    }
+
+    /// Queries one name server after another, and returns the first response that is unlikely to
+    /// lack a broker group, or `None` if there is no such response.
+    ///
+    /// # Errors
+    /// See [`Self::other_broker_groups`].
+    pub(crate) async fn first_usable_listing(
+        &self,
+        request: wire::ListClusterRequest,
+    ) -> Result<Option<wire::ListClusterResponse>, String> {
         for address in &self.config.name_servers {
             let Some(listed) = self.list_cluster(address, request.clone()).await else { continue };
-            let broker_groups = listed.groups.into_iter();
-            let (mut own, others): (Vec<_>, Vec<_>) =
-                broker_groups.partition(|group| group.name == self.config.broker_group);
+            let is_own = |group: &wire::BrokerGroup| group.name == self.config.broker_group;
+            let has_others = !listed.groups.iter().all(is_own);
             // Try the next name server if this one lists no other group and may lack some. It has
             // probably just started if it does not list this group either. A query for the owner of
             // a topic (`ordered_topic`) omits all other groups, so it gives no such hint. An empty
             // response to a query for groups with different metadata (`unlike`) is normal.
-            let is_complete = !own.is_empty() && request.ordered_topic.is_empty();
-            if others.is_empty() && !is_complete && request.unlike.is_none() {
+            let is_complete = listed.groups.iter().any(is_own) && request.ordered_topic.is_empty();
+            if !has_others && !is_complete && request.unlike.is_none() {
                 continue;
             }
-            if !others.is_empty() && !self.trusts_broker_groups() {
+            if has_others && !self.trusts_broker_groups() {
                 let text = "with require_auth, communication between broker groups requires tls_ca";
                 return Err(text.to_owned());
             }
-            return Ok((own.pop(), others));
+            return Ok(Some(listed));
         }
-        Ok((None, Vec::new()))
+        Ok(None)
     }
 
     /// Waits, for at most `TOPIC_LISTING_TIMEOUT`, until a name server lists this group as the
@@ -337,7 +360,10 @@ mod tests {
             _: Request<wire::ListClusterRequest>,
         ) -> Result<Response<wire::ListClusterResponse>, Status> {
             let broker_groups = self.0.lock().pop_front().unwrap_or_default();
-            Ok(Response::new(wire::ListClusterResponse { groups: broker_groups, cluster_id: 0 }))
+            Ok(Response::new(wire::ListClusterResponse {
+                groups: broker_groups,
+                ..Default::default()
+            }))
         }
     }
 

@@ -257,7 +257,7 @@ impl Node {
     /// Returns the consumer groups of a topic. Broadcasting consumers store no offsets on the
     /// broker, so their groups are found through the subscriptions registered on this node.
     pub fn consumer_groups(&self, topic: &str) -> BTreeSet<String> {
-        let mut groups = BTreeSet::from_iter(self.clients.groups_of_topic(topic));
+        let mut groups = self.clients.groups_of_topic(topic);
         let state = self.state.read();
         // The members of a deleted group may still be connected.
         groups.retain(|group| state.group(group).is_some());
@@ -402,6 +402,7 @@ pub fn route_topic(record: &wire::TopicRecord) -> RouteTopic {
         queue_count: record.queue_count,
         message_types: record.message_types.clone(),
         compacted: record.compacted,
+        permission: record.permission,
     }
 }
 

@@ -27,7 +27,7 @@ use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{
     BrokerRequest, HandleError, InvalidLabel, InvalidMessage, Limit, RequestContext, RequestError,
-    Resources, handle, has_control_chars, validate_label,
+    Resources, Restriction, handle, has_control_chars, validate_label,
 };
 use raftmq_state as state;
 use raftmq_state::command::{Command, NewMessage, Visibility};
@@ -264,6 +264,10 @@ async fn store(
         CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved) => {
             Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
         }
+        // The retry is rejected by `check_topic`, whose error names the topic and the remedy.
+        CommandReply::Rejected(ApplyError::TopicNotWritable) => {
+            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
+        }
         CommandReply::Rejected(rejection) => Err(rejection.into()),
         other => panic!("unexpected reply to a send: {other:?}"),
     }
@@ -353,6 +357,9 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
     let name = send.topic.as_str();
     let state = node.state.read();
     let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
+    if !topic.record.permission().is_writable() {
+        return Err(Restriction::TopicNotWritable(name.to_owned()).into());
+    }
     let mut types = send.messages.iter().map(|message| message.message_type());
     let checked = send.queue_id.is_none() || topic.is_lite() || topic.record.compacted;
     if let Some(message_type) = types.find(|message_type| checked && !topic.accepts(*message_type))

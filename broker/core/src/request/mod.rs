@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::admission::memory::ResponsePermit;
 pub(crate) use crate::error::{HandleError, InvalidLabel, validate_label};
-pub use crate::error::{InvalidMessage, Limit, RequestError, has_control_chars};
+pub use crate::error::{InvalidMessage, Limit, RequestError, Restriction, has_control_chars};
 use crate::node::Node;
 
 /// A client request that only the leader can execute.

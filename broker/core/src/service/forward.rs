@@ -21,6 +21,7 @@ use super::create::AutoCreate;
 use super::members::{
     ClientListComplete, GetGroupFilter, ListGroupClients, ListMembers, RegisterClient,
 };
+use super::read_index::GetReadIndex;
 use super::throughput::{GetConsumed, GetSendLatency, GetThroughput};
 use super::{REQUESTS_MAX, handle_as_leader};
 use crate::admission::memory::{RequestPermit, ResponsePermit, response_budget_exceeded};
@@ -361,7 +362,7 @@ forwarded_requests! {
     Receive, Ack, ChangeInvisible, ForwardToDeadLetter, SubscribeLite, ClientTermination,
     Pull, ReportPull, GetOffset, CommitOffset, QueryOffset, SendBack, LockQueues,
     RegisterClient, ClientListComplete, ListMembers, GetGroupFilter, ListGroupClients,
-    GetConsumed, GetThroughput, GetSendLatency,
+    GetConsumed, GetThroughput, GetSendLatency, GetReadIndex,
 }
 
 /// Handles an encoded request of type `C`. The future is boxed to reduce compile time.

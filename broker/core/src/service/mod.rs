@@ -9,7 +9,8 @@
 //! once `LEADER_FAILURES_MAX` leaders have failed while handling the request, because the request
 //! itself may be crashing them.
 //!
-//! Admin requests have their own entry point, [`admin_api`].
+//! Admin requests have their own entry point, [`admin_api`]. A protocol that instead serves an admin
+//! read from this node's state calls [`Service::catch_up`] first.
 
 pub(crate) mod access;
 pub mod admin_api;
@@ -19,6 +20,7 @@ pub mod members;
 mod peer_port;
 mod permissions;
 mod pull;
+mod read_index;
 pub mod throughput;
 
 use std::error::Error as _;
@@ -36,6 +38,7 @@ pub use self::forward::fuzz;
 use self::members::PendingRegistrations;
 pub use self::peer_port::peer_routes;
 use self::pull::ReadLeases;
+use self::read_index::ReadRounds;
 use crate::admission::memory::response_budget_exceeded;
 use crate::log::proposer;
 use crate::node::Node;
@@ -73,6 +76,7 @@ pub struct Service {
     pending_registrations: Arc<PendingRegistrations>,
     /// The consumers whose pulls this follower may briefly serve without asking the leader.
     read_leases: Arc<ReadLeases>,
+    read_rounds: Arc<ReadRounds>,
 }
 
 impl Service {
@@ -85,6 +89,7 @@ impl Service {
             long_poll_permits: Arc::new(Semaphore::new(LONG_POLLS_MAX)),
             pending_registrations: Arc::default(),
             read_leases: Arc::default(),
+            read_rounds: Arc::default(),
         }
     }
 

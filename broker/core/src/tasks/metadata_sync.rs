@@ -485,6 +485,7 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
                 // An empty backoff selects the default.
                 backoff: Some(group.backoff.unwrap_or_default()),
                 lite_subscriptions_max: Some(group.lite_subscriptions_max),
+                paused: Some(group.paused),
             })
         } else {
             Command::CreateGroup(wire::CreateGroup {
@@ -496,6 +497,7 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
                 receive_rate_max: group.receive_rate_max,
                 lite_subscriptions_max: group.lite_subscriptions_max,
                 lite_exclusive: group.lite_exclusive,
+                paused: group.paused,
             })
         });
     }
@@ -509,6 +511,7 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
             retention_ms: Some(topic.retention_ms),
             lite_topics_max: Some(topic.lite_topics_max),
             lite_expiration_ms: Some(topic.lite_expiration_ms),
+            permission: Some(topic.permission),
         })
     } else {
         create_topic(topic)
@@ -526,6 +529,7 @@ fn create_topic(topic: &wire::TopicRecord) -> Command {
         lite_topics_max: topic.lite_topics_max,
         lite_expiration_ms: topic.lite_expiration_ms,
         compacted: topic.compacted,
+        permission: topic.permission,
     })
 }
 

@@ -3,52 +3,102 @@
 //! A broker group appears to the admin tools as several brokers, each with its own broker name and
 //! a share of every topic's queues.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
 use raftmq_proto::signature::without_credentials;
+use raftmq_proto::{names, raftmq as wire};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::{Code, Request};
 
 use super::topics::data_version;
 use super::{
-    APPLY_TIMEOUT, MINUTE, RemotingError, TargetBroker, admin_service, ignore_not_found,
-    message_queue_json, object_keyed_map, store_time_before,
+    MINUTE, RemotingError, TargetBroker, admin_service, catch_up, ignore_not_found,
+    message_queue_json, object_keyed_map, remote_owner, request_for, store_time_before,
 };
 use crate::codes;
 use crate::codes::bad_request;
 use crate::consume::read_by_physical_offset;
 use crate::request::ClientRequest;
 use crate::session::Session;
-use raftmq_core::admin::run_blocking;
+use raftmq_core::admin::{ATTEMPTS_MAX, run_blocking};
 use raftmq_core::clients::notification::ClientQuery;
 use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile};
 use raftmq_core::log::clock;
 use raftmq_core::metrics::throughput::ConsumedVolume;
 use raftmq_core::node::Node;
-use raftmq_core::request::RequestError;
+use raftmq_core::request::{RequestError, Resources};
 use raftmq_core::service::admin_api::audit_change;
 use raftmq_core::service::members::ListGroupClients;
 use raftmq_core::service::throughput::GetConsumed;
+use raftmq_state as state;
 use raftmq_state::{Queue, QueueCursor};
 
-/// The supported fields of RocketMQ's `SubscriptionGroupConfig`.
+/// RocketMQ's `SubscriptionGroupConfig`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SubscriptionGroupConfig {
     group_name: String,
     #[serde(default = "retries_default")]
-    retry_max_times: u32,
+    retry_max_times: i64,
     #[serde(default)]
     consume_message_orderly: bool,
     consume_enable: Option<bool>,
     group_retry_policy: Option<RetryPolicy>,
+    #[serde(flatten)]
+    other_fields: serde_json::Map<String, Value>,
+}
+
+impl SubscriptionGroupConfig {
+    /// Returns the maximum number of delivery attempts, which includes the first delivery.
+    fn max_attempts(&self) -> Result<u32, RemotingError> {
+        let retries = u32::try_from(self.retry_max_times).ok();
+        retries.filter(|retries| *retries < ATTEMPTS_MAX).map(|retries| retries + 1).ok_or_else(
+            || {
+                let (retries, max) = (self.retry_max_times, ATTEMPTS_MAX - 1);
+                bad_request(format!("retryMaxTimes {retries} is out of range: expected 0 to {max}"))
+            },
+        )
+    }
+
+    /// Rejects the settings that would have no effect, unless they have their default values.
+    ///
+    /// `consumeBroadcastEnable` and `consumeFromMinEnable` are ignored instead. Both are always
+    /// enabled, but `mqadmin updateSubGroup` disables them by default.
+    fn check_supported(&self) -> Result<(), RemotingError> {
+        let single_broker = "each broker name has only broker ID 0";
+        // Each row has a field, its accepted values, and the reason why others are rejected.
+        let fixed = [
+            ("retryQueueNums", vec![json!(1)], "a retry topic has one queue"),
+            ("brokerId", vec![json!(0)], single_broker),
+            ("whichBrokerWhenConsumeSlowly", vec![json!(1), json!(0)], single_broker),
+            (
+                "notifyConsumerIdsChangedEnable",
+                vec![json!(true)],
+                "members are always notified when their group changes",
+            ),
+            ("groupSysFlag", vec![json!(0)], "groups have no system flags"),
+            ("consumeTimeoutMinute", vec![json!(15)], "each consumer sets its own timeout"),
+            ("subscriptionDataSet", vec![json!([])], "members report their own subscriptions"),
+            ("attributes", vec![json!({})], "set lite topic options with raftmq group create"),
+        ];
+        for (name, accepted, reason) in fixed {
+            let value = self.other_fields.get(name).filter(|value| !value.is_null());
+            if let Some(value) = value.filter(|value| !accepted.contains(value)) {
+                return Err(bad_request(format!(
+                    "{name} {:.100} is not supported; use {}: {reason}",
+                    value.to_string(),
+                    accepted[0]
+                )));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The backoff between delivery attempts (`GroupRetryPolicy` in RocketMQ 5).
@@ -75,13 +125,17 @@ struct ExponentialRetryPolicy {
     multiplier: f32,
 }
 
+/// The parameters that RocketMQ uses for an exponential policy without any.
+const EXPONENTIAL_DEFAULT: ExponentialRetryPolicy =
+    ExponentialRetryPolicy { initial: 5_000, max: 2 * 3_600_000, multiplier: 2.0 };
+
 impl RetryPolicy {
-    /// Converts the policy. Returns `None` if it has no parameters, as when the tools update an
-    /// unrelated setting.
+    /// Converts the policy. Returns `None` for a customized policy without delays, which the tools
+    /// send when they update an unrelated setting.
     fn backoff(self) -> Option<wire::Backoff> {
         if self.kind == "EXPONENTIAL" {
             let ExponentialRetryPolicy { initial, max, multiplier } =
-                self.exponential_retry_policy?;
+                self.exponential_retry_policy.unwrap_or(EXPONENTIAL_DEFAULT);
             let delays_ms = Vec::new();
             return Some(wire::Backoff { delays_ms, initial_ms: initial, max_ms: max, multiplier });
         }
@@ -94,7 +148,7 @@ impl RetryPolicy {
 /// 16 MiB.
 const ALL_STATS_BYTES_MAX: usize = 8 << 20;
 
-fn retries_default() -> u32 {
+fn retries_default() -> i64 {
     16
 }
 
@@ -102,39 +156,50 @@ fn retries_default() -> u32 {
 /// must be idempotent.
 pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let config: SubscriptionGroupConfig = crate::parse_json(&request.body)?;
-    if config.consume_enable == Some(false) {
-        return Err(bad_request("consumer groups cannot be disabled; stop the consumers instead"));
-    }
-    let max_attempts = config.retry_max_times.saturating_add(1);
+    config.check_supported()?;
+    let max_attempts = config.max_attempts()?;
+    let paused = config.consume_enable.map(|is_enabled| !is_enabled);
     let backoff = config.group_retry_policy.and_then(RetryPolicy::backoff);
     let create = wire::CreateGroupRequest {
         name: config.group_name.clone(),
         max_attempts,
         fifo: config.consume_message_orderly,
         backoff: backoff.clone(),
+        paused: paused.unwrap_or(false),
         ..Default::default()
     };
-    let status = match admin_service(request).create_group(Request::new(create)).await {
-        Ok(_) => return Ok(String::new()),
-        Err(status) if status.code() == Code::AlreadyExists => status,
-        Err(status) => return Err(status.into()),
+    request.node().authorize(&request.caller.access, Resources::group(&config.group_name))?;
+    let find = || request.node().state.read().group(&config.group_name).cloned();
+    // Do not try to create an existing group, because the audit log would record a failure.
+    let existing = match find() {
+        Some(existing) => existing,
+        None => match admin_service(request).create_group(Request::new(create)).await {
+            Ok(_) => return Ok(String::new()),
+            Err(status) if status.code() == Code::AlreadyExists => {
+                catch_up(request).await?;
+                find().ok_or(status)?
+            }
+            Err(status) => return Err(status.into()),
+        },
     };
-    let existing =
-        request.node().wait_for_applied(|state| state.group(&config.group_name).cloned());
-    let existing = tokio::time::timeout(APPLY_TIMEOUT, existing).await.map_err(|_| status)?;
     if existing.fifo != config.consume_message_orderly {
-        let name = config.group_name;
+        let (name, fifo) = (config.group_name, existing.fifo);
         return Err(bad_request(format!(
-            "consumer group {name} already exists; consumeMessageOrderly cannot be changed"
+            "consumer group {name} already exists, and consumeMessageOrderly cannot be changed; \
+             set it to {fifo} (-o {fifo})"
         )));
     }
     // Skip a no-op update, because a user who may create groups is not necessarily allowed
     // to update them.
-    if existing.max_attempts != max_attempts || backoff.is_some() && existing.backoff != backoff {
+    if existing.max_attempts != max_attempts
+        || backoff.is_some() && existing.backoff != backoff
+        || paused.is_some_and(|paused| paused != existing.paused)
+    {
         let update = wire::UpdateGroupRequest {
             name: config.group_name,
             max_attempts: Some(max_attempts),
             backoff,
+            paused,
             ..Default::default()
         };
         admin_service(request).update_group(Request::new(update)).await?;
@@ -179,7 +244,7 @@ fn group_config_json(group: &wire::GroupRecord) -> Value {
         "attributes": {},
         "brokerId": 0,
         "consumeBroadcastEnable": true,
-        "consumeEnable": true,
+        "consumeEnable": !group.paused,
         "consumeFromMinEnable": true,
         "consumeMessageOrderly": group.fifo,
         "consumeTimeoutMinute": 15,
@@ -219,17 +284,63 @@ struct QueueProgress {
     offset: QueueOffset,
 }
 
-/// Handles `GET_CONSUME_STATS` and returns a group's `ConsumeStats` for one topic or for all its
-/// topics.
+/// Handles `GET_CONSUME_STATS` and returns a group's `ConsumeStats` for the named topics, or for
+/// all its topics if the request names none.
 pub(super) async fn progress(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let (group, topic) = (request.field("consumerGroup"), request.field("topic"));
-    let throughput = consumed(request, group, topic).await?;
-    let (target, group, topic) = (target.clone(), group.to_owned(), topic.to_owned());
+    let group = request.field("consumerGroup");
+    let mut topics: BTreeSet<&str> = match request.field("topicList") {
+        "" => [request.field("topic")].into(),
+        list => list.split(';').collect(),
+    };
+    topics.remove("");
+    for topic in &topics {
+        request.node().authorize(&request.caller.access, Resources::topic(topic))?;
+    }
+    // The rate of several named topics is approximated by the group's total rate.
+    let only_topic = topics.first().copied().filter(|_| topics.len() == 1);
+    let throughput = consumed(request, group, only_topic.unwrap_or("")).await?;
+    let (target, group) = (target.clone(), group.to_owned());
+    let topics: Vec<String> = topics.into_iter().map(str::to_owned).collect();
     let read = run_blocking(request.node(), move |node| {
-        Ok(consume_stats_json(node, &throughput, &queue_progress(node, &target, &group, &topic)))
+        Ok(consume_stats_json(node, &throughput, &queue_progress(node, &target, &group, &topics)))
+    });
+    Ok(read.await?)
+}
+
+/// Handles `QUERY_CONSUME_TIME_SPAN` and returns a `QueryConsumeTimeSpanBody`. The store time of a
+/// message that does not exist is -1.
+pub(super) async fn time_spans(
+    request: &ClientRequest<'_>,
+    target: &TargetBroker,
+) -> Result<String, RemotingError> {
+    let (group, topic) = (request.field("group").to_owned(), request.field("topic").to_owned());
+    request.node().topic_id(&topic)?;
+    let target = target.clone();
+    let read = run_blocking(request.node(), move |node| {
+        let span = |row: QueueProgress| {
+            let QueueProgress { topic_id, topic, queue_id, queue, offset } = row;
+            // Returns the store time of the first message at or after `from`.
+            let stored_ms = |from: QueueOffset| {
+                let (store, from) = (node.raft.store(), from.max(queue.min));
+                let first = state::first_index_entry(store, topic_id, queue_id, from, queue.max);
+                first.map(|(_, entry)| entry.stored_ms)
+            };
+            let time = |from| stored_ms(from).map_or(-1, |time_ms| time_ms as i64);
+            let delay_ms = stored_ms(offset).map(|time_ms| clock::now_ms().saturating_sub(time_ms));
+            json!({
+                "consumeTimeStamp": time(offset.saturating_sub(1)),
+                "delayTime": delay_ms.unwrap_or(0),
+                "maxTimeStamp": time(queue.max.saturating_sub(1)),
+                "messageQueue": message_queue_json(node, &topic, queue_id),
+                "minTimeStamp": time(queue.min),
+            })
+        };
+        let rows = queue_progress(node, &target, &group, &[topic]);
+        let spans: Vec<_> = rows.into_iter().map(span).collect();
+        Ok(json!({ "consumeTimeSpanSet": spans }).to_string())
     });
     Ok(read.await?)
 }
@@ -278,7 +389,7 @@ pub(super) async fn all_progress(
             if bytes > ALL_STATS_BYTES_MAX {
                 return Ok(None);
             }
-            let rows = queue_progress(node, &target, &group, "");
+            let rows = queue_progress(node, &target, &group, &[]);
             if rows.is_empty() {
                 continue;
             }
@@ -298,33 +409,37 @@ pub(super) async fn all_progress(
     read.await?.ok_or_else(|| bad_request(text))
 }
 
-/// Returns a group's progress in the broker name's queues, for the topic `topic_filter` or, if that
-/// is empty, for all topics.
+/// Returns a group's progress in the broker name's queues of `topics` or, if that is empty, of all
+/// topics that the group has consumed. In a queue without an offset, the group is at the first
+/// message.
 ///
-/// An unknown group yields an empty list, because the tools query the brokers of all clusters and
-/// abort at the first error.
+/// Unknown topics are skipped, and an unknown group has no offsets. Neither is an error, because
+/// the tools query the brokers of all clusters and abort at the first error. Connectors also ask
+/// for the offsets of a group before its first start.
 fn queue_progress(
     node: &Node,
     target: &TargetBroker,
     group: &str,
-    topic_filter: &str,
+    topics: &[String],
 ) -> Vec<QueueProgress> {
-    let consumed = match topic_filter {
-        "" => node.consumed_topics(group).unwrap_or_default(),
-        topic => {
-            let ids = node.group_id(group).ok().zip(node.topic_id(topic).ok());
-            ids.map(|(group, topic)| GroupTopic { group, topic }).into_iter().collect()
-        }
+    let group_id = node.group_id(group).ok();
+    let topic_ids: Vec<TopicId> = match topics {
+        [] => node.consumed_topics(group).unwrap_or_default().iter().map(|ids| ids.topic).collect(),
+        topics => topics.iter().filter_map(|topic| node.topic_id(topic).ok()).collect(),
     };
-    node.state.flat_map_in_steps(&consumed, |state, ids| {
-        let found = state.consumer_states.get(ids).zip(state.topics.get(&ids.topic));
-        let Some((consumption, topic)) = found else { return Vec::new() };
-        let row = |(queue_id, queue): (QueueId, Queue)| QueueProgress {
-            topic_id: ids.topic,
-            topic: topic.record.name.clone(),
-            queue_id,
-            queue,
-            offset: consumption.cursor(queue_id).map_or(queue.min, QueueCursor::commit_offset),
+    node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
+        let Some(topic) = state.topics.get(topic_id) else { return Vec::new() };
+        let consumer =
+            group_id.and_then(|id| state.consumer_states.get(&GroupTopic::new(id, *topic_id)));
+        let row = |(queue_id, queue): (QueueId, Queue)| {
+            let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
+            QueueProgress {
+                topic_id: *topic_id,
+                topic: topic.record.name.clone(),
+                queue_id,
+                queue,
+                offset: cursor.map_or(queue.min, QueueCursor::commit_offset),
+            }
         };
         target.queues(topic).map(row).collect()
     })
@@ -333,13 +448,37 @@ fn queue_progress(
 /// Handles `QUERY_TOPICS_BY_CONSUMER` and returns the topics that a group consumes as a
 /// `TopicList`.
 pub(super) fn topics(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let node = request.node();
-    let topics = node
-        .state
-        .flat_map_in_steps(&node.consumed_topics(request.field("group"))?, |state, ids| {
-            state.topics.get(&ids.topic).map(|topic| topic.record.name.clone())
-        });
+    let topics = consumed_topic_names(request.node(), request.field("group"))?;
     Ok(json!({ "topicList": topics }).to_string())
+}
+
+fn consumed_topic_names(node: &Node, group: &str) -> Result<Vec<String>, RequestError> {
+    Ok(node.state.flat_map_in_steps(&node.consumed_topics(group)?, |state, ids| {
+        state.topics.get(&ids.topic).map(|topic| topic.record.name.clone())
+    }))
+}
+
+/// Handles `CLONE_GROUP_OFFSET` (`CloneGroupOffsetRequestHeader`), which copies the offsets of
+/// `srcGroup` to `destGroup`, in one topic or in all topics except the retry topic of `srcGroup`.
+/// A request to any broker name copies the offsets in the queues of all names.
+pub(super) async fn clone_offsets(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let (node, source, group) =
+        (request.node(), request.field("srcGroup"), request.field("destGroup"));
+    node.authorize(&request.caller.access, Resources::group(group))?;
+    let mut topics = consumed_topic_names(node, source)?;
+    match request.field("topic") {
+        "" => topics.retain(|topic| !topic.starts_with(names::RETRY_PREFIX)),
+        topic => topics = vec![topic.to_owned()],
+    }
+    request.session.service.ensure_exists(request.caller, Resources::group(group)).await?;
+    for topic in topics {
+        let owner = remote_owner(node, &topic).await;
+        let to = Some(To::SourceGroup(source.to_owned()));
+        let reset =
+            wire::ResetOffsetRequest { group: group.to_owned(), topic, to, ..Default::default() };
+        admin_service(request).reset_offset(request_for(owner.as_deref(), reset)).await?;
+    }
+    Ok(String::new())
 }
 
 /// Handles `INVOKE_BROKER_TO_RESET_OFFSET` (`ResetOffsetRequestHeader`), which moves a group's
@@ -354,9 +493,10 @@ pub(super) async fn reset(
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
     let topic = request.field("topic").to_owned();
-    // `queueId` and `offset` reset a single queue. Otherwise both are -1 or absent.
-    let single_offset =
-        request.unsigned_field("queueId").and_then(|_| request.unsigned_field("offset"));
+    // `queueId` selects a single queue, and `offset` a position in it. Both are -1 or absent if
+    // they are not used.
+    let queue_id = request.unsigned_field("queueId").map(|_| request.queue()).transpose()?;
+    let single_offset = queue_id.and_then(|_| request.unsigned_field("offset"));
     let to = match (single_offset, request.int_field("timestamp").map(u64::try_from)) {
         (Some(offset), _) => To::Offset(offset),
         (None, None) => return Err(bad_request("the timestamp is missing")),
@@ -367,7 +507,6 @@ pub(super) async fn reset(
             Ok(timestamp_ms) => wire::Start { kind: Kind::Timestamp.into(), timestamp_ms },
         }),
     };
-    let queue_id = single_offset.map(|_| request.queue()).transpose()?;
     let mut reset = wire::ResetOffsetRequest {
         group: request.field("group").to_owned(),
         topic: topic.clone(),
@@ -388,7 +527,7 @@ pub(super) async fn reset(
         let is_at_target = |queue: &wire::ResetQueue| {
             queue.from_offset == queue.to_offset && queue.inflight_count == 0
         };
-        reset.dry_run = target.index > 0 && queues.iter().all(is_at_target);
+        reset.dry_run = queue_id.is_none() && target.index > 0 && queues.iter().all(is_at_target);
     }
     let queues =
         admin_service(request).reset_offset(Request::new(reset)).await?.into_inner().queues;
@@ -477,14 +616,22 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
     result
 }
 
-/// Handles `SET_MESSAGE_REQUEST_MODE` (`SetMessageRequestModeRequestBody`). Each client chooses pop
-/// or pull mode itself, so `POP` is a no-op and any other mode is rejected.
+/// Handles `SET_MESSAGE_REQUEST_MODE` (`SetMessageRequestModeRequestBody`). The mode applies to the
+/// consumers that ask a broker for their assignment. They always get pop mode with all queues, so
+/// `POP` is already in effect, and any other mode is rejected.
 pub(super) fn set_mode(request: &Frame) -> Result<String, RemotingError> {
     #[derive(Deserialize)]
     struct Mode {
         mode: String,
+        #[serde(default)]
+        topic: String,
     }
-    match crate::parse_json::<Mode>(&request.body)?.mode.as_str() {
+    let Mode { mode, topic } = crate::parse_json(&request.body)?;
+    if topic.starts_with(names::RETRY_PREFIX) {
+        let text = format!("the request mode of retry topic {topic} cannot be set");
+        return Err(RemotingError::new(codes::NO_PERMISSION, text));
+    }
+    match mode.as_str() {
         "POP" => Ok(String::new()),
         _ => Err(bad_request(
             "the request mode is chosen by the client: consumers with setClientRebalance(false) \
@@ -519,6 +666,20 @@ pub(super) async fn consumers(request: &ClientRequest<'_>) -> Result<String, Rem
         "messageModel": if member.broadcasts { "BROADCASTING" } else { "CLUSTERING" },
         "subscriptionTable": subscriptions,
     });
+    Ok(body.to_string())
+}
+
+/// Handles `QUERY_SUBSCRIPTION_BY_CONSUMER` and returns a `QuerySubscriptionResponseBody`, which has
+/// no `subscriptionData` if no member subscribes to the topic.
+pub(super) async fn subscription(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let (group, topic) = (request.field("group"), request.field("topic"));
+    let clients =
+        request.call(&ListGroupClients { group: group.to_owned(), producers: false }).await?;
+    let members = clients.iter().filter_map(|(_, profile)| profile.groups.get(group));
+    let mut body = json!({ "group": group, "topic": topic });
+    if let Some((_, found)) = members.flat_map(subscriptions).find(|(name, _)| name == topic) {
+        body["subscriptionData"] = found;
+    }
     Ok(body.to_string())
 }
 
@@ -590,6 +751,7 @@ fn connection((id, profile): &(String, Profile)) -> Value {
 #[cfg(feature = "fuzzing")]
 pub(super) fn fuzz(body: &[u8]) {
     if let Ok(config) = crate::parse_json::<SubscriptionGroupConfig>(body) {
+        let _ = (config.check_supported(), config.max_attempts());
         let _ = config.group_retry_policy.and_then(RetryPolicy::backoff);
     }
 }

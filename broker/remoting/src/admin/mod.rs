@@ -6,9 +6,11 @@
 //! reports only its own queues and its share of any total. They also send each change to every
 //! broker name, so changes must be idempotent.
 //!
-//! Reads are served from the state that this node has applied. Changes are forwarded to the leader.
+//! Before it handles a request, a node catches up with the leader, so that it reads every earlier
+//! write from its own state. Changes are forwarded to the leader. A change either takes effect or is
+//! rejected. The exceptions are values that the tools send by default; `docs/clients.md` lists them.
 
-pub(super) mod find;
+mod find;
 mod groups;
 mod status;
 mod topics;
@@ -19,14 +21,15 @@ use std::time::Duration;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
-use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
+use raftmq_proto::route::{BROKER_GROUP_HEADER, BROKER_NAME_COUNT, RemotingQueue};
 use serde_json::{Value, json};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 pub(super) use self::groups::reset_notification;
-use crate::codes;
 use crate::codes::RemotingError;
+use crate::permissions::request_name;
 use crate::request::ClientRequest;
+use crate::{codes, consume};
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
 use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
@@ -35,20 +38,24 @@ use raftmq_state::{Queue, Topic};
 
 /// The window over which the tools expect rates.
 const MINUTE: Duration = Duration::from_secs(60);
-/// The maximum wait for this node to apply a change that the leader has already applied.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
 pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let target = || TargetBroker::from_request(request);
+    if reads_state(request.code) {
+        catch_up(request).await?;
+    }
     let body = match request.code {
+        codes::VIEW_MESSAGE_BY_ID => return consume::view_message(request).await,
+        codes::QUERY_MESSAGE => return find::query_messages(request).await,
+        codes::GET_EARLIEST_MSG_STORETIME => return find::earliest_store_time(request).await,
         codes::UPDATE_AND_CREATE_TOPIC => topics::create(request).await?,
         codes::DELETE_TOPIC_IN_BROKER => topics::delete(request).await?,
         codes::GET_ALL_TOPIC_CONFIG => topics::configs(request, &target()?).await?,
         codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::system_topics(request),
         codes::GET_TOPIC_CONFIG => topics::config(request, &target()?)?,
         codes::GET_TOPIC_STATS_INFO => topics::stats(request, &target()?).await?,
-        codes::QUERY_TOPIC_CONSUME_BY_WHO => topics::groups(request)?,
+        codes::QUERY_TOPIC_CONSUME_BY_WHO => topics::groups(request).await?,
         codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => groups::create(request).await?,
         codes::DELETE_SUBSCRIPTION_GROUP => groups::delete(request).await?,
         codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG => groups::configs(request).await?,
@@ -56,6 +63,9 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
         codes::GET_CONSUME_STATS => groups::progress(request, &target()?).await?,
         codes::QUERY_TOPICS_BY_CONSUMER => groups::topics(request)?,
         codes::INVOKE_BROKER_TO_RESET_OFFSET => groups::reset(request, &target()?).await?,
+        codes::CLONE_GROUP_OFFSET => groups::clone_offsets(request).await?,
+        codes::QUERY_CONSUME_TIME_SPAN => groups::time_spans(request, &target()?).await?,
+        codes::QUERY_SUBSCRIPTION_BY_CONSUMER => groups::subscription(request).await?,
         codes::GET_CONSUMER_CONNECTION_LIST => groups::consumers(request).await?,
         codes::GET_PRODUCER_CONNECTION_LIST => groups::producers(request).await?,
         codes::GET_BROKER_RUNTIME_INFO => status::runtime(request, &target()?).await?,
@@ -83,6 +93,35 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
         }
     };
     Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+/// Returns whether a request may depend on the replicated state. The other requests are served
+/// even without a quorum: they describe this node or one client, or are not supported.
+fn reads_state(code: i32) -> bool {
+    request_name(code).lookup_permission().is_some()
+        && !matches!(code, codes::GET_BROKER_CONFIG | codes::GET_CONSUMER_RUNNING_INFO)
+}
+
+/// Waits until this node has applied every write that has been acknowledged so far.
+async fn catch_up(request: &ClientRequest<'_>) -> Result<(), RemotingError> {
+    Ok(request.session.service.catch_up(request.caller.deadline).await?)
+}
+
+/// Returns the name of the other broker group that stores `topic`, or `None` if this group has the
+/// topic or no group does. A FIFO or compacted topic exists in only one broker group, but the tools
+/// send changes to any of them.
+async fn remote_owner(node: &Node, topic: &str) -> Option<String> {
+    let is_local = node.state.read().topic(topic).is_some_and(Topic::is_local);
+    if is_local { None } else { node.ordered_topic_owner(topic).await }
+}
+
+/// Wraps an admin message in a request for the broker group `owner`, or for this group if `None`.
+fn request_for<T>(owner: Option<&str>, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Some(owner) = owner.and_then(|owner| owner.parse().ok()) {
+        request.metadata_mut().insert(BROKER_GROUP_HEADER, owner);
+    }
+    request
 }
 
 impl From<Status> for RemotingError {

@@ -7,6 +7,8 @@
 //! each broker name and accepts normal, FIFO, delayed and transactional messages.
 
 use raftmq_proto::ids::{QueueId, TopicId};
+use raftmq_proto::raftmq::TopicPermission;
+use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::{names, raftmq as wire};
@@ -15,35 +17,35 @@ use tonic::{Code, Request};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    APPLY_TIMEOUT, MINUTE, RemotingError, TargetBroker, admin_service, count_recent,
-    ignore_not_found, message_queue_json, object_keyed_map, store_time_before,
+    MINUTE, RemotingError, TargetBroker, admin_service, catch_up, count_recent, ignore_not_found,
+    message_queue_json, object_keyed_map, remote_owner, request_for, store_time_before,
 };
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
-use raftmq_core::admin::run_blocking;
+use raftmq_core::admin::{run_blocking, topic_to_wire};
 use raftmq_core::request::{RequestError, Resources};
+use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
 use raftmq_state::Queue;
 
 const QUEUES_DEFAULT: i64 = 8;
-const READ_AND_WRITE: i64 = 6;
-/// The permission bit that lets automatically created topics inherit from a topic
-/// (`PermName.PERM_INHERIT`). The Dashboard sets it, and RaftMQ ignores it.
-const PERM_INHERIT: i64 = 1;
 const TYPE_ATTRIBUTE: &str = "+message.type=";
+/// The attributes other than the message type that a request may contain: the cleanup policies, and
+/// RocketMQ's defaults for the remaining attributes (`TopicAttributes`).
+const SUPPORTED_ATTRIBUTES: [&str; 4] =
+    ["+cleanup.policy=COMPACTION", DELETE_ATTRIBUTE, "+queue.type=SimpleCQ", "+reserve.time=-1"];
+const DELETE_ATTRIBUTE: &str = "+cleanup.policy=DELETE";
 
 /// Handles `UPDATE_AND_CREATE_TOPIC` (`CreateTopicRequestHeader`). The tools send it to every
 /// broker name, and the first request creates or expands the topic for all of them.
 pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let name = request.field("topic").to_owned();
-    let permission = request.int_field("perm").unwrap_or(READ_AND_WRITE);
-    if permission & !PERM_INHERIT != READ_AND_WRITE {
-        return Err(bad_request("unsupported topic permission: perm must be 6 (read and write)"));
-    }
+    let permission = parse_permission(request)?;
+    check_supported(request)?;
     if name.starts_with(names::DEAD_LETTER_PREFIX) {
         // `raftmq migrate` copies dead letters from another cluster, so it needs the topic before
         // any message has failed here. The requested queue count and attributes are ignored.
         request.session.service.ensure_exists(request.caller, Resources::topic(&name)).await?;
-        return Ok(String::new());
+        return set_permission(request, None, &name, TopicPermission::ReadWrite, permission).await;
     }
     let per_broker = u32::try_from(request.int_field("writeQueueNums").unwrap_or(QUEUES_DEFAULT));
     let per_broker = per_broker.map_err(|_| bad_request("the number of queues is negative"))?;
@@ -62,6 +64,7 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         queue_count: initial_count,
         message_types: message_types.clone(),
         compacted,
+        permission: permission.into(),
         ..Default::default()
     };
     match admin_service(request).create_topic(Request::new(create)).await {
@@ -69,18 +72,13 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         Err(status) if status.code() != Code::AlreadyExists => return Err(status.into()),
         _ => (),
     }
-    let existing = request
-        .node()
-        .wait_for_applied(|state| state.topic(&name).map(|topic| topic.record.clone()));
-    let Ok(existing) = tokio::time::timeout(APPLY_TIMEOUT, existing).await else {
-        // The topic exists but has not appeared here, so assume that it is a FIFO or compacted
-        // topic of another broker group. Such a topic exists in only one group.
-        return Ok(String::new());
-    };
+    let (owner, existing) = find_existing(request, &name).await?;
+    let owner = owner.as_deref();
     let specifies_type = attributes.contains(TYPE_ATTRIBUTE);
     if (specifies_type
         && message_type_name(&existing.message_types) != message_type_name(&message_types))
         || (compacted && !existing.compacted)
+        || (existing.compacted && attributes.contains(DELETE_ATTRIBUTE))
     {
         return Err(bad_request(format!(
             "topic {name} already exists; its type cannot be changed"
@@ -89,10 +87,80 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
     if lacks_queues || existing.queue_count.div_ceil(BROKER_NAME_COUNT) != per_broker {
         let queue_count = Some(queue_count);
-        let update = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
-        admin_service(request).update_topic(Request::new(update)).await?;
+        let update =
+            wire::UpdateTopicRequest { name: name.clone(), queue_count, ..Default::default() };
+        admin_service(request).update_topic(request_for(owner, update)).await?;
+    }
+    set_permission(request, owner, &name, existing.permission(), permission).await
+}
+
+/// Returns a topic that is known to exist, with the name of the broker group that stores it if that
+/// is not this group.
+async fn find_existing(
+    request: &ClientRequest<'_>,
+    name: &str,
+) -> Result<(Option<String>, wire::Topic), RemotingError> {
+    catch_up(request).await?;
+    let node = request.node();
+    let Some(owner) = remote_owner(node, name).await else {
+        let topic = node.state.read().topic(name).map(topic_to_wire);
+        return Ok((None, topic.ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?));
+    };
+    // The user may be allowed to create the topic, but not to describe it.
+    let internal = AdminService::new(node.clone(), AdminOrigin::ThisNode);
+    let describe = wire::DescribeTopicRequest { name: name.to_owned(), this_node: false };
+    let described = internal.describe_topic(request_for(Some(&owner), describe)).await?;
+    Ok((Some(owner), described.into_inner().topic.unwrap_or_default()))
+}
+
+fn parse_permission(request: &Frame) -> Result<TopicPermission, RemotingError> {
+    match request.field("perm") {
+        "" => Ok(TopicPermission::ReadWrite),
+        text => text.parse().ok().and_then(TopicPermission::from_perm).ok_or_else(|| {
+            bad_request(format!(
+                "invalid perm {text:?}: expected 6 (read and write), 4 (read), 2 (write) or 0"
+            ))
+        }),
+    }
+}
+
+/// Changes the permission of a topic in the broker group `owner`, or in this group if `None`. Skips
+/// a no-op, because a user who may create topics is not necessarily allowed to update them.
+async fn set_permission(
+    request: &ClientRequest<'_>,
+    owner: Option<&str>,
+    name: &str,
+    current: TopicPermission,
+    requested: TopicPermission,
+) -> Result<String, RemotingError> {
+    if requested != current {
+        let (name, permission) = (name.to_owned(), Some(requested.into()));
+        let update = wire::UpdateTopicRequest { name, permission, ..Default::default() };
+        admin_service(request).update_topic(request_for(owner, update)).await?;
     }
     Ok(String::new())
+}
+
+/// Rejects the topic settings that would have no effect.
+fn check_supported(request: &Frame) -> Result<(), RemotingError> {
+    if let Some(flag) = request.int_field("topicSysFlag").filter(|flag| *flag != 0) {
+        return Err(bad_request(format!(
+            "topicSysFlag {flag} is not supported, because RaftMQ has no unit mode; omit -u and -s"
+        )));
+    }
+    let is_supported = |attribute: &&str| {
+        attribute.is_empty()
+            || attribute.starts_with(TYPE_ATTRIBUTE)
+            || SUPPORTED_ATTRIBUTES.contains(attribute)
+    };
+    let mut attributes = request.field("attributes").split(',').map(str::trim);
+    match attributes.find(|attribute| !is_supported(attribute)) {
+        None => Ok(()),
+        Some(attribute) => Err(bad_request(format!(
+            "topic attribute {attribute:?} is not supported: only +message.type and \
+             +cleanup.policy are; change other settings with: raftmq topic update"
+        ))),
+    }
 }
 
 /// Returns whether the comma-separated attributes contain `+cleanup.policy=COMPACTION`.
@@ -121,7 +189,10 @@ fn message_types(attributes: &str) -> Result<Vec<i32>, RemotingError> {
 /// Handles `DELETE_TOPIC_IN_BROKER` (`DeleteTopicRequestHeader`).
 pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let delete = wire::DeleteTopicRequest { name: request.field("topic").to_owned() };
-    ignore_not_found(admin_service(request).delete_topic(Request::new(delete)).await)
+    let owner = remote_owner(request.node(), &delete.name).await;
+    ignore_not_found(
+        admin_service(request).delete_topic(request_for(owner.as_deref(), delete)).await,
+    )
 }
 
 /// Handles `GET_ALL_TOPIC_CONFIG` and returns a `TopicConfigSerializeWrapper`.
@@ -211,7 +282,7 @@ fn topic_config_json(topic: &wire::TopicRecord, count: usize) -> Value {
     json!({
         "attributes": attributes,
         "order": false,
-        "perm": READ_AND_WRITE,
+        "perm": topic.permission().perm(),
         "readQueueNums": count,
         "topicFilterType": "SINGLE_TAG",
         "topicName": topic.name,
@@ -264,10 +335,16 @@ pub(super) async fn stats(
 }
 
 /// Handles `QUERY_TOPIC_CONSUME_BY_WHO` and returns the topic's consumer groups as a `GroupList`.
-pub(super) fn groups(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let (node, name) = (request.node(), request.field("topic"));
-    node.topic_id(name)?;
-    Ok(json!({ "groupList": node.consumer_groups(name) }).to_string())
+/// The leader handles it, because only the leader knows the broadcasting consumers of all nodes.
+pub(super) async fn groups(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let name = request.field("topic").to_owned();
+    let describe = wire::DescribeTopicRequest { name, this_node: false };
+    let groups = match admin_service(request).describe_topic(Request::new(describe)).await {
+        Ok(described) => described.into_inner().groups,
+        Err(status) if status.code() == Code::NotFound => Vec::new(),
+        Err(status) => return Err(status.into()),
+    };
+    Ok(json!({ "groupList": groups }).to_string())
 }
 
 #[cfg(test)]

@@ -11,14 +11,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tonic::{Code, Request};
 
-use super::{APPLY_TIMEOUT, RemotingError, admin_service, ignore_not_found};
+use super::{RemotingError, admin_service, catch_up, ignore_not_found};
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
 use raftmq_state::acl::AccessControl;
 
 const SUBJECT_PREFIX: &str = "User:";
 const DISABLED: &str = "disable";
+const ENABLED: &str = "enable";
 const SUPER: &str = "Super";
+const NORMAL: &str = "Normal";
 
 /// The body of a user request (`UserInfo` in RocketMQ). An update leaves absent fields unchanged.
 #[derive(Deserialize)]
@@ -35,13 +37,40 @@ impl UserInfo {
         self.password.take().filter(|key| !key.is_empty()).map(|key| wire::Secret { key })
     }
 
-    fn is_super(&self) -> Option<bool> {
-        self.user_type.as_ref().map(|user_type| user_type.eq_ignore_ascii_case(SUPER))
+    fn is_super(&self) -> Result<Option<bool>, RemotingError> {
+        parse_choice("userType", self.user_type.as_deref(), SUPER, NORMAL)
     }
 
-    fn is_disabled(&self) -> Option<bool> {
-        self.user_status.as_ref().map(|status| status.eq_ignore_ascii_case(DISABLED))
+    fn is_disabled(&self) -> Result<Option<bool>, RemotingError> {
+        parse_choice("userStatus", self.user_status.as_deref(), DISABLED, ENABLED)
     }
+}
+
+/// Parses a field that has one of two values, ignoring case. Returns `None` if it is absent or
+/// empty.
+fn parse_choice(
+    field: &str,
+    value: Option<&str>,
+    if_true: &str,
+    if_false: &str,
+) -> Result<Option<bool>, RemotingError> {
+    match value.unwrap_or("") {
+        "" => Ok(None),
+        value if value.eq_ignore_ascii_case(if_true) => Ok(Some(true)),
+        value if value.eq_ignore_ascii_case(if_false) => Ok(Some(false)),
+        value => {
+            Err(bad_request(format!("invalid {field} {value:?}: expected {if_true} or {if_false}")))
+        }
+    }
+}
+
+/// Rejects any policy type other than `Custom`. RocketMQ also has `Default` policies, which apply
+/// only if no custom policy matches.
+fn check_policy_type(policy_type: &str) -> Result<(), RemotingError> {
+    if policy_type.is_empty() || policy_type.eq_ignore_ascii_case("Custom") {
+        return Ok(());
+    }
+    Err(bad_request(format!("policyType {policy_type:?} is not supported: expected Custom")))
 }
 
 /// The body of an ACL request (`AclInfo` in RocketMQ).
@@ -52,7 +81,9 @@ struct AclInfo {
 
 /// A list of policy entries (`AclInfo.PolicyInfo` in RocketMQ).
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct PolicyInfo {
+    policy_type: Option<String>,
     entries: Vec<PolicyEntryInfo>,
 }
 
@@ -77,23 +108,20 @@ fn parse(request: &Frame) -> Result<UserInfo, RemotingError> {
 pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let mut user = parse(request)?;
     let (name, secret) = (request.field("username").to_owned(), user.secret());
-    let is_super = user.is_super().unwrap_or(false);
-    let disabled = user.is_disabled().unwrap_or(false);
+    let is_super = user.is_super()?.unwrap_or(false);
+    let disabled = user.is_disabled()?.unwrap_or(false);
     let create =
         wire::CreateUserRequest { name: name.clone(), secret: secret.clone(), is_super, disabled };
     match admin_service(request).create_user(Request::new(create)).await {
         Err(status) if status.code() == Code::AlreadyExists => {
-            let mut rules = request.node().acl.clone();
+            catch_up(request).await?;
             let is_same = |record: &wire::UserRecord| {
                 (&record.secret, record.is_super, record.disabled) == (&secret, is_super, disabled)
             };
-            // This node may not have applied the user's creation yet.
-            let applied = rules.wait_for(|rules| rules.user(&name).is_some());
-            match tokio::time::timeout(APPLY_TIMEOUT, applied).await {
-                Ok(Ok(rules)) if rules.user(&name).is_some_and(|record| is_same(record)) => {
-                    Ok(String::new())
-                }
-                _ => Err(status.into()),
+            if rules(request).user(&name).is_some_and(|record| is_same(record)) {
+                Ok(String::new())
+            } else {
+                Err(status.into())
             }
         }
         created => Ok(created.map(|_| String::new())?),
@@ -106,8 +134,8 @@ pub(super) async fn update(request: &ClientRequest<'_>) -> Result<String, Remoti
     let update = wire::UpdateUserRequest {
         name: request.field("username").to_owned(),
         secret: user.secret(),
-        is_super: user.is_super(),
-        disabled: user.is_disabled(),
+        is_super: user.is_super()?,
+        disabled: user.is_disabled()?,
     };
     admin_service(request).update_user(Request::new(update)).await?;
     Ok(String::new())
@@ -142,8 +170,8 @@ pub(super) fn list(request: &ClientRequest<'_>) -> String {
 fn user_json(user: &wire::UserRecord) -> Value {
     json!({
         "username": user.name,
-        "userType": if user.is_super { SUPER } else { "Normal" },
-        "userStatus": if user.disabled { DISABLED } else { "enable" },
+        "userType": if user.is_super { SUPER } else { NORMAL },
+        "userStatus": if user.disabled { DISABLED } else { ENABLED },
     })
 }
 
@@ -151,6 +179,9 @@ fn user_json(user: &wire::UserRecord) -> Value {
 /// for the same resources.
 pub(super) async fn put_policies(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let acl: AclInfo = crate::parse_json(&request.body)?;
+    for policies in &acl.policies {
+        check_policy_type(policies.policy_type.as_deref().unwrap_or(""))?;
+    }
     let policy = |entry: PolicyEntryInfo| {
         let PolicyEntryInfo { resource, actions, source_ips, decision } = entry;
         let deny = decision.eq_ignore_ascii_case("Deny");
@@ -174,6 +205,10 @@ pub(super) async fn put_policies(request: &ClientRequest<'_>) -> Result<String, 
 /// resource, or all of them if no resource is given.
 pub(super) async fn delete_policies(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let user = subject_user(request)?.to_owned();
+    check_policy_type(request.field("policyType"))?;
+    if rules(request).user(&user).is_none() {
+        return Err(bad_request(format!("user {user} does not exist")));
+    }
     let removed: Vec<String> = match request.field("resource") {
         "" => {
             let rules = rules(request);

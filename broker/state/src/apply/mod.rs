@@ -298,6 +298,9 @@ impl ApplyContext<'_> {
         if topic.moved_to != 0 {
             return Err(ApplyError::TopicMoved);
         }
+        if !topic.record.permission().is_writable() {
+            return Err(ApplyError::TopicNotWritable);
+        }
         let mut queue_ids = send.messages.iter().map(|message| message.queue_id);
         if queue_ids.any(|id| crate::is_lite(id) && topic.queue(id).is_none()) {
             return Err(ApplyError::LiteTopicGone);

@@ -155,6 +155,9 @@ pub enum ApplyError {
     /// Another broker group stores the messages of the topic.
     #[error("the topic has moved to another broker group")]
     TopicMoved,
+    /// The topic stopped accepting sends after the leader proposed the command.
+    #[error("the topic does not accept sends")]
+    TopicNotWritable,
     /// The parent topic has reached its limit on lite topics.
     #[error("lite topic limit reached for topic {topic} ({quota} lite topics)")]
     TooManyLiteTopics {

@@ -52,6 +52,7 @@ impl ApplyContext<'_> {
             lite_topics_max: command.lite_topics_max,
             lite_expiration_ms: command.lite_expiration_ms,
             compacted: command.compacted,
+            permission: command.permission,
             ..Default::default()
         };
         Ok(CommandReply::Topic(self.add_topic(record)))
@@ -71,6 +72,7 @@ impl ApplyContext<'_> {
         record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
         record.lite_topics_max = command.lite_topics_max.unwrap_or(record.lite_topics_max);
         record.lite_expiration_ms = command.lite_expiration_ms.unwrap_or(record.lite_expiration_ms);
+        record.permission = command.permission.unwrap_or(record.permission);
         let record = record.clone();
         self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
         self.bump_revision();

@@ -259,6 +259,7 @@ impl Writer {
             send_rate_max: Some(100),
             queue_count: Some(3),
             retention_ms: Some(3_600_000),
+            permission: Some(wire::TopicPermission::WriteOnly.into()),
             ..Default::default()
         };
         let group = wire::UpdateGroup {
@@ -267,6 +268,7 @@ impl Writer {
             max_attempts: Some(5),
             backoff: Some(wire::Backoff { delays_ms: vec![10, 20], ..Default::default() }),
             lite_subscriptions_max: Some(10),
+            paused: Some(true),
         };
         for update in [Command::UpdateTopic(topic), Command::UpdateGroup(group)] {
             self.write_one(Command::Versioned(Box::new(update), wire::MetadataVersion::default()))

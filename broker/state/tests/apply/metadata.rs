@@ -118,6 +118,21 @@ fn cluster_settings_override_newer_settings_of_joining_broker_group() {
     }
 }
 
+/// The leader may have checked a send just before the permission changed.
+#[test]
+fn send_that_follows_a_permission_change_in_the_log_obeys_it() {
+    let mut replica = setup::replica_with_group(commands::group("g", 3));
+    for (permission, is_rejected) in
+        [(wire::TopicPermission::ReadOnly, true), (wire::TopicPermission::WriteOnly, false)]
+    {
+        let (name, permission) = ("t".to_owned(), Some(permission.into()));
+        let update = wire::UpdateTopic { name, permission, ..Default::default() };
+        setup::apply_one(&mut replica, 10, Command::UpdateTopic(update));
+        let reply = setup::apply_one(&mut replica, 10, commands::send_many(1));
+        assert_eq!(reply == CommandReply::Rejected(ApplyError::TopicNotWritable), is_rejected);
+    }
+}
+
 #[test]
 fn draining_topic_moves_only_when_fully_consumed() {
     let mut replica = setup::replica_with_group(commands::group("g", 3));

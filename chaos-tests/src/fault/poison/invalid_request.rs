@@ -214,6 +214,7 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
                 compacted: random.random(),
                 lite_topics_max: random.random(),
                 lite_expiration_ms: extreme_number(random),
+                permission: random.random(),
             };
             ("/raftmq.v1.Admin/CreateTopic", request.encode_to_vec())
         }
@@ -274,6 +275,7 @@ fn register_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
         queue_count: random.random(),
         message_types: vec![random.random(); 3],
         compacted: random.random(),
+        permission: random.random(),
     };
     let route = wire::GroupRoute {
         cluster: invalid_name(random),

@@ -91,7 +91,7 @@ pub async fn run(
     let mut swept = SweptView::new(action, args.group.clone(), args.execute);
     let throttle = Throttle { started: Instant::now(), rate: args.rate.filter(|_| args.execute) };
     let mut outcomes = Vec::new();
-    let admins = admin.by_broker_group().await;
+    let admins = admin.by_broker_group().await?;
     if args.offset.is_some() && admins.len() > 1 {
         return Err(Failure::usage(
             "--offset requires --broker-group, because offsets are per broker group",

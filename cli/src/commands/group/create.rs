@@ -62,6 +62,7 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
         receive_rate_max: args.receive_rate,
         lite_subscriptions_max: args.lite_subscriptions,
         lite_exclusive: args.lite_exclusive,
+        paused: false,
     };
     let created = admin.call(request, AdminClient::create_group).await?;
     output

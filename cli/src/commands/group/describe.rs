@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftmq_client::Admin;
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
@@ -165,6 +166,10 @@ fn text(description: &DescriptionView) -> String {
         messages_per_second(group.receive_rate_max),
         group.created
     );
+    if group.paused {
+        let name = shell_quote(&group.name);
+        text += &format!("  paused; resume it with: raftmq group update {name} --paused false\n");
+    }
     if description.progress.is_empty() {
         text.push_str("\nthe group has not received any messages yet\n");
     } else {

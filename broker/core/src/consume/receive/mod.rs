@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::{QueuedMessage, long_poll_timeout};
+use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::ClientKind;
 use crate::dispatch::{Dispatcher, FilterResults, Selector, long_filter_bytes};
 use crate::node::Node;
@@ -236,6 +236,7 @@ impl Receive {
         let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.clone()))?;
         let group = state.group(group).ok_or_else(|| RequestError::GroupNotFound(group.clone()))?;
         let ids = GroupTopic::new(group.id(), topic.id());
+        check_unrestricted(&state, ids)?;
         let consumer = state.consumer_states.get(&ids);
         let starts_at_latest =
             group.start.is_some_and(|start| start.kind() == wire::start::Kind::Last);

@@ -31,7 +31,7 @@ use self::select::{Reservations, SelectContext};
 use super::filter_eval::PendingFilter;
 use super::index_cache::IndexCache;
 use super::selection::{Reservation, SelectOutcome, SelectQuery};
-use crate::error::{Limit, RequestError};
+use crate::error::{Limit, RequestError, Restriction};
 use crate::log::proposer::Slot;
 use raftmq_filter::Filter;
 use raftmq_state::{CursorSnapshot, PopReader, SharedState};
@@ -263,13 +263,22 @@ impl QueueSelector {
 
     /// Returns the group's subscriptions that no receive request has used for `duration`. A
     /// subscription with messages in flight counts as in use, because its consumer will receive
-    /// again.
+    /// again. So does every subscription while delivery is restricted, because no consumer can use
+    /// it then.
     pub(crate) fn idle_subscriptions(
         &self,
         duration: Duration,
         state: &SharedState,
         ids: GroupTopic,
     ) -> Vec<wire::Subscription> {
+        if Restriction::of_delivery(&state.read(), ids).is_some() {
+            self.filters
+                .lock()
+                .entries
+                .iter_mut()
+                .for_each(|entry| entry.last_used = Instant::now());
+            return Vec::new();
+        }
         let idle: Vec<_> = {
             let entries = &self.filters.lock().entries;
             let idle = entries.iter().filter(|entry| entry.last_used.elapsed() > duration);
@@ -629,6 +638,15 @@ pub(crate) mod tests {
             [condition.subscription()],
             "the other subscription has a message in flight and must not expire"
         );
+        for paused in [true, false] {
+            let update = wire::UpdateGroup {
+                name: "g".to_owned(),
+                paused: Some(paused),
+                ..Default::default()
+            };
+            node.proposer.propose(&Command::UpdateGroup(update)).await.unwrap();
+            assert_eq!(idle().is_empty(), paused, "the filters of a paused group must not expire");
+        }
         let subscription = Some(condition.subscription());
         let unsubscribe = wire::Unsubscribe { group_id: 1, topic_id: 1, subscription };
         node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await.unwrap();

@@ -86,8 +86,9 @@ enum Target {
 struct MethodSpec<R, A> {
     name: &'static str,
     resources: fn(&R) -> Resources<'_>,
-    /// Returns a second topic that requires the same permission, or an empty string.
-    second_topic: fn(&R) -> &str,
+    /// Returns the resource that the request takes data from, if any, with the name of the method
+    /// whose permission that resource requires.
+    source: fn(&R) -> Option<(&'static str, Resources<'_>)>,
     target: Target,
     /// Forwards the request to another node.
     forward: fn(PeerAdminClient, Request<R>) -> BoxFuture<'static, AdminResult<A>>,
@@ -102,7 +103,7 @@ impl<R, A> MethodSpec<R, A> {
         Self {
             name,
             resources: |_| Resources::default(),
-            second_topic: |_| "",
+            source: |_| None,
             target: Target::Anywhere,
             forward: |_, _| unreachable!("a request that runs locally is never forwarded"),
             handler,
@@ -168,13 +169,13 @@ impl AdminService {
                 self.node.authenticate(name, from, signed).map_err(|error| auth_status(&error))?
             }
         };
-        let authorize = |resources| {
-            self.node.authorize(&access, resources).map_err(|error| auth_status(&error))
+        let authorize = |access: &AuthContext, resources| {
+            self.node.authorize(access, resources).map_err(|error| auth_status(&error))
         };
-        authorize((spec.resources)(request.get_ref()))?;
-        let second_topic = (spec.second_topic)(request.get_ref());
-        if !second_topic.is_empty() {
-            authorize(Resources::topic(second_topic))?;
+        authorize(&access, (spec.resources)(request.get_ref()))?;
+        if let Some((method, source)) = (spec.source)(request.get_ref()) {
+            let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
+            authorize(&access, source)?;
         }
         Ok(Some(access))
     }

@@ -2,6 +2,7 @@
 
 use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::reset_offset_request::To;
 use tonic::Request;
 
 use super::{AdminResult, AdminService, MethodSpec, Target};
@@ -18,7 +19,7 @@ use raftmq_state::metadata::Kind;
 /// `crate::admin`, and the node that executes it ([`Target`]). It may end with these clauses:
 ///
 /// - `about`: the request fields that name the topic and consumer group, for access control.
-/// - `also`: a request field that names a second topic, which requires the same permission.
+/// - `also`: a function that returns a second resource to authorize ([`MethodSpec::source`]).
 /// - `syncs`: the kind of resource to copy to the other broker groups after the request succeeds,
 ///   and the request field that names it.
 macro_rules! admin_methods {
@@ -35,7 +36,7 @@ macro_rules! admin_methods {
             pub fn $call(&self, request: Request<wire::$request>) -> BoxFuture<'_, AdminResult<wire::$response>> {
                 let spec = MethodSpec::<wire::$request, wire::$response> {
                     $(resources: |message| Resources::$about($(&message.$field),+),)?
-                    $(second_topic: |message| message.$also.as_str(),)?
+                    $(source: $also,)?
                     target: Target::$at $((request.get_ref().$which))?,
                     forward: |mut other, request| Box::pin(async move { other.$call(request).await }),
                     $(syncs: Some((Kind::$kind, request.get_ref().$name.clone())),)?
@@ -67,6 +68,18 @@ macro_rules! admin_methods {
     };
 }
 
+/// Restoring a topic under another name requires the same permission for its previous name.
+fn deleted_topic(request: &wire::UndeleteTopicRequest) -> Option<(&'static str, Resources<'_>)> {
+    let name = request.deleted_name.as_str();
+    (!name.is_empty()).then(|| ("undelete_topic", Resources::topic(name)))
+}
+
+/// Copying the offsets of a consumer group requires the permission to see them.
+fn source_group(request: &wire::ResetOffsetRequest) -> Option<(&'static str, Resources<'_>)> {
+    let Some(To::SourceGroup(name)) = &request.to else { return None };
+    Some(("describe_group", Resources::group(name)))
+}
+
 admin_methods! {
     create_topic(CreateTopicRequest) -> Topic
         { topics::create, Leader, about topic(name), syncs Topic(name) }
@@ -75,7 +88,7 @@ admin_methods! {
     delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
         { topics::delete, Leader, about topic(name), syncs Topic(name) }
     undelete_topic(UndeleteTopicRequest) -> Topic
-        { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_name), syncs Topic(name) }
+        { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_topic), syncs Topic(name) }
     list_topics(ListTopicsRequest) -> ListTopicsResponse { topics::list, HereIf(this_node) }
     describe_topic(DescribeTopicRequest) -> DescribeTopicResponse
         { topics::describe, HereIf(this_node), about topic(name) }
@@ -92,7 +105,7 @@ admin_methods! {
     describe_group(DescribeGroupRequest) -> DescribeGroupResponse
         { groups::describe, HereIf(this_node), about group(name) }
     reset_offset(ResetOffsetRequest) -> ResetOffsetResponse
-        { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group) }
+        { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group), also (source_group) }
 
     list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse { dead_letters::list, ConfirmedLeader }
     redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse

@@ -317,6 +317,7 @@ impl MappedReplica {
                 ApplyError::UserNotFound(_)
                 | ApplyError::UserChanged(_)
                 | ApplyError::TooManyUsers(_) => unreachable!("the model has no users"),
+                ApplyError::TopicNotWritable => unreachable!("the model restricts no topic"),
                 ApplyError::TopicMoved => unreachable!("the model has only one broker group"),
             }),
         }

@@ -1,0 +1,101 @@
+//! Linearizable reads on any node (ReadIndex, Raft thesis §6.4).
+//!
+//! Before a node serves an admin read from its own state, it asks the leader for a read index and
+//! waits until it has applied the log up to that index. Its state then contains every write that
+//! was acknowledged before the read began. Concurrent reads share one request to the leader.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use raftmq_raft_store::{Leadership, LogIndex, ProposeError};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::Service;
+use crate::node::Node;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+
+/// The maximum time for which [`Service::try_catch_up`] delays a read. Clients time out a route
+/// query after 3 s.
+const OPTIONAL_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A request for a log index that is at least that of every acknowledged write.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct GetReadIndex;
+
+impl BrokerRequest for GetReadIndex {
+    const NAME: &'static str = "read-index";
+    type Response = LogIndex;
+
+    fn is_multiplexed(&self) -> bool {
+        true
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<LogIndex, HandleError> {
+        node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
+        Ok(LogIndex(node.raft.applied().position.map_or(0, |position| position.index)))
+    }
+}
+
+/// Numbers a node's ReadIndex rounds, so that one round serves all reads that began before it.
+#[derive(Default)]
+pub(super) struct ReadRounds {
+    /// The number of rounds that have started.
+    started: AtomicU64,
+    /// The number of the last successful round. The read that runs a round holds the lock, and
+    /// other reads wait for it.
+    completed: tokio::sync::Mutex<u64>,
+}
+
+impl Service {
+    /// Waits until this node has applied every write that was acknowledged before the call.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Unavailable`] if the broker group has no leader, if this node does
+    /// not catch up by `deadline`, or if its state has diverged from the other replicas.
+    pub async fn catch_up(&self, deadline: Instant) -> Result<(), RequestError> {
+        let unavailable = |text: &str| RequestError::Unavailable(text.to_owned());
+        let rounds = &self.read_rounds;
+        // A round that has already started may have obtained its index before the latest write.
+        let earlier = rounds.started.load(Ordering::SeqCst);
+        let caught_up = async {
+            let mut completed = rounds.completed.lock().await;
+            if *completed <= earlier {
+                let round = rounds.started.fetch_add(1, Ordering::SeqCst) + 1;
+                let timeout = deadline.saturating_duration_since(Instant::now());
+                let context =
+                    RequestContext::new(&self.node, String::new(), String::new(), timeout);
+                let index = self.execute_with_retry(&context, &GetReadIndex).await?;
+                let applied = self.node.raft.wait_for_index(index.get()).await;
+                applied.map_err(RequestError::Unavailable)?;
+                *completed = round;
+            }
+            Ok::<_, RequestError>(())
+        };
+        tokio::time::timeout_at(deadline, Box::pin(caught_up)).await.map_err(|_| {
+            unavailable("this node did not catch up with a leader in time; use another node")
+        })??;
+        if self.node.raft.is_quarantined() {
+            return Err(unavailable("this node is rebuilding its state; use another node"));
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::catch_up`], but gives up if there is no leader or after a short time. It is for
+    /// route queries, because clients need a route, even a stale one, to survive a failover.
+    pub async fn try_catch_up(&self) {
+        if *self.node.leadership.borrow() == Leadership::None {
+            return;
+        }
+        // The later deadline keeps an abandoned round out of the count of requests that failed
+        // for lack of a leader.
+        let caught_up = self.catch_up(Instant::now() + 2 * OPTIONAL_WAIT_MAX);
+        if !matches!(tokio::time::timeout(OPTIONAL_WAIT_MAX, caught_up).await, Ok(Ok(()))) {
+            tracing::debug!("failed to catch up with the leader; serving a possibly stale route");
+        }
+    }
+}

@@ -1,0 +1,390 @@
+//! Tests of the requests that RocketMQ's admin tools send: reads see earlier writes on every node,
+//! and changes, such as topic permissions and paused groups, take effect in both protocols.
+
+use std::time::Duration;
+
+use raftmq_proto::remoting::record::{BatchMessage, Record, encode_batch};
+use raftmq_proto::remoting::{Frame, codes, read_frame};
+use raftmq_proto::v2::receive_message_response::Content;
+use raftmq_proto::{raftmq as wire, v2};
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+
+use crate::cluster;
+use crate::cluster::{Cluster, TEST_TIMEOUT, resource};
+
+/// A remoting client of one node.
+#[derive(Clone, Copy)]
+struct Tool<'a>(&'a str);
+
+impl Tool<'_> {
+    /// Sends a request to the first broker name, and retries it while the leader is missing or
+    /// slow.
+    async fn invoke(self, request: Frame) -> Frame {
+        let request = request.with("bname", "broker-a.0").encode();
+        let exchange = async {
+            loop {
+                let mut connection = TcpStream::connect(self.0).await.unwrap();
+                connection.write_all(&request).await.unwrap();
+                let response = read_frame(&mut connection, |_| true).await.unwrap().unwrap();
+                if response.code != codes::SERVICE_NOT_AVAILABLE {
+                    return response;
+                }
+            }
+        };
+        tokio::time::timeout(TEST_TIMEOUT, exchange)
+            .await
+            .expect("timed out waiting for a response")
+    }
+
+    async fn ok(self, request: Frame) -> Frame {
+        let code = request.code;
+        let response = self.invoke(request).await;
+        assert_eq!(response.code, codes::SUCCESS, "request {code}: {}", response.remark);
+        response
+    }
+
+    async fn text(self, request: Frame) -> String {
+        String::from_utf8(self.ok(request).await.body.to_vec()).unwrap()
+    }
+
+    async fn json(self, request: Frame) -> Value {
+        serde_json::from_str(&self.text(request).await).unwrap()
+    }
+
+    async fn offset(self, group: &str) -> Option<i64> {
+        let query = on_queue(codes::QUERY_CONSUMER_OFFSET).with("consumerGroup", group);
+        self.invoke(query.with("setZeroIfNotFound", false)).await.int_field("offset")
+    }
+}
+
+/// Starts a request of group `g` for the first queue of topic `t`.
+fn on_queue(code: i32) -> Frame {
+    Frame::request(code).with("topic", "t").with("queueId", 0).with("consumerGroup", "g")
+}
+
+fn send(id: u64) -> Frame {
+    let properties = format!("UNIQ_KEY\u{1}{id}\u{2}");
+    on_queue(codes::SEND_MESSAGE).with("properties", properties).with_body(id.to_string())
+}
+
+/// Returns a pull that includes its subscription, and long-polls for `wait_ms`.
+fn pull(offset: u64, wait_ms: u64) -> Frame {
+    let pull = on_queue(codes::PULL_MESSAGE).with("queueOffset", offset).with("maxMsgNums", 1);
+    pull.with("sysFlag", 6).with("subscription", "*").with("suspendTimeoutMillis", wait_ms)
+}
+
+/// Returns the request of `mqadmin updateTopicPerm`, which repeats the first name's queue count.
+fn set_perm(perm: i64) -> Frame {
+    let update =
+        Frame::request(codes::UPDATE_AND_CREATE_TOPIC).with("topic", "t").with("perm", perm);
+    update.with("readQueueNums", 3).with("writeQueueNums", 3)
+}
+
+fn put_group(config: &Value) -> Frame {
+    Frame::request(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP).with_body(config.to_string())
+}
+
+fn set_enabled(is_enabled: bool) -> Frame {
+    put_group(&json!({ "groupName": "g", "consumeEnable": is_enabled }))
+}
+
+/// Starts `count` nodes with topic `t`, which has 8 queues, and group `g`. Also returns the index
+/// of a follower, or of the only node.
+async fn start(count: u64) -> (Cluster, usize) {
+    let cluster = Cluster::start(count).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let node = (cluster.leader().await + 1) % count as usize;
+    (cluster, node)
+}
+
+/// Returns the status of a gRPC receive of group `g` from topic `t`.
+async fn receive_status(cluster: &Cluster, node: usize, wait_s: i64) -> v2::Code {
+    let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
+    let queue = v2::MessageQueue { topic: Some(resource("t")), id: -1, ..Default::default() };
+    let receive = v2::ReceiveMessageRequest {
+        group: Some(resource("g")),
+        message_queue: Some(queue),
+        batch_size: 1,
+        invisible_duration: seconds(10),
+        long_polling_timeout: seconds(wait_s),
+        ..Default::default()
+    };
+    let mut client = cluster.client(node).await;
+    let parts = client.receive_message(cluster::request(receive, TEST_TIMEOUT)).await;
+    match parts.unwrap().into_inner().message().await.unwrap().unwrap().content {
+        Some(Content::Status(status)) => status.code(),
+        other => panic!("the response starts with {other:?}"),
+    }
+}
+
+/// Returns the permission of topic `t` in the remoting route and in the gRPC route.
+async fn route_permissions(cluster: &Cluster, node: usize) -> (Value, v2::Permission) {
+    let route = on_queue(codes::GET_ROUTEINFO_BY_TOPIC).with("acceptStandardJsonOnly", true);
+    let route = Tool(cluster.address(node)).json(route).await;
+    let query = v2::QueryRouteRequest { topic: Some(resource("t")), ..Default::default() };
+    let mut client = cluster.client(node).await;
+    let queues = client.query_route(cluster::request(query, TEST_TIMEOUT)).await.unwrap();
+    (route["queueDatas"][0]["perm"].clone(), queues.get_ref().message_queues[0].permission())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_shows_every_acknowledged_write() {
+    let (cluster, follower) = start(3).await;
+    let leader = cluster.leader().await;
+    let (writer, reader) = (Tool(cluster.address(leader)), Tool(cluster.address(follower)));
+    for count in 1..=10 {
+        writer.ok(send(count)).await;
+        let stats = reader.text(on_queue(codes::GET_TOPIC_STATS_INFO)).await;
+        assert!(stats.contains(&format!(r#""maxOffset":{count},"#)), "{count}: {stats}");
+
+        writer.ok(on_queue(codes::UPDATE_CONSUMER_OFFSET).with("commitOffset", count)).await;
+        let stats = reader.text(on_queue(codes::GET_CONSUME_STATS)).await;
+        assert!(stats.contains(&format!(r#""consumerOffset":{count},"#)), "{count}: {stats}");
+
+        let name = format!("g{count}");
+        writer.ok(put_group(&json!({ "groupName": name }))).await;
+        let page = cluster.http_get(follower, "/v1/groups").await;
+        assert!(page.contains(&format!("\"{name}\"")), "{name}: {page}");
+
+        let name = format!("t{count}");
+        writer.ok(set_perm(6).with("topic", &name)).await;
+        reader.ok(Frame::request(codes::GET_ROUTEINFO_BY_TOPIC).with("topic", &name)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_quorum_a_node_serves_routes_and_diagnostics_but_no_stale_reads() {
+    let (mut cluster, node) = start(3).await;
+    Tool(cluster.address(node)).ok(on_queue(codes::GET_TOPIC_STATS_INFO)).await;
+    for other in (0..3).filter(|other| *other != node) {
+        cluster.nodes[other].take().unwrap().stop().await;
+    }
+    assert_eq!(route_permissions(&cluster, node).await, (json!(6), v2::Permission::ReadWrite));
+    Tool(cluster.address(node)).ok(Frame::request(codes::GET_BROKER_CONFIG)).await;
+    assert_eq!(cluster.status(node).await.len(), 1);
+    assert!(cluster.http_get(node, "/v1/overview").await.contains("200 OK"));
+
+    let mut connection = TcpStream::connect(cluster.address(node)).await.unwrap();
+    let stats = on_queue(codes::GET_TOPIC_STATS_INFO).with("bname", "broker-a.0");
+    connection.write_all(&stats.encode()).await.unwrap();
+    let response = read_frame(&mut connection, |_| true).await.unwrap().unwrap();
+    assert_eq!(response.code, codes::SERVICE_NOT_AVAILABLE, "{response:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_only_topic_rejects_sends_but_completes_the_messages_that_it_accepted() {
+    let (cluster, node) = start(3).await;
+    let tool = Tool(cluster.address(node));
+    tool.ok(send(0)).await;
+    let with_properties =
+        |id, more: &str| send(id).with("properties", format!("UNIQ_KEY\u{1}{id}\u{2}{more}\u{2}"));
+    tool.ok(with_properties(1, "TRAN_MSG\u{1}true").with("sysFlag", 4)).await;
+    tool.ok(with_properties(2, "DELAY\u{1}1")).await;
+    tool.ok(set_perm(4)).await;
+
+    assert_eq!(route_permissions(&cluster, node).await, (json!(4), v2::Permission::Read));
+    let config = tool.json(on_queue(codes::GET_TOPIC_CONFIG)).await;
+    assert_eq!(config["perm"], 4, "{config}");
+    let describe = wire::DescribeTopicRequest { name: "t".into(), this_node: false };
+    let topic = cluster.admin(node).await.describe_topic(describe).await.unwrap().into_inner();
+    assert_eq!(topic.queues.len(), 8, "a permission change must not add queues");
+
+    let message = BatchMessage { flag: 0, body: "x".into(), properties: String::new() };
+    let batch =
+        on_queue(codes::SEND_MESSAGE).with("batch", true).with_body(encode_batch(&[message]));
+    for request in [send(3), batch] {
+        let rejected = tool.invoke(request).await;
+        assert_eq!(rejected.code, codes::NO_PERMISSION, "{rejected:?}");
+        assert!(rejected.remark.contains("--permission read-write"), "{rejected:?}");
+    }
+    let message = cluster::message("t", "4", "x");
+    let sent = cluster::send(&mut cluster.client(node).await, vec![message]).await;
+    assert_eq!(cluster::code(&sent.status), v2::Code::Forbidden);
+
+    let commit = on_queue(codes::END_TRANSACTION).with("commitOrRollback", 8);
+    tool.ok(commit.with("transactionId", 1).with("msgId", 1)).await;
+    tool.ok(pull(1, 20_000)).await;
+    tool.ok(pull(2, 20_000)).await;
+    let first = Record::decode_all(tool.ok(pull(0, 0)).await.body).unwrap().remove(0);
+    for (delay_level, topic) in [(1, "%RETRY%g"), (-1, "%DLQ%g")] {
+        let back = Frame::request(codes::CONSUMER_SEND_MSG_BACK).with("group", "g");
+        let back = back.with("originTopic", "t").with("offset", first.physical_offset);
+        tool.ok(back.with("delayLevel", delay_level)).await;
+        tool.ok(pull(0, 20_000).with("topic", topic)).await;
+    }
+    let restricted = tool.invoke(set_perm(4).with("topic", "%DLQ%g")).await;
+    assert!(restricted.remark.contains("managed by the broker"), "{restricted:?}");
+
+    tool.ok(set_perm(6)).await;
+    tool.ok(send(3)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_only_topic_and_a_paused_group_deliver_nothing_and_use_no_attempts() {
+    let (cluster, node) = start(3).await;
+    let tool = Tool(cluster.address(node));
+    for id in 0..4 {
+        tool.ok(send(id)).await;
+    }
+    for (id, restrict, lift) in
+        [(4, set_perm(2), set_perm(6)), (5, set_enabled(false), set_enabled(true))]
+    {
+        tool.ok(restrict).await;
+        tool.ok(send(id)).await;
+        // The follower would serve this pull from its own log, because the queue has a backlog.
+        for request in [pull(0, 0), on_queue(codes::POP_MESSAGE).with("exp", "*")] {
+            let rejected = tool.invoke(request).await;
+            assert_eq!(rejected.code, codes::NO_PERMISSION, "{rejected:?}");
+        }
+        assert_eq!(receive_status(&cluster, node, 5).await, v2::Code::Forbidden);
+        tool.ok(lift).await;
+    }
+    let mut client = cluster.client(node).await;
+    let received = cluster::receive(&mut client, "t", "g", Duration::from_secs(5)).await;
+    let attempt = |message: &v2::Message| message.system_properties.as_ref()?.delivery_attempt;
+    assert_eq!(received.iter().map(attempt).collect::<Vec<_>>(), [Some(1); 6]);
+
+    // Consumers can finish the messages that they have.
+    tool.ok(set_enabled(false)).await;
+    let config = tool.json(Frame::request(codes::GET_SUBSCRIPTION_GROUP_CONFIG).with("group", "g"));
+    assert_eq!(config.await["consumeEnable"], false);
+    let acked = cluster::ack(&mut client, "t", "g", &received).await;
+    assert_eq!(cluster::code(&acked.status), v2::Code::Ok);
+    tool.ok(set_perm(2)).await;
+    assert_eq!(route_permissions(&cluster, node).await, (json!(2), v2::Permission::Write));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_ends_long_polls_that_already_wait() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    let pause_and_send = async {
+        // A receive has started once the group has a filter.
+        let (mut admin, name) = (cluster.admin(node).await, "g".to_owned());
+        let describe = wire::DescribeGroupRequest { name, this_node: false };
+        while admin.describe_group(describe.clone()).await.unwrap().get_ref().filters.is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        tool.ok(set_enabled(false)).await;
+        tool.ok(send(0)).await;
+    };
+    let (pulled, received, ()) = tokio::join!(
+        tool.invoke(pull(0, 20_000)),
+        receive_status(&cluster, node, 20),
+        pause_and_send
+    );
+    assert_eq!((pulled.code, received), (codes::NO_PERMISSION, v2::Code::Forbidden));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offsets_can_be_cloned_to_another_group() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    for id in 0..3 {
+        tool.ok(send(id)).await;
+    }
+    tool.ok(put_group(&json!({ "groupName": "copy" }))).await;
+    let clone = Frame::request(codes::CLONE_GROUP_OFFSET).with("destGroup", "copy");
+    let unknown = tool.invoke(clone.clone().with("srcGroup", "missing")).await;
+    assert_eq!(unknown.code, codes::SUBSCRIPTION_GROUP_NOT_EXIST);
+    let clone = clone.with("srcGroup", "g");
+    let empty = tool.invoke(clone.clone().with("topic", "t")).await;
+    assert!(empty.remark.contains("no offsets to copy"), "{empty:?}");
+    // An empty topic name selects all topics of the source group.
+    for (offset, topic) in [(2, "t"), (1, "")] {
+        tool.ok(on_queue(codes::UPDATE_CONSUMER_OFFSET).with("commitOffset", offset)).await;
+        tool.ok(clone.clone().with("topic", topic)).await;
+        assert_eq!(tool.offset("copy").await, Some(offset));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_by_time_moves_only_the_selected_queue() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    tool.ok(send(0)).await;
+    let reset = on_queue(codes::INVOKE_BROKER_TO_RESET_OFFSET).with("group", "g");
+    let reset = reset.with("timestamp", -1).with("offset", -1);
+    tool.ok(reset.clone().with("queueId", 1)).await;
+    assert_eq!(tool.offset("g").await, None);
+    tool.ok(reset).await;
+    assert_eq!(tool.offset("g").await, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_is_reported_for_a_group_that_has_not_consumed_yet() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    tool.ok(send(0)).await;
+    for (group, field) in [("g", "topic"), ("missing", "topic"), ("g", "topicList")] {
+        let stats = Frame::request(codes::GET_CONSUME_STATS).with("consumerGroup", group);
+        let stats = tool.text(stats.with(field, "t")).await;
+        assert_eq!(stats.matches(r#""consumerOffset":0"#).count(), 3, "{stats}");
+    }
+    let groups = tool.text(Frame::request(codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG)).await;
+    assert!(!groups.contains("missing"), "a query must not create the group");
+
+    let stored_ms = Record::decode_all(tool.ok(pull(0, 0)).await.body).unwrap()[0].stored_ms;
+    let spans = tool.json(on_queue(codes::QUERY_CONSUME_TIME_SPAN).with("group", "g")).await;
+    let [used, empty] = [0, 1].map(|queue| &spans["consumeTimeSpanSet"][queue]);
+    for field in ["minTimeStamp", "maxTimeStamp", "consumeTimeStamp"] {
+        assert_eq!((&used[field], &empty[field]), (&json!(stored_ms), &json!(-1)), "{spans}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_upper_boundary_of_a_time_is_the_last_message_until_then() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    for id in 0..3 {
+        tool.ok(send(id)).await;
+    }
+    let last_ms = Record::decode_all(tool.ok(pull(2, 0)).await.body).unwrap()[0].stored_ms;
+    for (boundary, time_ms, expected) in [
+        ("UPPER", 1, 0),
+        ("UPPER", last_ms, 2),
+        ("upper", last_ms + 1, 2),
+        ("LOWER", last_ms + 1, 3),
+    ] {
+        let search = on_queue(codes::SEARCH_OFFSET_BY_TIMESTAMP).with("timestamp", time_ms);
+        let found = tool.ok(search.with("boundaryType", boundary)).await;
+        assert_eq!(found.int_field("offset"), Some(expected), "{boundary} {time_ms}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_that_would_have_no_effect_are_rejected_by_name() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    let group = |field: &str, value: Value| put_group(&json!({ "groupName": "g", field: value }));
+    let user = Frame::request(codes::AUTH_CREATE_USER).with("username", "u");
+    for (request, expected) in [
+        (
+            group("retryMaxTimes", json!(1000)),
+            "retryMaxTimes 1000 is out of range: expected 0 to 999",
+        ),
+        (group("retryQueueNums", json!(2)), "retryQueueNums 2"),
+        (group("notifyConsumerIdsChangedEnable", json!(false)), "notifyConsumerIdsChangedEnable"),
+        (group("attributes", json!({ "+priority.factor": "5" })), "attributes"),
+        (set_perm(8), "invalid perm"),
+        (set_perm(6).with("topicSysFlag", 1), "topicSysFlag 1"),
+        (set_perm(6).with("attributes", "+reserve.time=5"), "+reserve.time=5"),
+        (
+            user.with_body(json!({ "password": "12345678", "userType": "Root" }).to_string()),
+            "userType",
+        ),
+    ] {
+        let rejected = tool.invoke(request).await;
+        assert!(rejected.remark.contains(expected), "{expected}: {rejected:?}");
+    }
+    // These are the values that `mqadmin updateSubGroup` sends by default.
+    let defaults = json!({
+        "attributes": {}, "brokerId": 0, "consumeBroadcastEnable": false, "consumeEnable": true,
+        "consumeFromMinEnable": false, "consumeTimeoutMinute": 15, "groupName": "g",
+        "groupRetryPolicy": { "type": "CUSTOMIZED" }, "groupSysFlag": 0, "retryQueueNums": 1,
+        "notifyConsumerIdsChangedEnable": true, "whichBrokerWhenConsumeSlowly": 1,
+    });
+    tool.ok(put_group(&defaults)).await;
+}
