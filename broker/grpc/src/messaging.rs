@@ -548,6 +548,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 queue_id: queue.id.into(),
                 offset: request.offset,
                 has_joined: false,
+                reader: None,
             };
             self.service.call(&caller, &commit).await?;
             Ok(v2::UpdateOffsetResponse { status: Some(codes::ok()) })
@@ -565,7 +566,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 topic: qualified_name(&caller, queue.topic.as_ref()),
                 group: qualified_name(&caller, request.group.as_ref()),
                 queue_id: queue.id.into(),
-                whole_if_younger: false,
+                may_start_at_first: false,
+                start: None,
             };
             let offset = self.service.call(&caller, &get).await?.get() as i64;
             Ok(v2::GetOffsetResponse { status: Some(codes::ok()), offset })

@@ -81,7 +81,7 @@ pub(super) async fn parse_pull(
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: wait.unwrap_or_default().min(POLLING_MAX),
         commit: None,
-        commit_at: None,
+        reader: None,
     })
 }
 

@@ -19,17 +19,17 @@ use raftmq_proto::raftmq::FilterType;
 use raftmq_proto::remoting::route::parse_broker_name;
 use raftmq_proto::remoting::{Frame, record};
 use raftmq_proto::route::RemotingQueue;
-use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::codes::{RemotingError, bad_request};
 use crate::message::ClientLocation;
 use crate::physical_offset::PhysicalOffset;
+use crate::readers::ReaderKey;
 use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{codes, message};
-use raftmq_core::clients::TopicFilter;
+use raftmq_core::clients::{ConsumeFrom, FilterLookup, TopicFilter};
 use raftmq_core::consume::{
     CommitOffset, GetOffset, LockQueues, Position, Pull, Pulled, QueryOffset, QueuedMessage,
     SendBack,
@@ -44,6 +44,12 @@ const FLAG_COMMIT_OFFSET: i64 = 1;
 const FLAG_SUSPEND: i64 = 2;
 /// The pull includes its filter expression (`PullSysFlag.FLAG_SUBSCRIPTION`).
 const FLAG_SUBSCRIPTION: i64 = 4;
+
+/// The version numbers of the Java clients 4.9.8 and 5.2.0 (`MQVersion`). Broadcasting consumers of
+/// any other version before 5.2.0 forget the offset in `PULL_OFFSET_MOVED`, because
+/// `LocalFileOffsetStore.persist` does nothing.
+const JAVA_4_9_8: i32 = 409;
+const JAVA_5_2_0: i32 = 453;
 
 /// The maximum long polling time. Clients time out 10 s after the polling time that they request.
 pub(super) const LONG_POLL_MAX: Duration = Duration::from_secs(20);
@@ -96,7 +102,19 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
             Err(error) => return Err(error),
         };
     }
-    let subscription = group_filter(request, flags).await?;
+    let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
+    let (clients, client_id) = (&request.node().clients, request.caller.client_id.as_str());
+    let version = request.int_field("subVersion").unwrap_or(0);
+    // The filter comes from a heartbeat, unless the pull includes one or reads a retry topic.
+    let local_filter = (flags & FLAG_SUBSCRIPTION == 0 && !topic.starts_with(names::RETRY_PREFIX))
+        .then(|| clients.pull_filter(client_id, group, topic, version));
+    let subscription = match &local_filter {
+        Some(FilterLookup::Own(filter)) => Some(filter.clone()),
+        Some(_) => Some(filter_from_leader(request, version).await?),
+        None => None,
+    };
+    let key = ReaderKey { group, topic, queue_id: queue.queue_id() };
+    let reader = (group != names::TOOLS_GROUP).then(|| request.session.readers.get(key));
     let expression_bytes =
         subscription.as_ref().map_or(0, |subscription| subscription.expression.len());
     let _reservation =
@@ -113,8 +131,8 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
             // Messages in a retry topic have already passed the consumer's filter.
             None => Filter::All,
         },
-        topic: request.field("topic").to_owned(),
-        group: request.field("consumerGroup").to_owned(),
+        topic: topic.to_owned(),
+        group: group.to_owned(),
         queue_id: queue.queue_id().get().into(),
         offset,
         count: (request.unsigned_field("maxMsgNums").unwrap_or(1) as usize).clamp(1, MESSAGES_MAX),
@@ -123,13 +141,23 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
             .unsigned_field("commitOffset")
             .filter(|offset| flags & FLAG_COMMIT_OFFSET != 0 && *offset > 0)
             .map(QueueOffset),
-        commit_at: request.node().raft.applied().position.map(|position| LogIndex(position.index)),
+        reader,
     };
+    if Box::pin(skips_new_queue(request, &pull)).await? {
+        // The client has not stored an offset yet, so it can simply continue at another one.
+        let (first, end) = (QueueOffset(0), QueueOffset(pull.offset as u64));
+        return Ok(with_offsets(
+            request.response(codes::PULL_RETRY_IMMEDIATELY),
+            first,
+            first,
+            end,
+        ));
+    }
     let filter_changed = async {
-        match &subscription {
-            Some(subscription) => {
-                let clients = &request.node().clients;
-                clients.wait_for_filter_change(&pull.group, &pull.topic, subscription).await;
+        match &local_filter {
+            Some(previous) => {
+                let subscriber = (client_id, group, topic, version);
+                clients.wait_for_filter_change(subscriber, previous.filter()).await;
             }
             None => std::future::pending().await,
         }
@@ -146,11 +174,17 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         pulled = request.session.service.pull(request.caller, &pull) => pulled,
     };
     match pulled {
-        Ok(pulled) => Ok(pull_response(request, &pull, pulled)),
+        Ok(pulled) => {
+            if let Some((before, progress)) = reader.zip(pulled.progress) {
+                request.session.readers.record_pull(key, &before, progress);
+            }
+            if pulled.is_moved {
+                return Ok(moved_response(request, &pulled));
+            }
+            Ok(pull_response(request, &pull, pulled))
+        }
         Err(RequestError::OffsetOutside { offset, min, max }) => {
-            // If the queue starts at 0 and ends before the consumer's offset, it was recreated, so
-            // restart at the beginning.
-            let next = if offset < min.get() as i64 || min == QueueOffset(0) { min } else { max };
+            let next = if offset < min.get() as i64 { min } else { max };
             Ok(with_offsets(request.response(codes::PULL_OFFSET_MOVED), next, min, max))
         }
         Err(error) => Err(error.into()),
@@ -163,31 +197,68 @@ pub(super) fn long_poll_context(caller: &RequestContext, wait: Duration) -> Requ
     RequestContext { deadline, ..caller.clone() }
 }
 
-/// Returns the group's filter for the topic, as reported in heartbeats. Returns `None` if the pull
-/// includes a filter or reads a retry topic.
-async fn group_filter(
+/// Returns whether `pull` is the first of a broadcasting consumer that has just asked for the end
+/// of a queue, although all messages there were sent after it subscribed.
+///
+/// These consumers never ask for a group's offset. The request for the end of a queue cannot be
+/// answered differently, because it names no group and may precede the connection's heartbeat.
+async fn skips_new_queue(request: &ClientRequest<'_>, pull: &Pull) -> Result<bool, RemotingError> {
+    let follows_query = pull
+        .reader
+        .is_some_and(|reader| reader.progress.is_none() && reader.queried_topic.is_some());
+    if !follows_query || pull.offset <= 0 {
+        return Ok(false);
+    }
+    let Some(client_id) = request.session.wait_for_member(&pull.group).await else {
+        return Ok(false);
+    };
+    let clients = &request.node().clients;
+    if !clients.is_broadcasting(&client_id, &pull.group)
+        || clients.start_position(&client_id, &pull.group) != Some(ConsumeFrom::Last)
+    {
+        return Ok(false);
+    }
+    let caller = RequestContext { client_id, ..request.caller.clone() };
+    Ok(request.session.service.is_queue_new_to_client(&caller, pull).await?)
+}
+
+/// Builds the response that moves a consumer after an offset reset or the recreation of its topic.
+fn moved_response(request: &ClientRequest<'_>, pulled: &Pulled) -> Frame {
+    let group = request.field("consumerGroup");
+    let would_forget = request.language == "JAVA"
+        && request.version < JAVA_5_2_0
+        && request.version != JAVA_4_9_8
+        && request.node().clients.is_broadcasting(&request.caller.client_id, group);
+    let code = if would_forget {
+        codes::PULL_RETRY_IMMEDIATELY
+    } else {
+        request.session.schedule_rebalance(request.caller, group);
+        codes::PULL_OFFSET_MOVED
+    };
+    with_offsets(request.response(code), pulled.next_offset, pulled.min_offset, pulled.max_offset)
+}
+
+/// Asks the leader, which knows all members, for the filter of a client whose current subscription
+/// has not arrived on this connection.
+async fn filter_from_leader(
     request: &ClientRequest<'_>,
-    flags: i64,
-) -> Result<Option<TopicFilter>, RemotingError> {
+    version: i64,
+) -> Result<TopicFilter, RemotingError> {
     let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
-    if flags & FLAG_SUBSCRIPTION != 0 || topic.starts_with(names::RETRY_PREFIX) {
-        return Ok(None);
+    let query = GetGroupFilter { topic: topic.to_owned(), group: group.to_owned(), version };
+    match request.call(&query).await? {
+        FilterLookup::Own(filter) | FilterLookup::Inferred(filter) => Ok(filter),
+        FilterLookup::Undetermined => {
+            let text =
+                format!("the latest subscription to topic {topic} has not been received yet");
+            Err(RemotingError::new(codes::SUBSCRIPTION_NOT_LATEST, text))
+        }
+        FilterLookup::Missing => {
+            let text =
+                format!("no member of consumer group {group} has subscribed to topic {topic}");
+            Err(RemotingError::new(codes::SUBSCRIPTION_NOT_EXIST, text))
+        }
     }
-    let version = request.int_field("subVersion").unwrap_or(0);
-    let is_current = |filter: &TopicFilter| filter.version >= version;
-    if let Some(cached) = request.node().clients.filter(group, topic).filter(is_current) {
-        return Ok(Some(cached));
-    }
-    let query = GetGroupFilter { topic: topic.to_owned(), group: group.to_owned() };
-    let filter = request.call(&query).await?.ok_or_else(|| {
-        let text = format!("no member of consumer group {group} has subscribed to topic {topic}");
-        RemotingError::new(codes::SUBSCRIPTION_NOT_EXIST, text)
-    })?;
-    if !is_current(&filter) {
-        let text = format!("the latest subscription to topic {topic} has not been received yet");
-        return Err(RemotingError::new(codes::SUBSCRIPTION_NOT_LATEST, text));
-    }
-    Ok(Some(filter))
 }
 
 /// The expression type of SQL filters (`ExpressionType.SQL92` in RocketMQ).
@@ -204,7 +275,7 @@ pub(super) async fn parse_filter(is_sql: bool, expression: &str) -> Result<Filte
 }
 
 fn pull_response(request: &ClientRequest<'_>, pull: &Pull, pulled: Pulled) -> Frame {
-    let Pulled { messages, mut next_offset, topic_id, min_offset, max_offset } = pulled;
+    let Pulled { messages, mut next_offset, topic_id, min_offset, max_offset, .. } = pulled;
     let bytes =
         messages.iter().map(|queued| queued.message.bytes().len() + RECORD_OVERHEAD_BYTES).sum();
     let (mut body, started) = (Vec::with_capacity(bytes), Instant::now());
@@ -317,23 +388,42 @@ fn offset_error_response(request: &Frame, error: RemotingError) -> Result<Frame,
 }
 
 async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, RemotingError> {
-    let get = GetOffset {
+    let (clients, group) = (&request.node().clients, request.field("consumerGroup"));
+    let mut get = GetOffset {
         topic: request.field("topic").to_owned(),
-        group: request.field("consumerGroup").to_owned(),
+        group: group.to_owned(),
         queue_id: request.queue()?.queue_id().get().into(),
-        whole_if_younger: request.field("setZeroIfNotFound") != "false",
+        may_start_at_first: request.field("setZeroIfNotFound") != "false",
+        start: clients.start_position(&request.caller.client_id, group),
     };
-    Ok(request.call(&get).await?)
+    let offset = request.call(&get).await?;
+    // Offset 0 may be the default for a young queue, which a start time in the heartbeat overrides.
+    if offset == QueueOffset(0)
+        && get.start.is_none()
+        && get.may_start_at_first
+        && let Some(client_id) = request.session.wait_for_member(group).await
+    {
+        get.start = clients.start_position(&client_id, group);
+        return Ok(request.call(&get).await?);
+    }
+    Ok(offset)
 }
 
 /// Handles `UPDATE_CONSUMER_OFFSET` (`UpdateConsumerOffsetRequestHeader`).
 pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
+    let queue_id = request.queue()?.queue_id();
+    let reader = request.session.readers.get(ReaderKey { group, topic, queue_id });
+    let has_joined = request.session.has_joined(group);
+    // Only consumers commit one-way, which identifies them on a new connection without a heartbeat.
+    let is_consumer = has_joined || reader.progress.is_some() || request.is_one_way();
     let commit = CommitOffset {
-        topic: request.field("topic").to_owned(),
-        group: request.field("consumerGroup").to_owned(),
-        queue_id: request.queue()?.queue_id().get().into(),
+        topic: topic.to_owned(),
+        group: group.to_owned(),
+        queue_id: queue_id.get().into(),
         offset: request.int_field("commitOffset").unwrap_or(-1),
-        has_joined: request.session.has_joined(request.field("consumerGroup")),
+        has_joined,
+        reader: is_consumer.then_some(reader),
     };
     request.call(&commit).await?;
     Ok(request.response(codes::SUCCESS))
@@ -356,6 +446,10 @@ pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, R
         },
     };
     let offset = request.call(&query).await?;
+    // A lagging follower may lack a new topic. A pull then counts as not preceded by this query.
+    if let Ok(topic_id) = request.node().topic_id(&query.topic) {
+        request.session.readers.record_query(&query.topic, request.queue()?.queue_id(), topic_id);
+    }
     Ok(request.response(codes::SUCCESS).with("offset", offset))
 }
 

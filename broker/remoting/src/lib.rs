@@ -37,6 +37,7 @@ mod permissions;
 mod physical_offset;
 mod pop;
 mod produce;
+mod readers;
 mod request;
 mod route;
 mod session;

@@ -24,7 +24,7 @@ use crate::{admin, codes, message};
 use raftmq_core::clients::notification::{ClientQuery, Notification};
 use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile, TopicFilter};
 use raftmq_core::consume::QueuedMessage;
-use raftmq_core::log::Record;
+use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message::PRODUCER_GROUP;
 use raftmq_core::request::{RequestContext, RequestError, Resources, has_control_chars};
 use raftmq_core::service::members::ListMembers;
@@ -138,8 +138,19 @@ fn is_enum_constant(chosen: &Option<Scalar>, name: &str, ordinal: i64) -> bool {
     }
 }
 
+/// Returns the time since which a subscription is known to exist, as Unix time in milliseconds.
+///
+/// Clients use the time of the last change as the subscription's version, Java in milliseconds and
+/// Go in nanoseconds. Unlike the time of the first heartbeat, it survives a restart of the node.
+fn subscription_time_ms(version: i64, now_ms: u64) -> u64 {
+    const PLAUSIBLE_MS: std::ops::Range<i64> = 1_000_000_000_000..10_000_000_000_000;
+    let time_ms = [version, version / 1_000_000].into_iter().find(|ms| PLAUSIBLE_MS.contains(ms));
+    time_ms.map_or(now_ms, |time_ms| now_ms.min(time_ms as u64))
+}
+
 impl ConsumerData {
     fn into_member(self) -> (String, Member) {
+        let now_ms = clock::now_ms();
         let filters = self.subscription_data_set.into_iter().map(|subscription| {
             let version = subscription.sub_version.as_ref().and_then(|version| match version {
                 Scalar::Number(number) => Some(*number),
@@ -149,6 +160,7 @@ impl ConsumerData {
                 is_sql: subscription.is_sql(),
                 expression: subscription.sub_string,
                 version: version.unwrap_or(0),
+                since_ms: subscription_time_ms(version.unwrap_or(0), now_ms),
             };
             (subscription.topic, filter)
         });

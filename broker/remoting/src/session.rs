@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raftmq_core::clients::notification::ClientQueryResponse;
+use raftmq_core::clients::notification::{ClientQueryResponse, Notification};
 use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
@@ -19,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codes;
 use crate::permissions::request_name;
+use crate::readers::Readers;
 
 /// The maximum size of `joined_groups`. An offset commit from a former member of a group must not
 /// rewind that group, but one from an admin tool may. For groups beyond this limit, a former member
@@ -27,6 +29,12 @@ const JOINED_GROUPS_MAX: usize = 256;
 /// The maximum number of producer groups of an `UnidentifiedProducer`. Further groups get
 /// transaction checks after the client's first heartbeat.
 const UNIDENTIFIED_GROUPS_MAX: usize = 16;
+/// The time for which a connection's first offset queries may wait for its first heartbeat.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(500);
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The delay of the rebalance after a consumer was moved to another offset. Java before 5.2 and Go
+/// release the queue after 10 s, and would take it again only at a periodic rebalance.
+const REBALANCE_DELAY: Duration = Duration::from_secs(11);
 /// The timeout of most requests.
 ///
 /// It leaves time for a leader election, which by default starts at most 1.5 s after the leader
@@ -58,6 +66,11 @@ pub(super) struct Session {
     unidentified_producer: Mutex<Option<UnidentifiedProducer>>,
     /// The hashes of all consumer groups that heartbeats on this connection have listed.
     joined_groups: Mutex<BTreeSet<u64>>,
+    /// The time at which a request first waited for a heartbeat.
+    first_heartbeat_wait: OnceLock<Instant>,
+    pub(super) readers: Readers,
+    /// Whether [`Self::schedule_rebalance`] has a notification pending.
+    is_rebalance_scheduled: Arc<AtomicBool>,
     notifications: mpsc::Sender<QueuedNotification>,
     /// Whether the client's requests report the language `JAVA`.
     pub(super) is_java: AtomicBool,
@@ -112,6 +125,9 @@ impl Session {
             client,
             unidentified_producer: Mutex::default(),
             joined_groups,
+            first_heartbeat_wait: OnceLock::new(),
+            readers: Readers::default(),
+            is_rebalance_scheduled: Arc::default(),
             notifications,
             is_java,
             disconnected,
@@ -218,6 +234,38 @@ impl Session {
         if joined.len() < JOINED_GROUPS_MAX {
             joined.insert(xxh3_64(group.as_bytes()));
         }
+    }
+
+    /// Waits briefly for a heartbeat that lists `group`, and returns the client's ID if it arrives.
+    /// A starting consumer sends its heartbeat to one broker after another while it already
+    /// rebalances. Admin tools send none, so all requests of a connection share one waiting period.
+    pub(super) async fn wait_for_member(&self, group: &str) -> Option<String> {
+        let deadline = *self.first_heartbeat_wait.get_or_init(Instant::now) + HEARTBEAT_WAIT;
+        loop {
+            let id = self.client.lock().as_ref().map(|identity| identity.id.clone());
+            let id = id.filter(|id| self.service.node.clients.is_member(id, group));
+            if id.is_some() || Instant::now() >= deadline {
+                return id;
+            }
+            tokio::time::sleep(HEARTBEAT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes the client rebalance after `REBALANCE_DELAY`, unless that is already scheduled.
+    pub(super) fn schedule_rebalance(&self, caller: &RequestContext, group: &str) {
+        if self.is_rebalance_scheduled.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let permit = self.service.node.memory.response_permit(&caller.client_id, &caller.address);
+        let notification = (Notification::MembersChanged(group.to_owned()), permit);
+        let (notifications, is_scheduled) =
+            (self.notifications.clone(), self.is_rebalance_scheduled.clone());
+        tokio::spawn(self.disconnected.clone().run_until_cancelled_owned(async move {
+            tokio::time::sleep(REBALANCE_DELAY).await;
+            is_scheduled.store(false, Ordering::Relaxed);
+            // If the queue is full, the client's periodic rebalance catches up within 20 s.
+            let _ = notifications.try_send(notification);
+        }));
     }
 
     /// Returns whether the connection belongs to a client with an ID other than `id`.

@@ -204,6 +204,20 @@ pub struct QueueCursor {
     /// The number of messages that are blocked behind the first deferred message of their message
     /// group. Their offsets are only in the state store.
     pub blocked_count: u64,
+    /// The last time that an operator reset this cursor, if ever.
+    pub reset: Option<CursorReset>,
+}
+
+/// An operator's reset of a cursor. Remoting consumers keep their own offsets, so the broker must
+/// remember the reset in order to correct them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CursorReset {
+    /// The log index of the reset.
+    pub index: LogIndex,
+    /// The offset to which the cursor was reset.
+    pub offset: QueueOffset,
+    /// Whether no consumer has confirmed the reset yet. The cursor ignores commits until then.
+    pub is_pending: bool,
 }
 
 impl QueueCursor {
@@ -700,6 +714,11 @@ impl ConsumerStates {
         self.hidden_topics.insert(topic_id);
     }
 
+    /// Returns whether the group has consumed from the topic, even if the topic is hidden.
+    pub(super) fn has_consumed(&self, ids: GroupTopic) -> bool {
+        self.by_topic.contains_key(&(ids.topic, ids.group))
+    }
+
     /// Undoes [`Self::hide_topic`].
     pub(super) fn unhide_topic(&mut self, topic_id: TopicId) {
         self.hidden_topics.remove(&topic_id);
@@ -753,8 +772,9 @@ impl ConsumerStates {
     /// their memory later.
     pub fn reset(&mut self, ids: GroupTopic, queue_id: QueueId, next_offset: QueueOffset) {
         let Some(consumer_state) = self.get_mut(&ids) else { return };
-        let cursor = QueueCursor { next_offset, ..QueueCursor::default() };
-        let previous = std::mem::replace(consumer_state.cursor_or_insert(queue_id), cursor);
+        let cursor = consumer_state.cursor_or_insert(queue_id);
+        let moved = QueueCursor { next_offset, reset: cursor.reset, ..QueueCursor::default() };
+        let previous = std::mem::replace(cursor, moved);
         if !previous.inflight.is_empty() {
             self.stale_cursors.entry((ids, queue_id)).or_default().push(previous);
         }

@@ -16,7 +16,7 @@
 //! | 2 queue | topic ID (4), queue ID (4) | min offset (8), max offset (8), holes flag (1); if compacted, message count (8) and total size (8) |
 //! | 3 index | topic ID (4), queue ID (4), queue offset (8) | [`IndexEntry`], 36 to 52 bytes |
 //! | 4 group | group ID (4) | `GroupRecord` |
-//! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero |
+//! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
 //! | 7 message ID | hour stored (4), topic ID (4), message ID | queue ID (4), queue offset (8), time (8); timer (20) if delayed |
 //! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, cluster ID |

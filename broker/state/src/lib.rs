@@ -60,7 +60,9 @@ pub use self::apply::{
     TransactionCheck, TrimBudget, TrimCandidate, WakeFn, has_expired_messages, prefetch_candidates,
     trim_candidates, trim_candidates_by_index,
 };
-pub use self::consumer_state::{ConsumerState, ConsumerStates, QueueCursor, RENEWAL_LEAD_MS};
+pub use self::consumer_state::{
+    ConsumerState, ConsumerStates, CursorReset, QueueCursor, RENEWAL_LEAD_MS,
+};
 pub use self::counter::MessageCounter;
 pub use self::delivery::{Delivery, Inflight, PopContext, RENEWAL_MS};
 pub use self::index_cache::TailIndexCache;
@@ -408,6 +410,15 @@ impl State {
         matching.max_by_key(|topic| topic.record.deleted_ms).map(|topic| topic.record.clone())
     }
 
+    /// Returns whether the group has consumed from a deleted topic of this name that can still be
+    /// restored.
+    pub fn has_consumed_deleted(&self, group_id: GroupId, name: &str) -> bool {
+        self.deleted_topics.values().any(|topic| {
+            topic.record.name == name
+                && self.consumer_states.has_consumed(GroupTopic::new(group_id, topic.id()))
+        })
+    }
+
     /// Returns the topic with this ID, even if it is deleted, as long as it can be restored.
     pub fn topic_including_deleted(&self, topic_id: TopicId) -> Option<&Topic> {
         self.topics.get(&topic_id).or_else(|| self.deleted_topics.get(&topic_id))
@@ -546,6 +557,11 @@ impl State {
             if value.len() > 8 {
                 cursor.blocked_count = keys::u64_at(value, 8);
             }
+            cursor.reset = value.get(32).map(|is_pending| CursorReset {
+                index: keys::log_index_at(value, 16),
+                offset: keys::offset_at(value, 24),
+                is_pending: *is_pending != 0,
+            });
         });
         scan(store, table::INFLIGHT, |key, value| {
             let ids = keys::group_topic(key);

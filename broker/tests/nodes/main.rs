@@ -20,6 +20,7 @@ mod limits;
 mod lite;
 mod neighbours;
 mod pull;
+mod readers;
 mod remoting;
 #[path = "../../state/tests/replica/mod.rs"]
 mod replica;

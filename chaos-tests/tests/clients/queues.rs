@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use raftmq_chaos_tests::cluster::now_ms;
-use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
+use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, sorted_bodies};
 use raftmq_chaos_tests::eventually;
 use serde_json::{Value, json};
 
@@ -124,16 +124,14 @@ pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Res
     .await
 }
 
-/// Checks that a new group starts at the first offset, the last offset or a timestamp, as its
-/// consumer requests.
+/// Checks that a new group starts at the first offset or a timestamp, as its consumer requests, and
+/// that the default position also includes the messages of a young queue.
 pub async fn new_group_starts_at_the_requested_position(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
     let (producer, first, last) = (ctx.name("producer"), ctx.name("first"), ctx.name("last"));
     let timed = ctx.name("timed");
-    // Create the groups after the topic, because a group that is older than a topic reads it from
-    // the first offset.
     let groups = [&first, &last, &timed].map(|consumer| format!("{consumer}-group"));
     ctx.cluster.create_topics_and_groups(&[], &groups).await?;
     driver.producer(&producer, &topic, json!({})).await?;
@@ -142,19 +140,11 @@ pub async fn new_group_starts_at_the_requested_position(
         let start = json!({ "from": from });
         driver.consumer(consumer, &format!("{consumer}-group"), &topic, start).await?;
     }
-    driver.wait_for_events(&first, 1).await?;
-    // The `LAST` consumer skips everything that is sent before it has queried the end offsets, so
-    // send until a message arrives.
-    let events = eventually("a new message", EVENT_TIMEOUT, async || {
-        driver.send(&producer, &topic, &["young"], json!({})).await?;
-        let events = driver.events(&last);
-        ensure!(!events.is_empty(), "no message has arrived");
-        Ok(events)
-    })
-    .await?;
-    ensure!(sorted_bodies(&events).iter().all(|body| *body == "young"), "{events:?}");
-    let events = driver.wait_for_events(&first, 2).await?;
-    ensure!(bodies_in_order(&events)[..2] == ["old", "young"], "{events:?}");
+    // As in RocketMQ, a group that starts at the end still reads a young queue from its start.
+    for consumer in [&first, &last] {
+        let events = driver.wait_for_events(consumer, 1).await?;
+        ensure!(sorted_bodies(&events) == ["old"], "{consumer}: {events:?}");
+    }
 
     // Clients specify the start time in whole seconds.
     let from_ms = (now_ms() + CLOCK_SKEW_MAX_MS).next_multiple_of(1_000);

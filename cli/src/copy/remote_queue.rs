@@ -46,7 +46,7 @@ impl RemoteQueue {
     }
 
     /// Like [`Self::group_offset`], but returns only a committed offset. Without one,
-    /// `group_offset` may still return 0, as it does if the topic is newer than the group.
+    /// `group_offset` may still return 0, as it does for a young queue.
     pub async fn committed_offset(&self, group: &str) -> Result<Option<i64>, RemotingError> {
         let request = self.group_request(codes::QUERY_CONSUMER_OFFSET, group);
         self.query_offset(request.with("setZeroIfNotFound", false)).await

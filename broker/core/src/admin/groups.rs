@@ -142,7 +142,10 @@ pub async fn list(
     run_blocking(node, |node| {
         let mut groups = node.state.map_groups(to_wire);
         groups.sort_by(|left, right| left.name.cmp(&right.name));
-        Ok(wire::ListGroupsResponse { groups })
+        Ok(wire::ListGroupsResponse {
+            groups,
+            filter_conflicts: crate::consume::filter_conflicts(node),
+        })
     })
     .await
 }

@@ -1,5 +1,7 @@
 //! Resets the offsets of a consumer group, or previews the reset in a dry run.
 
+use std::time::Duration;
+
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
@@ -12,6 +14,10 @@ use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::{ConsumerState, Queue, QueueCursor, State, Topic};
+
+/// The time that remoting consumers have to learn of a reset through a pull before they are
+/// notified instead.
+const NOTIFICATION_DELAY: Duration = Duration::from_secs(3);
 
 /// A consumer group's position in one queue before the reset.
 struct Cursor {
@@ -46,24 +52,40 @@ pub async fn reset(
             group_id: ids.group.get(),
             topic_id: ids.topic.get(),
             queues: queues.iter().map(target).collect(),
+            is_reset: true,
         };
-        // Pull requests carry offset commits, which the leader buffers. Discard them, because they
-        // would be applied after the reset and undo it.
-        node.pull_commits.take(ids);
+        // Record the queues first, because waiting pulls notice the reset as soon as it is applied.
+        node.unnoticed_resets.add(ids, queues.iter().map(wire::ResetQueue::queue_id));
+        let (applied, was_applied) = tokio::sync::oneshot::channel();
+        let notification = notify_members(node.clone(), ids, request, queues.clone(), was_applied);
+        raftmq_env::task::spawn(notification);
         propose(node, &Command::SetOffsets(reset)).await?;
-        notify_members(node, &request, &queues).await;
+        // An error means that the node is shutting down.
+        let _ = applied.send(());
     }
     Ok(wire::ResetOffsetResponse { queues })
 }
 
-/// Notifies remoting consumers of the reset. They track offsets locally and would otherwise commit
-/// the old ones again. They are notified even if no cursor moved, because they may have read ahead
-/// without committing.
+/// Notifies remoting consumers of the reset of those queues that nobody has pulled since.
+///
+/// A consumer normally learns of a reset from its next pull. A push consumer whose listener is
+/// stuck stops pulling when its buffer is full, and only the notification makes it discard that
+/// buffer. The notification pauses the consumer for 10 s.
 async fn notify_members(
-    node: &Node,
-    request: &wire::ResetOffsetRequest,
-    queues: &[wire::ResetQueue],
+    node: Node,
+    ids: GroupTopic,
+    request: wire::ResetOffsetRequest,
+    mut queues: Vec<wire::ResetQueue>,
+    was_applied: tokio::sync::oneshot::Receiver<()>,
 ) {
+    let was_applied = was_applied.await.is_ok();
+    node.stop.run_until_cancelled(tokio::time::sleep(NOTIFICATION_DELAY)).await;
+    queues.retain(|queue| node.unnoticed_resets.remove(ids, queue.queue_id()));
+    // After a leader change, this node does not know which queues have been pulled.
+    if !was_applied || queues.is_empty() || node.leading_term().is_none() {
+        return;
+    }
+    let node = &node;
     // Wait until the other nodes have reported their connected clients. An error means that this
     // node is no longer the leader; still notify the members that it knows.
     let _ = node.wait_for_client_lists().await;

@@ -1,15 +1,9 @@
-//! Consumer group queries on the client registry: members, consumption mode, filters and membership
-//! changes.
+//! Consumer group queries on the client registry: members, consumption mode and membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use super::index::Client;
-use super::{ClientRegistry, ConsumeFrom, Member, Profile, TopicFilter};
-
-/// The debounce interval for filter changes, because many members may report their subscriptions at
-/// once.
-const FILTER_DEBOUNCE: Duration = Duration::from_secs(1);
+use super::{ClientRegistry, ConsumeFrom, Member, Profile};
 
 impl ClientRegistry {
     fn member_ids(&self, group: &str) -> Vec<String> {
@@ -114,6 +108,18 @@ impl ClientRegistry {
         (member.pushes && !member.broadcasts).then_some(member.start)
     }
 
+    /// Returns the start position that the client has reported for `group`, whatever its mode.
+    pub fn start_position(&self, id: &str, group: &str) -> Option<ConsumeFrom> {
+        Some(self.index.lock().by_id.peek(id)?.profile.groups.get(group)?.start)
+    }
+
+    /// Returns whether the client is a broadcasting member of `group`.
+    pub fn is_broadcasting(&self, id: &str, group: &str) -> bool {
+        let index = self.index.lock();
+        let member = index.by_id.peek(id).and_then(|client| client.profile.groups.get(group));
+        member.is_some_and(|member| member.broadcasts)
+    }
+
     /// Returns whether `id` is a remoting client that consumes from `group` with pop.
     pub fn client_uses_pop(&self, id: &str, group: &str) -> bool {
         self.index.lock().by_id.peek(id).is_some_and(|client| client.has_pop_flag(group))
@@ -123,22 +129,6 @@ impl ClientRegistry {
     /// client-side rebalancing joined the group first.
     pub(crate) fn uses_pop(&self, group: &str) -> bool {
         self.index.lock().uses_pop(group)
-    }
-
-    /// Returns the newest filter for `topic` among the group's registered remoting members.
-    pub fn filter(&self, group: &str, topic: &str) -> Option<TopicFilter> {
-        self.index.lock().filter(group, topic)
-    }
-
-    /// Waits until the group has a filter for `topic` whose expression differs from `previous`.
-    pub async fn wait_for_filter_change(&self, group: &str, topic: &str, previous: &TopicFilter) {
-        let mut changes = self.filter_signal(group).subscribe();
-        while self.filter(group, topic).is_none_or(|current| current.has_same_expression(previous))
-        {
-            tokio::time::sleep(FILTER_DEBOUNCE).await;
-            // This cannot fail, because `self` owns the sender.
-            let _ = changes.changed().await;
-        }
     }
 
     /// Queues a membership change notification for the members of `groups`.
@@ -165,8 +155,8 @@ impl ClientRegistry {
 mod tests {
     use std::sync::Arc;
 
-    use super::super::ClientKind;
     use super::super::profile::test_profile;
+    use super::super::{ClientKind, TopicFilter};
     use super::*;
 
     #[test]
@@ -199,34 +189,6 @@ mod tests {
         register("stays");
         assert_eq!(Vec::from_iter(clients.complete_client_list(7, 2)), ["g"]);
         assert_eq!(clients.rebalancing_members("g"), ["stays"]);
-    }
-
-    #[test]
-    fn membership_changes_keep_newer_cached_filters() {
-        let clients = ClientRegistry::new(Arc::default());
-        let join = |id: &str, version| {
-            let mut profile = test_profile(ClientKind::Classic, &["g"]);
-            let filter = TopicFilter { version, ..Default::default() };
-            profile.groups.get_mut("g").unwrap().filters.insert("t".to_owned(), filter);
-            clients.register(id, profile, Some(2)).unwrap();
-        };
-        let cached = || {
-            let index = clients.index.lock();
-            Some(index.filters.get("g")?.get("t")?.version)
-        };
-        let queried = || clients.filter("g", "t").unwrap().version;
-        join("a", 5);
-        assert_eq!((queried(), cached()), (5, Some(5)));
-        join("b", 3);
-        assert_eq!(cached(), Some(5));
-        join("c", 7);
-        assert_eq!(cached(), Some(7));
-        clients.remove("b");
-        assert_eq!(cached(), Some(7));
-        clients.remove("c");
-        assert_eq!((cached(), queried()), (None, 5));
-        clients.remove("a");
-        assert!(clients.index.lock().filters.is_empty());
     }
 
     #[test]

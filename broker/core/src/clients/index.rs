@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lru::LruCache;
@@ -128,9 +129,9 @@ pub(super) struct ClientIndex {
     pub(super) by_producer_group: IdIndex,
     /// The number of clients for each set of metric labels.
     connections: BTreeMap<ConnectionLabels, usize>,
-    /// A lazily filled cache of the newest filter (the one with the highest subscription version)
-    /// among a group's remoting members, by consumer group and topic.
-    pub(super) filters: HashMap<String, HashMap<String, TopicFilter>>,
+    /// A lazily filled cache of the distinct filters of a group's remoting members, by consumer
+    /// group and topic. Any change to one of these members clears the group's entries.
+    pub(super) filters: HashMap<String, HashMap<String, Arc<[TopicFilter]>>>,
 }
 
 /// Returns the estimated memory usage of indexing client `id` under one topic or group name.
@@ -238,9 +239,7 @@ impl ClientIndex {
         let (profile, bytes) = (&client.profile, client_bytes(id, &client));
         self.profile_bytes.update(&host(&profile.address).to_owned(), 0, bytes);
         for (group, member) in &profile.groups {
-            if profile.kind == ClientKind::Classic {
-                self.update_cached_filters(group, member);
-            }
+            self.filters.remove(group);
             self.group_index(profile.kind, member).insert(group.clone(), id);
         }
         for group in &profile.producer_groups {
@@ -259,9 +258,7 @@ impl ClientIndex {
         let (profile, bytes) = (&client.profile, client_bytes(id, &client));
         self.profile_bytes.update(&host(&profile.address).to_owned(), bytes, 0);
         for (group, member) in &profile.groups {
-            if profile.kind == ClientKind::Classic {
-                self.invalidate_cached_filters(group, member);
-            }
+            self.filters.remove(group);
             self.group_index(profile.kind, member).remove(group, id);
         }
         profile.producer_groups.iter().for_each(|group| self.by_producer_group.remove(group, id));
@@ -291,46 +288,6 @@ impl ClientIndex {
             ClientKind::Classic => &mut self.rebalancing_by_group,
             _ => &mut self.grpc_by_group,
         }
-    }
-
-    /// Updates the filter cache incrementally when a remoting client joins a group, which avoids
-    /// rescanning all members.
-    fn update_cached_filters(&mut self, group: &str, member: &Member) {
-        let Some(cached) = self.filters.get_mut(group) else { return };
-        cached.retain(|topic, newest| match member.filters.get(topic) {
-            Some(filter) if filter.version > newest.version => {
-                newest.clone_from(filter);
-                true
-            }
-            Some(filter) => filter.version < newest.version || filter == newest,
-            None => true,
-        });
-    }
-
-    /// Invalidates the cached filters that may have come from a remoting client that leaves a
-    /// group.
-    fn invalidate_cached_filters(&mut self, group: &str, member: &Member) {
-        let Some(cached) = self.filters.get_mut(group) else { return };
-        cached.retain(|topic, newest| {
-            member.filters.get(topic).is_none_or(|filter| filter.version < newest.version)
-        });
-        if cached.is_empty() {
-            self.filters.remove(group);
-        }
-    }
-
-    /// Returns the newest filter of a group for a topic. The result is cached, because every pull
-    /// needs it.
-    pub(super) fn filter(&mut self, group: &str, topic: &str) -> Option<TopicFilter> {
-        if let Some(cached) = self.filters.get(group).and_then(|topics| topics.get(topic)) {
-            return Some(cached.clone());
-        }
-        let members = self.remoting_members(group);
-        let filters =
-            members.filter_map(|(_, client)| client.profile.groups.get(group)?.filters.get(topic));
-        let newest = filters.max_by_key(|filter| filter.version)?.clone();
-        self.filters.entry(group.to_owned()).or_default().insert(topic.to_owned(), newest.clone());
-        Some(newest)
     }
 
     /// Evicts the least recently seen clients, if they are dead, until the given client fits.

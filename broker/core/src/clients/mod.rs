@@ -12,6 +12,7 @@
 //!
 //! One mutex guards the whole registry, so large listings are copied in batches.
 
+mod filters;
 mod groups;
 mod index;
 pub mod notification;
@@ -29,6 +30,7 @@ use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use tokio::sync::{oneshot, watch};
 
+pub use self::filters::{FILTERS_MAX, FilterLookup};
 use self::index::{Client, ClientIndex, has_capacity, host, index_entry_bytes};
 use self::notification::ClientQueryResponse;
 pub(crate) use self::notify::CLIENT_QUERY_TIMEOUT;
@@ -186,6 +188,7 @@ impl ClientRegistry {
                 // knows this, so an update without the flag must not clear it.
                 member.receives |= existing.receives;
                 member.since_ms = member.since_ms.min(existing.since_ms);
+                member.keep_subscription_times(existing);
             }
         }
         // Each connection has a different port, which must not count as a profile change. Memory is
@@ -365,6 +368,13 @@ impl ClientRegistry {
         self.client_lists.borrow().since
     }
 
+    /// Returns for how long the leader of `term` has been collecting client lists, or `None` if it
+    /// has not started.
+    pub(crate) fn client_lists_age(&self, term: u64) -> Option<Duration> {
+        let progress = self.client_lists.borrow();
+        (progress.term == term).then(|| progress.since.elapsed())
+    }
+
     /// Records that a node has sent its complete client list to the leader of `term`. Its reports
     /// from before this term are expired, because a client that is missing from the list has
     /// disconnected. Returns the consumer groups that lose a member.
@@ -402,12 +412,20 @@ impl ClientRegistry {
     }
 
     /// Advances the last-seen time of all clients after this process stalled for `pause`, so that
-    /// heartbeats missed during the stall do not count against them. This does not help remoting
-    /// clients of other nodes, whose liveness depends on the time of the last report.
+    /// heartbeats missed during the stall do not count against them. This includes the reports of
+    /// other nodes, on which the liveness of their remoting clients depends.
     pub(crate) fn compensate_stall(&self, pause: Duration) {
+        let lists_since = self.client_lists.borrow().since;
         let (mut index, now) = (self.index.lock(), Instant::now());
         for (_, client) in index.by_id.iter_mut() {
             client.last_seen = now.min(client.last_seen + pause);
+            // A report from an earlier term keeps its time, so that the node's client list for this
+            // term still expires it.
+            let reports = client.peer_reports.values_mut();
+            for reported_at in reports.filter(|reported_at| **reported_at >= lists_since) {
+                *reported_at = now.min(*reported_at + pause);
+            }
+            client.sources.compensate_stall(pause, now);
         }
     }
 
@@ -547,6 +565,19 @@ mod tests {
         assert!(!clients.is_alive("c"));
         clients.compensate_stall(pause);
         assert!(clients.is_alive("c"));
+    }
+
+    #[test]
+    fn clients_of_other_nodes_do_not_expire_during_a_process_stall() {
+        let clients = ClientRegistry::new(Arc::default());
+        clients.register("c", test_profile(ClientKind::Classic, &["g"]), Some(2)).unwrap();
+        let pause = sources::HEARTBEAT_TTL;
+        let before = Instant::now().checked_sub(pause).unwrap();
+        clients.index.lock().by_id.get_mut("c").unwrap().peer_reports.insert(2, before);
+        clients.client_lists.send_modify(|progress| progress.since = before);
+        assert!(clients.rebalancing_members("g").is_empty());
+        clients.compensate_stall(pause);
+        assert_eq!(clients.rebalancing_members("g"), ["c"]);
     }
 
     #[test]

@@ -123,6 +123,15 @@ pub struct Member {
 }
 
 impl Member {
+    /// Keeps the earlier subscription time of each topic that `previous` also subscribed to.
+    pub(super) fn keep_subscription_times(&mut self, previous: &Self) {
+        for (topic, filter) in &mut self.filters {
+            if let Some(previous) = previous.filters.get(topic) {
+                filter.since_ms = filter.since_ms.min(previous.since_ms);
+            }
+        }
+    }
+
     fn bytes(&self) -> usize {
         let filters =
             self.filters.iter().map(|(topic, filter)| topic.len() + filter.expression.len() + 100);
@@ -152,6 +161,9 @@ pub struct TopicFilter {
     pub expression: String,
     /// The subscription version, which increases with each change.
     pub version: i64,
+    /// The earliest time at which the client is known to have subscribed to the topic, with any
+    /// filter, as Unix time in milliseconds.
+    pub since_ms: u64,
 }
 
 impl TopicFilter {

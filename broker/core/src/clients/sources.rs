@@ -72,6 +72,13 @@ impl HeartbeatSources {
         self.0.push((source, Instant::now(), group_hashes));
     }
 
+    /// Advances the arrival times after this process stalled for `pause`, but not beyond `now`.
+    pub(super) fn compensate_stall(&mut self, pause: Duration, now: Instant) {
+        for (_, received_at, _) in &mut self.0 {
+            *received_at = now.min(*received_at + pause);
+        }
+    }
+
     /// Removes all sources that are other nodes. Nodes report changes only to the leader, so these
     /// entries go stale on a follower.
     pub(super) fn remove_nodes(&mut self) {

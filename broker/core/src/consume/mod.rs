@@ -20,8 +20,11 @@ pub mod lite_topics;
 mod locks;
 mod offsets;
 mod pull;
+mod reader;
 mod receive;
 mod send_back;
+mod shared_filters;
+mod start;
 
 use std::time::Duration;
 
@@ -36,11 +39,14 @@ pub(crate) use self::offsets::flush_buffered_commits;
 pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::ReportPull;
 pub use self::pull::{Pull, Pulled};
+pub use self::reader::{Epoch, Progress, Reader};
 #[cfg(test)]
 pub(crate) use self::receive::tests::{fill, recreate_topic};
 pub use self::receive::{Delivered, Receive, confirm_deliveries};
 pub(crate) use self::send_back::ensure_internal_topic;
 pub use self::send_back::{DELAY_LEVEL_SECS, SendBack, delay_for_level};
+pub(crate) use self::shared_filters::{awaited_filters, filter_conflicts};
+pub(crate) use self::start::{GetQueueAge, GetSubscriptionTime};
 use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;

@@ -3,11 +3,13 @@
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::{LogIndex, ProposeError};
 use serde::{Deserialize, Serialize};
 
 use super::find_consumer;
+use super::reader::{GroupPosition, Reader};
+use super::start::starts_at_first;
 use crate::clients::ConsumeFrom;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::log::clock;
@@ -48,7 +50,7 @@ pub(super) fn check_offset(offset: i64, queue: Queue) -> Result<QueueOffset, Req
 }
 
 /// Confirms leadership with a quorum, so that subsequent reads reflect every acknowledged write.
-async fn confirm_leadership(node: &Node) -> Result<(), HandleError> {
+pub(super) async fn confirm_leadership(node: &Node) -> Result<(), HandleError> {
     let confirmed = node.raft.confirm_leadership().await;
     confirmed.map_err(|_| HandleError::RetryOnLeader(ProposeError::NotLeader))
 }
@@ -62,9 +64,11 @@ pub struct GetOffset {
     pub group: String,
     /// The queue ID from the client. An unknown ID fails with [`RequestError::NoQueue`].
     pub queue_id: i64,
-    /// Whether a group without an offset starts at 0 if the topic is not older than the group,
-    /// regardless of its start position. Such a topic has no messages that predate the group.
-    pub whole_if_younger: bool,
+    /// Whether a group without an offset gets the first offset of a queue that it should read from
+    /// the start, such as a young one (`setZeroIfNotFound` in RocketMQ).
+    pub may_start_at_first: bool,
+    /// The start position in the client's heartbeat, which may not have reached the leader yet.
+    pub start: Option<ConsumeFrom>,
 }
 
 impl BrokerRequest for GetOffset {
@@ -93,21 +97,23 @@ impl BrokerRequest for GetOffset {
         if let Some(buffered) = node.pull_commits.take(ids) {
             commit_buffered(node, ids, buffered).await?;
         }
-        let state = node.state.read();
-        let consumer = state.consumer_states.get(&ids);
-        let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
-        let is_newer_topic = || {
-            let found = state.topics.get(&topic_id).zip(state.groups.get(&ids.group));
-            found.is_some_and(|(topic, group)| topic.record.created_ms >= group.created_ms)
-        };
-        match cursor {
-            Some(cursor) => Ok(cursor.commit_offset()),
-            None if self.whole_if_younger && is_newer_topic() => Ok(QueueOffset(0)),
-            None => {
-                let (group, topic) = (self.group.clone(), self.topic.clone());
-                Err(RequestError::NoOffset { group, topic, queue_id }.into())
+        let committed = node
+            .state
+            .read()
+            .consumer_states
+            .get(&ids)
+            .and_then(|consumer| Some(consumer.cursor(queue_id)?.commit_offset()));
+        if let Some(committed) = committed {
+            return Ok(committed);
+        }
+        if self.may_start_at_first {
+            let queue = find_queue(node, &self.topic, self.queue_id)?.queue;
+            if starts_at_first(node, ids, self.start, vec![(queue_id, queue)]).await == [true] {
+                return Ok(queue.min);
             }
         }
+        let (group, topic) = (self.group.clone(), self.topic.clone());
+        Err(RequestError::NoOffset { group, topic, queue_id }.into())
     }
 }
 
@@ -123,42 +129,44 @@ impl GetOffset {
         let Some(start) = node.clients.consume_from(&caller.client_id, &self.group) else {
             return Ok(());
         };
-        let Some(initial) = self.initial_offsets(node, start) else { return Ok(()) };
+        let Some((ids, _)) = self.unstarted_queues(node) else { return Ok(()) };
+        // Only the client knows its start time, so its first pull stores the offset instead.
+        if start == ConsumeFrom::Timestamp || !self.may_start_at_first {
+            return Ok(());
+        }
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
-        let ids = initial.ids();
         let dispatcher = node.dispatchers.get_or_create(term, ids);
         // The dispatcher's permit serves as a lock, so that only one member stores the offsets.
         // Acquiring fails only if the semaphore is closed, which never happens.
         let _permit = dispatcher.index_read_permit.acquire().await;
-        if let Some(offsets) = self.initial_offsets(node, start) {
-            node.proposer.propose(&Command::SetOffsets(offsets)).await?;
+        if let Some((ids, queues)) = self.unstarted_queues(node) {
+            let from_first = starts_at_first(node, ids, Some(start), queues.clone()).await;
+            let initial =
+                queues.into_iter().zip(from_first).map(|((queue_id, queue), from_first)| {
+                    let from_first = from_first || start == ConsumeFrom::First;
+                    wire::QueueOffset::new(queue_id, if from_first { queue.min } else { queue.max })
+                });
+            node.proposer.propose(&advance_command(ids, initial.collect(), None)).await?;
             // The dispatcher was needed only for its permit, because pull consumers do not use it.
             node.dispatchers.remove(ids);
         }
         Ok(())
     }
 
-    /// Returns the initial offsets for the queues in which the group has none. Returns `None` if
-    /// the requested queue already has an offset, if the group, topic or queue does not exist, if
-    /// the topic is a parent of lite topics, or if the group starts at a timestamp that only the
-    /// client knows. A topic that is not older than the group is always consumed from its first
-    /// message, whatever `start` is.
-    fn initial_offsets(&self, node: &Node, start: ConsumeFrom) -> Option<wire::SetOffsets> {
+    /// Returns the queues in which the group has no offset. Returns `None` if the requested queue
+    /// is not one of them, if the group or topic does not exist, or if the topic is a parent of
+    /// lite topics.
+    fn unstarted_queues(&self, node: &Node) -> Option<(GroupTopic, Vec<(QueueId, Queue)>)> {
         let state = node.state.read();
-        let (group, topic) = (state.group(&self.group)?, state.topic(&self.topic)?);
-        let from_first = start == ConsumeFrom::First || topic.record.created_ms >= group.created_ms;
-        if topic.is_lite() || !from_first && start == ConsumeFrom::Timestamp {
-            return None;
-        }
-        let consumer = state.consumer_states.get(&GroupTopic::new(group.id(), topic.id()));
+        let topic = state.topic(&self.topic).filter(|topic| !topic.is_lite())?;
+        let ids = GroupTopic::new(state.group(&self.group)?.id(), topic.id());
+        let consumer = state.consumer_states.get(&ids);
         let has_offset =
             |queue_id| consumer.is_some_and(|consumer| consumer.cursor(queue_id).is_some());
-        let new = QueueId::all().zip(&topic.queues).filter(|(queue_id, _)| !has_offset(*queue_id));
-        let initial = |queue: &Queue| if from_first { queue.min } else { queue.max };
-        let queues: Vec<_> =
-            new.map(|(queue_id, queue)| wire::QueueOffset::new(queue_id, initial(queue))).collect();
-        let is_new = queues.iter().any(|queue| i64::from(queue.queue_id) == self.queue_id);
-        is_new.then_some(wire::SetOffsets { group_id: group.id, topic_id: topic.record.id, queues })
+        let all = QueueId::all().zip(topic.queues.iter().copied());
+        let queues: Vec<_> = all.filter(|(queue_id, _)| !has_offset(*queue_id)).collect();
+        let is_new = queues.iter().any(|(queue_id, _)| i64::from(queue_id.get()) == self.queue_id);
+        is_new.then_some((ids, queues))
     }
 }
 
@@ -177,6 +185,9 @@ pub struct CommitOffset {
     /// Whether the caller is a remoting client that is or was a member of the group, as opposed to
     /// an admin tool.
     pub has_joined: bool,
+    /// The state of the remoting consumer that commits, or `None` for admin tools and gRPC clients.
+    /// A consumer's commit is ignored if it predates an offset reset or the topic's recreation.
+    pub reader: Option<Reader>,
 }
 
 impl BrokerRequest for CommitOffset {
@@ -197,9 +208,15 @@ impl BrokerRequest for CommitOffset {
         }
         let found = find_queue(node, &self.topic, self.queue_id)?;
         let group_id = node.group_id(&self.group)?;
+        let position = GroupPosition::new(node, group_id, &found);
+        if let Some((reader, offset)) = self.reader.zip(u64::try_from(self.offset).ok())
+            && !position.accepts_commit(node, &reader, QueueOffset(offset))
+        {
+            return Ok(());
+        }
         let offset = check_offset(self.offset, found.queue)?;
         node.pull_commits.discard(GroupTopic::new(group_id, found.topic_id), found.queue_id);
-        let Some(command) = commit_command(node, group_id, &found, offset) else { return Ok(()) };
+        let Some(command) = commit_command(node, &position, &found, offset) else { return Ok(()) };
         match node.proposer.propose(&command).await? {
             CommandReply::Rejected(rejection) => Err(rejection.into()),
             _ => Ok(()),
@@ -233,12 +250,11 @@ impl CommitOffset {
 /// is common because most consumers commit the same offset repeatedly.
 fn commit_command(
     node: &Node,
-    group_id: GroupId,
+    position: &GroupPosition,
     found: &ResolvedQueue,
     offset: QueueOffset,
 ) -> Option<Command> {
-    let ResolvedQueue { topic_id, queue_id, .. } = *found;
-    let ids = GroupTopic::new(group_id, topic_id);
+    let (ids, queue_id) = (position.ids, found.queue_id);
     let rewinds = {
         let state = node.state.read();
         let cursor = state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(queue_id));
@@ -249,16 +265,23 @@ fn commit_command(
     };
     let queues = vec![wire::QueueOffset::new(queue_id, offset)];
     if !rewinds {
-        return Some(advance_command(ids, queues));
+        return Some(advance_command(ids, queues, position.pending_reset()));
     }
-    let set = wire::SetOffsets { group_id: group_id.get(), topic_id: topic_id.get(), queues };
+    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    let set = wire::SetOffsets { group_id, topic_id, queues, is_reset: false };
     Some(Command::SetOffsets(set))
 }
 
-/// Builds the command that advances a group's offsets.
-fn advance_command(ids: GroupTopic, queues: Vec<wire::QueueOffset>) -> Command {
+/// Builds the command that advances a group's offsets. It has no effect on a queue with a pending
+/// reset, unless `confirms` is the log index of that reset.
+pub(super) fn advance_command(
+    ids: GroupTopic,
+    queues: Vec<wire::QueueOffset>,
+    confirms: Option<LogIndex>,
+) -> Command {
     let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
-    Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
+    let reset_index = confirms.map_or(0, LogIndex::get);
+    Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues, reset_index })
 }
 
 /// Buffers the commit offset of a pull request until [`flush_buffered_commits`] runs, because a log
@@ -277,14 +300,16 @@ pub(super) async fn buffer_commit(
         return Ok(());
     }
     let ids = GroupTopic::new(group_id, topic_id);
-    let stored = node.state.read().consumer_states.get(&ids).and_then(|consumer| {
-        Some((consumer.cursor(queue_id)?.next_offset, consumer.last_reset_index))
+    let is_obsolete = node.state.read().consumer_states.get(&ids).and_then(|consumer| {
+        let cursor = consumer.cursor(queue_id)?;
+        let is_reset = cursor.reset.is_some_and(|reset| reset.is_pending);
+        Some((is_reset || cursor.next_offset >= offset, consumer.last_reset_index))
     });
-    match stored {
-        Some((stored, _)) if stored >= offset => (),
-        Some((_, reset_at)) => node.pull_commits.record(ids, reset_at, queue_id, offset),
+    match is_obsolete {
+        Some((true, _)) => (),
+        Some((false, reset_at)) => node.pull_commits.record(ids, reset_at, queue_id, offset),
         None => {
-            let first = advance_command(ids, vec![wire::QueueOffset::new(queue_id, offset)]);
+            let first = advance_command(ids, vec![wire::QueueOffset::new(queue_id, offset)], None);
             node.proposer.propose(&first).await?;
         }
     }
@@ -314,7 +339,7 @@ async fn commit_buffered(
         ahead.map(|(queue_id, offset)| wire::QueueOffset::new(queue_id, offset)).collect()
     });
     if !queues.is_empty() {
-        node.proposer.propose(&advance_command(ids, queues)).await?;
+        node.proposer.propose(&advance_command(ids, queues, None)).await?;
     }
     Ok(())
 }

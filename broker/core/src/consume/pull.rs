@@ -4,6 +4,9 @@
 //! A pull creates no in-flight deliveries. Any number of consumers may read the same messages, and
 //! only an offset commit moves a group's cursor. Broadcast consumption relies on this.
 //!
+//! For a remoting consumer, a pull also checks that the consumer's offset is still valid (`reader`)
+//! and that it skips no message that another member wants (`shared_filters`).
+//!
 //! If a consumer is far behind, a follower serves its pulls from the local log, and only reports
 //! the reads to the leader ([`ReportPull`]).
 
@@ -11,17 +14,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
-use raftmq_raft_store::{Leadership, LogIndex, ProposeError};
+use raftmq_raft_store::{Leadership, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::offsets::ResolvedQueue;
+use super::reader::{Epoch, GroupPosition, Progress, Reader};
 use super::receive::THROTTLE_PAUSE_MIN;
 use super::{
     QueuedMessage, check_unrestricted, find_consumer, long_poll_timeout, map_read_error, offsets,
-    record_delivery_metrics,
+    record_delivery_metrics, shared_filters,
 };
 use crate::admission::memory::ResponsePermit;
 use crate::dispatch::{Dispatcher, evaluate_all, is_quick};
@@ -34,6 +39,9 @@ use raftmq_state::{IndexEntry, Queue, Topic};
 
 /// The maximum interval between polls of a waiting pull. New messages wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which a pull that has stopped before another member's message checks whether
+/// that member is still there.
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of index entries that one read scans.
 const SCANNED_MAX: usize = 2048;
 /// The size in bytes at which no more messages are added to a response.
@@ -62,10 +70,9 @@ pub struct Pull {
     pub wait: Duration,
     /// The group's commit offset in this queue, if the consumer piggybacks one on the pull.
     pub commit: Option<QueueOffset>,
-    /// The applied log index of the receiving node when the request arrived. A pull is retried on
-    /// the next leader, and its commit must not undo an offset reset that happened after this
-    /// index.
-    pub commit_at: Option<LogIndex>,
+    /// The state of a remoting consumer, or `None` for admin tools and gRPC clients, which are
+    /// responsible for their own offsets.
+    pub reader: Option<Reader>,
 }
 
 /// The response to a pull request.
@@ -81,6 +88,11 @@ pub struct Pulled {
     pub min_offset: QueueOffset,
     /// The end offset of the queue (exclusive).
     pub max_offset: QueueOffset,
+    /// What this pull adds to the consumer's [`Reader`], or `None` if the queue was not read.
+    pub progress: Option<Progress>,
+    /// Whether the consumer's offsets predate an offset reset or the topic's recreation. It must
+    /// then discard the messages that it has buffered, and continue at `next_offset`.
+    pub is_moved: bool,
 }
 
 impl Pulled {
@@ -92,12 +104,14 @@ impl Pulled {
 
 /// A follower's report to the leader of the messages that it read for a pull. The response is
 /// whether the follower may deliver them. It may not if, unknown to the follower, the topic was
-/// recreated, delivery was restricted, or the group was given a rate limit, which only the leader
-/// enforces.
+/// recreated, the offsets were reset, delivery was restricted, or the group was given a rate limit
+/// or has members with different filters, both of which only the leader enforces.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReportPull {
     pull: Pull,
     topic_id: TopicId,
+    /// Whether the pull has a filter, which `pull` omits.
+    is_filtered: bool,
     /// The size of each message in bytes.
     pub sizes: Vec<u64>,
 }
@@ -130,11 +144,14 @@ impl BrokerRequest for ReportPull {
         let resolved = self.pull.resolve_if_unlimited(node);
         let resolved = resolved.filter(|(_, queue)| queue.topic_id == self.topic_id);
         let Some((group_id, found)) = resolved else { return Ok(false) };
-        if let Some(offset) = self.pull.offset_to_commit(node, caller) {
-            offsets::buffer_commit(node, group_id, &found, offset).await?;
+        let position = GroupPosition::new(node, group_id, &found);
+        if self.pull.must_move(node, &position)
+            || self.is_filtered && !self.pull.other_filters(node, caller, None).await?.is_empty()
+        {
+            return Ok(false);
         }
-        let ids = GroupTopic::new(group_id, found.topic_id);
-        record_delivery_metrics(node, ids, false, self.sizes.iter().copied());
+        self.pull.store_position(node, caller, &position, &found).await?;
+        record_delivery_metrics(node, position.ids, false, self.sizes.iter().copied());
         Ok(true)
     }
 }
@@ -160,32 +177,45 @@ impl BrokerRequest for Pull {
             topic_id: TopicId(0),
             min_offset: offset,
             max_offset: offset,
+            progress: None,
+            is_moved: false,
         })
     }
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<Pulled, HandleError> {
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
         let poll_deadline = Instant::now() + long_poll_timeout(caller, self.wait);
-        let mut commit = self.offset_to_commit(node, caller);
-        let (mut offset, mut topic_id) = (self.offset, None);
+        let (mut offset, mut first_position) = (self.offset, None::<GroupPosition>);
         loop {
             if node.state.read().topic(&self.topic).is_some_and(Topic::is_lite) {
                 return Err(RequestError::OnlyLiteConsumers(self.topic.clone()).into());
             }
             let found = offsets::find_queue(node, &self.topic, self.queue_id)?;
-            if *topic_id.get_or_insert(found.topic_id) != found.topic_id {
-                // The topic was recreated, so the consumer's offset does not refer to its messages.
-                let Queue { min, max, .. } = found.queue;
-                return Err(RequestError::OffsetOutside { offset, min, max }.into());
-            }
             let waiters = node.pulls.register(TopicQueue::new(found.topic_id, found.queue_id));
             // Register before reading the queue, so that no wakeup is lost.
             let arrived = waiters.arrived.notified();
             let group_id = node.group_id(&self.group)?;
-            if let Some(offset) = commit.take() {
-                offsets::buffer_commit(node, group_id, &found, offset).await?;
+            let position = GroupPosition::new(node, group_id, &found);
+            let (ids, epoch) = (position.ids, position.epoch);
+            match &first_position {
+                None if self.must_move(node, &position) => {
+                    return move_consumer(node, &position, &found).await;
+                }
+                None => {
+                    Box::pin(self.store_position(node, caller, &position, &found)).await?;
+                    first_position = Some(position);
+                }
+                // The topic was recreated or the offsets were reset while this pull was waiting.
+                Some(first) if self.reader.is_some() && position.supersedes(first.epoch) => {
+                    return move_consumer(node, &position, &found).await;
+                }
+                Some(first) if first.ids.topic != ids.topic => {
+                    let Queue { min, max, .. } = found.queue;
+                    return Err(RequestError::OffsetOutside { offset, min, max }.into());
+                }
+                Some(_) => (),
             }
-            let ids = GroupTopic::new(group_id, found.topic_id);
+            let others = self.other_filters(node, caller, Some(&self.filter)).await?;
             let rate_max = {
                 let state = node.state.read();
                 check_unrestricted(&state, ids)?;
@@ -197,35 +227,113 @@ impl BrokerRequest for Pull {
                 Err(THROTTLE_PAUSE_MIN)
             };
             let count = *allowed.as_ref().unwrap_or(&0);
-            let dispatcher =
-                self.filter.needs_properties().then(|| node.dispatchers.get_or_create(term, ids));
-            let permit = &caller.response_permit;
+            let has_condition = others.iter().chain([&self.filter]).any(Filter::needs_properties);
+            let dispatcher = has_condition.then(|| node.dispatchers.get_or_create(term, ids));
+            let filtering = Filtering { others: &others, dispatcher: dispatcher.as_deref() };
             let pulled =
-                self.read(node, permit, dispatcher.as_deref(), &found, offset, count).await;
-            let read_count = pulled.as_ref().map_or(0, |pulled| pulled.messages.len());
+                self.read(node, &caller.response_permit, filtering, &found, offset, count).await;
+            let read_count = pulled.as_ref().map_or(0, |(pulled, _)| pulled.messages.len());
             node.rate_limiter.refund_receive(group_id, rate_max, count, read_count);
-            let pulled = pulled?;
+            let (pulled, is_blocked) = pulled?;
             let now = Instant::now();
             if !pulled.messages.is_empty() || now >= poll_deadline {
                 record_delivery_metrics(node, ids, false, pulled.sizes());
-                return Ok(pulled);
+                return Ok(self.with_progress(pulled, epoch));
             }
             caller.response_permit.resize(0);
             // Do not rescan messages that the filter rejected.
             offset = pulled.next_offset.get() as i64;
-            if allowed.is_ok() && pulled.next_offset < found.queue.max {
+            if allowed.is_ok() && !is_blocked && pulled.next_offset < found.queue.max {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let pause = allowed.err().map_or(POLL_INTERVAL, |pause| pause.max(THROTTLE_PAUSE_MIN));
+            let interval = if is_blocked { BLOCKED_POLL_INTERVAL } else { POLL_INTERVAL };
+            let pause = allowed.err().map_or(interval, |pause| pause.max(THROTTLE_PAUSE_MIN));
             tokio::select! {
-                () = arrived, if allowed.is_ok() => (),
+                () = arrived, if allowed.is_ok() && !is_blocked => (),
                 () = tokio::time::sleep_until(poll_deadline.min(now + pause)) => (),
                 () = node.wait_for_leadership_loss(term) => {
                     return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
                 }
             }
         }
+    }
+}
+
+/// Returns the response that moves an outdated consumer to the group's offset.
+async fn move_consumer(
+    node: &Node,
+    position: &GroupPosition,
+    found: &ResolvedQueue,
+) -> Result<Pulled, HandleError> {
+    // A deposed leader could move the consumer to an offset that has been reset since.
+    Box::pin(offsets::confirm_leadership(node)).await?;
+    node.unnoticed_resets.remove(position.ids, found.queue_id);
+    let next_offset = position.resume_offset();
+    Ok(Pulled {
+        messages: Vec::new(),
+        next_offset,
+        topic_id: found.topic_id,
+        min_offset: found.queue.min,
+        max_offset: found.queue.max,
+        progress: Some(Progress::new(position.epoch, next_offset, next_offset)),
+        is_moved: true,
+    })
+}
+
+/// What a read needs to filter messages, besides the pull's own filter.
+#[derive(Clone, Copy, Default)]
+struct Filtering<'a> {
+    /// The filters of other members. The read stops before a message that only they match.
+    others: &'a [Filter],
+    /// The dispatcher whose concurrency permit the evaluation of a SQL92 filter waits for.
+    dispatcher: Option<&'a Dispatcher>,
+}
+
+impl Filtering<'_> {
+    /// Evaluates `filter` on a prefix of `messages`, each of which is marked if it is a dead letter.
+    async fn evaluate<E: Send + 'static>(
+        self,
+        node: &Node,
+        filter: &Filter,
+        messages: Vec<(bool, Result<Record, E>)>,
+    ) -> Vec<(bool, Result<Record, E>)> {
+        let permits = match self.dispatcher {
+            Some(dispatcher) if filter.needs_properties() && !messages.is_empty() => {
+                let records = messages.iter().filter_map(|(_, message)| message.as_ref().ok());
+                let is_quick = is_quick([filter], records);
+                node.dispatchers.acquire_filter_permits(dispatcher, None, is_quick).await
+            }
+            _ => Vec::new(),
+        };
+        evaluate_all(filter, messages, permits).await
+    }
+
+    /// Returns the position in `evaluated` at which the read must stop, if any, and whether another
+    /// member wants the message there. Otherwise the evaluation has run out of time.
+    async fn find_stop(
+        self,
+        node: &Node,
+        entries: &[(QueueOffset, IndexEntry)],
+        evaluated: &[(bool, Result<Record, ReadError>)],
+    ) -> Option<(usize, bool)> {
+        let mut stop = None;
+        for filter in self.others {
+            let end = stop.map_or(evaluated.len(), |(position, _)| position);
+            let (mut positions, mut skipped) = (Vec::new(), Vec::new());
+            for (position, result) in evaluated[..end].iter().enumerate() {
+                if let (false, Ok(record)) = result {
+                    positions.push(position);
+                    skipped.push((entries[position].1.dead_letter, Ok::<_, ()>(record.clone())));
+                }
+            }
+            let results = self.evaluate(node, filter, skipped).await;
+            let wanted = results.iter().position(|(is_match, _)| *is_match);
+            if let Some(position) = positions.get(wanted.unwrap_or(results.len())) {
+                stop = Some((*position, wanted.is_some()));
+            }
+        }
+        stop
     }
 }
 
@@ -254,10 +362,10 @@ impl Batch {
             || self.scanned >= SCANNED_MAX
     }
 
-    fn add(&mut self, filter: &Filter, offset: QueueOffset, entry: IndexEntry) {
+    fn add(&mut self, filter: &Filter, others: &[Filter], offset: QueueOffset, entry: IndexEntry) {
         self.scanned += 1;
         self.next_offset = offset + 1;
-        if filter.may_match(entry.tag_hash) {
+        if std::iter::once(filter).chain(others).any(|filter| filter.may_match(entry.tag_hash)) {
             self.bytes += entry.length as usize;
             self.entries.push((offset, entry));
         }
@@ -284,27 +392,33 @@ impl Pull {
         if node.last_slow_read.lock().is_some_and(|at| at.elapsed() < FOLLOWER_READ_BACKOFF) {
             return None;
         }
-        let (_, found) = self.resolve_if_unlimited(node)?;
+        let (group_id, found) = self.resolve_if_unlimited(node)?;
         if self.offset >= found.queue.max.get() as i64 - self.count as i64
             || !caller.response_permit.has_capacity()
         {
             return None;
         }
+        let position = GroupPosition::new(node, group_id, &found);
+        if self.must_move(node, &position) || position.pending_reset().is_some() {
+            return None;
+        }
         // Use a separate memory permit: after a timeout the read keeps running on its thread, while
         // the caller's permit accounts for the leader's response.
         let read_permit = node.memory.response_permit(&caller.client_id, &caller.address);
-        let read = self.read(node, &read_permit, None, &found, self.offset, self.count);
+        let read =
+            self.read(node, &read_permit, Filtering::default(), &found, self.offset, self.count);
         let Ok(pulled) = tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read).await else {
             *node.last_slow_read.lock() = Some(Instant::now());
             return None;
         };
-        let pulled = pulled.ok()?;
+        let pulled = self.with_progress(pulled.ok()?.0, position.epoch);
         let sizes = pulled.sizes().collect::<Vec<_>>();
         caller.response_permit.resize(sizes.iter().sum::<u64>() as usize);
         // Drop the filter to keep the report small. A large request is forwarded in a dedicated
         // call, which would resize the caller's permit and so release the charge for `pulled`.
         let pull = Self { filter: Filter::All, ..self.clone() };
-        let report = ReportPull { pull, topic_id: found.topic_id, sizes };
+        let is_filtered = self.filter != Filter::All;
+        let report = ReportPull { pull, topic_id: found.topic_id, is_filtered, sizes };
         (!report.sizes.is_empty() && pulled.next_offset < found.queue.max)
             .then_some((pulled, report))
     }
@@ -319,23 +433,85 @@ impl Pull {
         Some((group_id, found))
     }
 
+    fn must_move(&self, node: &Node, position: &GroupPosition) -> bool {
+        let reader = self.reader.as_ref();
+        reader.is_some_and(|reader| position.must_move(node, reader, self.offset, self.commit))
+    }
+
+    fn start_offset(&self) -> QueueOffset {
+        QueueOffset(self.offset.max(0) as u64)
+    }
+
+    fn with_progress(&self, pulled: Pulled, epoch: Epoch) -> Pulled {
+        let progress = Progress::new(epoch, self.start_offset(), pulled.next_offset);
+        Pulled { progress: Some(progress), ..pulled }
+    }
+
+    /// Returns the filters, other than `own`, whose messages this pull must not skip.
+    async fn other_filters(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+        own: Option<&Filter>,
+    ) -> Result<Vec<Filter>, HandleError> {
+        if self.reader.is_none() {
+            return Ok(Vec::new());
+        }
+        let names = (&*caller.client_id, &*self.group, &*self.topic);
+        shared_filters::other_filters(node, names, own).await
+    }
+
+    /// Stores what a pull with a valid offset reveals about its group: that it has followed a
+    /// pending reset, its filters and its commit offset.
+    async fn store_position(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+        position: &GroupPosition,
+        found: &ResolvedQueue,
+    ) -> Result<(), HandleError> {
+        let ids = position.ids;
+        if self.reader.is_some() {
+            if let Some(reset_index) = position.pending_reset() {
+                node.unnoticed_resets.remove(ids, found.queue_id);
+                // Offset 0 leaves the cursor where it is.
+                let queues = vec![wire::QueueOffset::new(found.queue_id, QueueOffset(0))];
+                node.proposer
+                    .propose(&offsets::advance_command(ids, queues, Some(reset_index)))
+                    .await?;
+            }
+            shared_filters::store_filters(node, ids, (&self.group, &self.topic)).await?;
+        }
+        if let Some(offset) = self.offset_to_commit(node, caller, position) {
+            offsets::buffer_commit(node, ids.group, found, offset).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the offset that this pull commits, if any. A piggybacked offset is committed unless
-    /// the group's offsets were reset after the pull arrived.
+    /// it belongs to an earlier epoch.
     ///
     /// A pull without one commits its start offset if it comes from a non-broadcasting push
     /// consumer whose group has no offset in the queue yet. `GetOffset` normally stores that
     /// initial offset, but cannot if the group starts at a timestamp that only its members know.
     /// Without it, a member that takes over the queue before the first commit could start at a
     /// later timestamp and skip messages.
-    fn offset_to_commit(&self, node: &Node, caller: &RequestContext) -> Option<QueueOffset> {
-        let reset_at = find_consumer(&node.state.read(), &self.group, &self.topic)
-            .filter(|consumer| consumer.cursor(QueueId(self.queue_id as u32)).is_some())
-            .map(|consumer| consumer.last_reset_index);
-        if self.commit.is_some() {
-            return self.commit.filter(|_| self.commit_at.is_none() || self.commit_at >= reset_at);
+    fn offset_to_commit(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+        position: &GroupPosition,
+    ) -> Option<QueueOffset> {
+        if let Some(commit) = self.commit {
+            let Some(before) = self.reader else { return Some(commit) };
+            // The consumer's offset has been accepted, so it counts as pulled.
+            let (mut reader, offset) = (before, self.start_offset());
+            reader.record(&before, Progress::new(position.epoch, offset, offset));
+            return position.accepts_commit(node, &reader, commit).then_some(commit);
         }
-        if reset_at.is_some() || node.clients.consume_from(&caller.client_id, &self.group).is_none()
-        {
+        let has_offset = find_consumer(&node.state.read(), &self.group, &self.topic)
+            .is_some_and(|consumer| consumer.cursor(QueueId(self.queue_id as u32)).is_some());
+        if has_offset || node.clients.consume_from(&caller.client_id, &self.group).is_none() {
             return None;
         }
         u64::try_from(self.offset).ok().map(QueueOffset)
@@ -347,6 +523,7 @@ impl Pull {
         &self,
         node: &Node,
         response_permit: &Arc<ResponsePermit>,
+        others: &[Filter],
         found: &ResolvedQueue,
         from: QueueOffset,
         count: usize,
@@ -361,7 +538,7 @@ impl Pull {
                 && !batch.is_full(count)
                 && let Some(entry) = recent(batch.next_offset)
             {
-                batch.add(&self.filter, batch.next_offset, entry);
+                batch.add(&self.filter, others, batch.next_offset, entry);
             }
         }
         if batch.next_offset >= queue.max || batch.is_full(count) {
@@ -370,10 +547,11 @@ impl Pull {
             return (batch, read);
         }
         let (filter, response_permit) = (self.filter.clone(), response_permit.clone());
+        let others = others.to_vec();
         let look_up = move |store: &StateStore| {
             let next = batch.next_offset;
             state::index_entries(store, topic_id, queue_id, next, queue.max, |offset, entry| {
-                batch.add(&filter, offset, entry);
+                batch.add(&filter, &others, offset, entry);
                 !batch.is_full(count)
             });
             if !batch.is_full(count) {
@@ -387,31 +565,31 @@ impl Pull {
         node.look_up_all(look_up).await
     }
 
-    /// Reads and filters at most `count` messages. The evaluation of a SQL92 filter waits for a
-    /// concurrency permit from `filter_dispatcher`. If it runs out of time, the remaining messages
-    /// are left for the next read.
+    /// Reads and filters at most `count` messages. If the evaluation of a SQL92 filter runs out of
+    /// time, the remaining messages are left for the next read. Also returns whether the read has
+    /// stopped before a message that only another member wants.
     async fn read(
         &self,
         node: &Node,
         response_permit: &Arc<ResponsePermit>,
-        filter_dispatcher: Option<&Dispatcher>,
+        filtering: Filtering<'_>,
         found: &ResolvedQueue,
         offset: i64,
         count: usize,
-    ) -> Result<Pulled, RequestError> {
+    ) -> Result<(Pulled, bool), RequestError> {
         let ResolvedQueue { topic_id, queue_id, queue } = *found;
         let from = offsets::check_offset(offset, queue)?;
         let (Batch { entries, mut next_offset, .. }, read) =
-            self.fetch_batch(node, response_permit, found, from, count).await;
-        let is_quick = is_quick([&self.filter], read.iter().flatten());
+            self.fetch_batch(node, response_permit, filtering.others, found, from, count).await;
         let read = entries.iter().map(|(_, entry)| entry.dead_letter).zip(read).collect();
-        let permits = match filter_dispatcher.filter(|_| !entries.is_empty()) {
-            Some(dispatcher) => {
-                node.dispatchers.acquire_filter_permits(dispatcher, None, is_quick).await
-            }
-            None => Vec::new(),
+        let mut evaluated = filtering.evaluate(node, &self.filter, read).await;
+        let stop = match filtering.others {
+            [] => None,
+            _ => Box::pin(filtering.find_stop(node, &entries, &evaluated)).await,
         };
-        let evaluated = evaluate_all(&self.filter, read, permits).await;
+        if let Some((position, _)) = stop {
+            evaluated.truncate(position);
+        }
         if let Some((offset, _)) = entries.get(evaluated.len()) {
             next_offset = *offset;
         }
@@ -433,20 +611,20 @@ impl Pull {
             }
         }
         let Queue { min: min_offset, max: max_offset, .. } = queue;
-        Ok(Pulled { messages, next_offset, topic_id, min_offset, max_offset })
+        let (progress, is_moved) = (None, false);
+        let pulled =
+            Pulled { messages, next_offset, topic_id, min_offset, max_offset, progress, is_moved };
+        Ok((pulled, stop.is_some_and(|(_, is_wanted)| is_wanted)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
-    use raftmq_proto::raftmq as wire;
-
     use super::*;
     use crate::clients::{ClientKind, ConsumeFrom, Member, test_profile};
     use crate::consume::receive::tests::{fill, recreate_topic};
     use crate::consume::{GetOffset, flush_buffered_commits};
-    use crate::log::clock;
     use crate::node::test_util::single_node_fixture;
     use raftmq_state::command::{Command, NewMessage};
 
@@ -462,7 +640,7 @@ mod tests {
                 count: 32,
                 wait,
                 commit: None,
-                commit_at: None,
+                reader: None,
             }
         }
     }
@@ -477,7 +655,7 @@ mod tests {
 
     fn get_offset(group: &str, queue_id: i64) -> GetOffset {
         let (topic, group) = ("t".to_owned(), group.to_owned());
-        GetOffset { topic, group, queue_id, whole_if_younger: true }
+        GetOffset { topic, group, queue_id, may_start_at_first: true, start: None }
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -564,16 +742,16 @@ mod tests {
         assert!(matches!(get_offset("g", 0).handle(&node, &caller).await, Ok(QueueOffset(5))));
         commit(6).await;
         let queues = vec![wire::QueueOffset { queue_id: 0, offset: 2 }];
-        let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues };
+        let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues, is_reset: true };
         node.proposer.propose(&Command::SetOffsets(reset)).await.unwrap();
         flush_buffered_commits(&node).await;
         assert_eq!(stored(), 2);
         let before_reset = Pull {
             commit: Some(QueueOffset(7)),
-            commit_at: Some(LogIndex(1)),
+            reader: Some(Reader::default()),
             ..Pull::for_test(9, Duration::ZERO)
         };
-        before_reset.handle(&node, &caller).await.unwrap();
+        assert!(before_reset.handle(&node, &caller).await.unwrap().is_moved);
         flush_buffered_commits(&node).await;
         assert_eq!(stored(), 2, "a retried pull must not undo the reset");
         raft.shutdown().await;
@@ -582,7 +760,9 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn initial_offsets_are_stored_for_all_queues_at_once() {
         let (node, raft, _directory) = single_node_fixture().await;
-        fill(&node, false, vec![NewMessage::default()]).await;
+        let message =
+            |id: u64| NewMessage { message_id: (id + 2).to_string().into(), ..Default::default() };
+        fill(&node, false, (0..2).map(message).collect()).await;
         let name = "t".to_owned();
         let update = wire::UpdateTopic { name, queue_count: Some(2), ..Default::default() };
         let message =
@@ -591,20 +771,16 @@ mod tests {
         for command in [Command::UpdateTopic(update), Command::Send(send)] {
             node.proposer.propose(&command).await.unwrap();
         }
-        // Wait for the clock to advance, because a group that is not newer than the topic starts at
-        // offset 0 regardless of its `ConsumeFrom`.
-        let filled_ms = node.state.read().time_ms;
-        while clock::now_ms() <= filled_ms {
-            tokio::task::yield_now().await;
-        }
+        // A queue that has lost its first message is no longer young.
+        node.state.write().topics.get_mut(&TopicId(1)).unwrap().queues[0].min = QueueOffset(1);
         let caller = RequestContext::for_test(&node);
         for (group, start, begins_at) in
-            [("first", ConsumeFrom::First, 0), ("last", ConsumeFrom::Last, 1)]
+            [("first", ConsumeFrom::First, 1), ("last", ConsumeFrom::Last, 2)]
         {
             let create = wire::CreateGroup { name: group.to_owned(), ..Default::default() };
             node.proposer.propose(&Command::CreateGroup(create)).await.unwrap();
             join(&node, &caller, group, start);
-            let offset = get_offset(group, 1).handle(&node, &caller).await;
+            let offset = get_offset(group, 0).handle(&node, &caller).await;
             assert!(
                 matches!(offset, Ok(offset) if offset.get() == begins_at),
                 "{group}: {offset:?}"
@@ -614,7 +790,7 @@ mod tests {
             let queues = state.consumer_states.get(&ids).unwrap().queues.values();
             assert_eq!(
                 queues.map(|cursor| cursor.next_offset.get()).collect::<Vec<_>>(),
-                [begins_at; 2]
+                [begins_at, 0]
             );
         }
         raft.shutdown().await;
@@ -629,8 +805,11 @@ mod tests {
         let pull = Pull::for_test(0, Duration::ZERO);
         let (caller, found) =
             (RequestContext::for_test(&node), offsets::find_queue(&node, "t", 0).unwrap());
-        let read =
-            async || pull.read(&node, &caller.response_permit, None, &found, 0, 32).await.unwrap();
+        let read = async || {
+            let read =
+                pull.read(&node, &caller.response_permit, Filtering::default(), &found, 0, 32);
+            read.await.unwrap().0
+        };
         assert_eq!(read().await.messages.len(), 1);
         let other = node.memory.response_permit(&caller.client_id, &caller.address);
         other.resize(32 << 20);

@@ -1,8 +1,9 @@
-//! Wake-ups for long-polling pulls, and a buffer for the offset commits that pull requests carry.
+//! Wake-ups for long-polling pulls, a buffer for the offset commits that pull requests carry, and
+//! the offset resets that no pull has noticed yet.
 //!
 //! `consume::pull` reads the messages. Long-polling pop requests do not use this module.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use raftmq_env::sync::Mutex;
@@ -10,16 +11,16 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_raft_store::LogIndex;
 use tokio::sync::Notify;
 
-/// The wake-up signals of long-polling pulls, by queue.
+/// The wake-up signals of long-polling pulls, by queue, each with its number of waiters.
 #[derive(Debug, Default)]
-pub struct WaitingPulls(Mutex<HashMap<TopicQueue, Arc<Notify>>>);
+pub struct WaitingPulls(Mutex<HashMap<TopicQueue, (Arc<Notify>, usize)>>);
 
 impl WaitingPulls {
     /// Wakes all pulls that are waiting on any of `queues`.
     pub(crate) fn wake(&self, queues: &[TopicQueue]) {
         let waiting = self.0.lock();
         if !waiting.is_empty() {
-            for signal in queues.iter().filter_map(|queue| waiting.get(queue)) {
+            for (signal, _) in queues.iter().filter_map(|queue| waiting.get(queue)) {
                 signal.notify_waiters();
             }
         }
@@ -27,8 +28,10 @@ impl WaitingPulls {
 
     /// Registers a waiter on `queue` until the returned guard is dropped.
     pub fn register(self: &Arc<Self>, queue: TopicQueue) -> WaitingPull {
-        let arrived = self.0.lock().entry(queue).or_default().clone();
-        WaitingPull { registry: self.clone(), queue, arrived }
+        let mut waiting = self.0.lock();
+        let (arrived, count) = waiting.entry(queue).or_default();
+        *count += 1;
+        WaitingPull { registry: self.clone(), queue, arrived: arrived.clone() }
     }
 }
 
@@ -43,10 +46,30 @@ pub struct WaitingPull {
 impl Drop for WaitingPull {
     fn drop(&mut self) {
         let mut waiting = self.registry.0.lock();
-        // The last waiter removes the entry: only this guard and the map hold a reference.
-        if Arc::strong_count(&self.arrived) == 2 {
+        // The reference count of `arrived` cannot identify the last waiter, because each guard
+        // releases its reference only after it has released the lock.
+        let Some((_, count)) = waiting.get_mut(&self.queue) else { return };
+        *count -= 1;
+        if *count == 0 {
             waiting.remove(&self.queue);
         }
+    }
+}
+
+/// The queues whose offsets were reset in the last few seconds and that the consumer group has not
+/// pulled since.
+#[derive(Debug, Default)]
+pub(crate) struct UnnoticedResets(Mutex<BTreeSet<(GroupTopic, QueueId)>>);
+
+impl UnnoticedResets {
+    /// Records a reset. The caller must remove each queue later.
+    pub(crate) fn add(&self, ids: GroupTopic, queue_ids: impl Iterator<Item = QueueId>) {
+        self.0.lock().extend(queue_ids.map(|queue_id| (ids, queue_id)));
+    }
+
+    /// Removes a queue, and returns whether its reset was still unnoticed.
+    pub(crate) fn remove(&self, ids: GroupTopic, queue_id: QueueId) -> bool {
+        self.0.lock().remove(&(ids, queue_id))
     }
 }
 
@@ -93,5 +116,25 @@ impl PullCommitBuffer {
 
     pub(crate) fn take_all(&self) -> BTreeMap<GroupTopic, BufferedOffsets> {
         std::mem::take(&mut self.0.lock())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::ids::TopicId;
+
+    use super::*;
+
+    #[test]
+    fn waiters_that_end_concurrently_leave_no_entry() {
+        let (pulls, queue) =
+            (Arc::new(WaitingPulls::default()), TopicQueue::new(TopicId(1), QueueId(0)));
+        let (first, second) = (pulls.register(queue), pulls.register(queue));
+        // The first waiter has released the lock but not yet its reference when the second ends.
+        let _reference = first.arrived.clone();
+        drop(first);
+        assert_eq!(pulls.0.lock().len(), 1);
+        drop(second);
+        assert!(pulls.0.lock().is_empty());
     }
 }

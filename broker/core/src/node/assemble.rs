@@ -49,6 +49,7 @@ pub async fn assemble(
         dispatchers,
         pulls,
         pull_commits: Arc::default(),
+        unnoticed_resets: Arc::default(),
         last_slow_read: Arc::default(),
         pending_copies: Arc::default(),
         rate_limiter: Arc::default(),

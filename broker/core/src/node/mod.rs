@@ -41,7 +41,7 @@ use crate::admission::rate::RateLimiter;
 use crate::clients::ClientRegistry;
 use crate::config::Config;
 use crate::dispatch::Dispatchers;
-use crate::dispatch::pulls::{PullCommitBuffer, WaitingPulls};
+use crate::dispatch::pulls::{PullCommitBuffer, UnnoticedResets, WaitingPulls};
 use crate::error::{HandleError, RequestError};
 use crate::log::Record;
 use crate::log::proposer::Proposer;
@@ -82,6 +82,7 @@ pub struct Node {
     pub(crate) dispatchers: Arc<Dispatchers>,
     pub(crate) pulls: Arc<WaitingPulls>,
     pub(crate) pull_commits: Arc<PullCommitBuffer>,
+    pub(crate) unnoticed_resets: Arc<UnnoticedResets>,
     /// The last time that this node, as a follower, took too long to read messages for a pull.
     pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
     /// The content hashes, by topic ID and message ID, of the messages from another cluster that
@@ -359,6 +360,10 @@ impl Node {
     /// until the wait times out. Fails if this node is not the leader.
     pub(crate) async fn wait_for_client_lists(&self) -> Result<(), HandleError> {
         let term = self.leading_term().ok_or(ProposeError::NotLeader)?;
+        // Every filtered pull calls this function, so avoid listing the nodes once the wait is over.
+        if self.clients.client_lists_age(term).is_some_and(|age| age >= CLIENT_LIST_TIMEOUT) {
+            return Ok(());
+        }
         let peer_ids = |with_unreachable: bool| {
             let mut peers = self.raft.members();
             peers.retain(|peer| {

@@ -29,7 +29,8 @@ use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
 use crate::consume::{
     Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
-    LockQueues, Pull, QueryOffset, Receive, ReportPull, SendBack, SubscribeLite,
+    GetQueueAge, GetSubscriptionTime, LockQueues, Pull, QueryOffset, Receive, ReportPull, SendBack,
+    SubscribeLite,
 };
 use crate::node::Node;
 use crate::peers::request_stream::{STREAM_QUEUE_CAPACITY, STREAMED_BYTES_MAX};
@@ -362,6 +363,7 @@ forwarded_requests! {
     Receive, Ack, ChangeInvisible, ForwardToDeadLetter, SubscribeLite, ClientTermination,
     Pull, ReportPull, GetOffset, CommitOffset, QueryOffset, SendBack, LockQueues,
     RegisterClient, ClientListComplete, ListMembers, GetGroupFilter, ListGroupClients,
+    GetQueueAge, GetSubscriptionTime,
     GetConsumed, GetThroughput, GetSendLatency, GetReadIndex,
 }
 

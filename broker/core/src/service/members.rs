@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Service;
-use crate::clients::{ClientKind, Profile, TopicFilter};
+use crate::clients::{ClientKind, FilterLookup, Profile};
 use crate::consume;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
@@ -391,26 +391,42 @@ impl BrokerRequest for ListGroupClients {
     }
 }
 
-/// A request for the filter that the members of a consumer group have registered for a topic.
+/// A request for the filter with which the calling client pulls from a topic.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetGroupFilter {
     /// The topic that the filter applies to.
     pub topic: String,
-    /// The consumer group whose members registered the filter.
+    /// The consumer group of the client.
     pub group: String,
+    /// The subscription version in the client's pull request.
+    pub version: i64,
 }
 
 impl BrokerRequest for GetGroupFilter {
     const NAME: &'static str = "group-filter";
-    type Response = Option<TopicFilter>;
+    type Response = FilterLookup;
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+    async fn handle(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<Self::Response, HandleError> {
         node.wait_for_client_lists().await?;
-        Ok(node.clients.filter(&self.group, &self.topic))
+        let Self { topic, group, version } = self;
+        Ok(match node.clients.pull_filter(&caller.client_id, group, topic, *version) {
+            // After a restart, the caller may be a member whose filter is not registered yet.
+            FilterLookup::Inferred(filter)
+                if filter.version != *version
+                    && consume::awaited_filters(node, group, topic).len() > 1 =>
+            {
+                FilterLookup::Undetermined
+            }
+            lookup => lookup,
+        })
     }
 }
 

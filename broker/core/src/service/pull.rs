@@ -5,16 +5,20 @@
 //! reader's first pull to the leader. If the leader approves it, the reader holds a short lease,
 //! during which the follower serves it without asking again. When the lease ends, the follower
 //! reports those further reads for the leader's metrics.
+//!
+//! This module also tells whether a queue is new to a broadcasting consumer, which may require
+//! asking other broker groups.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
+use futures::future::join_all;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::TopicId;
 use tokio::time::Instant;
 
-use super::Service;
-use crate::consume::{Pull, Pulled, ReportPull};
+use super::{Service, forward};
+use crate::consume::{GetQueueAge, GetSubscriptionTime, Pull, Pulled, ReportPull};
 use crate::request::{BrokerRequest, RequestContext, RequestError};
 
 /// The duration of a read lease. Checking with the leader on every pull would cost a catching-up
@@ -23,6 +27,8 @@ use crate::request::{BrokerRequest, RequestContext, RequestError};
 const READ_LEASE_TTL: Duration = Duration::from_millis(100);
 /// The timeout for the report at the end of a lease. If the report is lost, the metrics undercount.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that other broker groups have to report when a client subscribed to a topic.
+const OTHER_GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The key of a lease: the client's address, and the consumer group, topic ID and queue ID.
 type Reader = (String, (String, TopicId, i64));
@@ -51,6 +57,41 @@ impl Service {
         }
         context.response_permit.resize(0);
         self.call(context, pull).await
+    }
+
+    /// Returns whether the queue of `pull` is young and all its messages were stored after the
+    /// client subscribed to the topic, as in a queue that was added while the client was running.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub async fn is_queue_new_to_client(
+        &self,
+        context: &RequestContext,
+        pull: &Pull,
+    ) -> Result<bool, RequestError> {
+        let Pull { topic, group, queue_id, .. } = pull;
+        let age = GetQueueAge { topic: topic.clone(), queue_id: *queue_id };
+        let Some(first_ms) = self.call(context, &age).await? else { return Ok(false) };
+        let is_earlier =
+            |since_ms: Option<u64>| since_ms.is_some_and(|since_ms| since_ms < first_ms);
+        let time = GetSubscriptionTime { topic: topic.clone(), group: group.clone() };
+        if is_earlier(self.node.clients.subscribed_since_ms(&context.client_id, group, topic))
+            || is_earlier(self.call(context, &time).await?)
+        {
+            return Ok(true);
+        }
+        // A client contacts a new broker group only after it has found the group's queues in a
+        // route, so only the other groups know for how long it has been running.
+        let deadline = context.deadline.min(Instant::now() + OTHER_GROUPS_TIMEOUT);
+        let listing = self.node.other_broker_groups(Default::default());
+        let others = tokio::time::timeout_at(deadline, listing).await;
+        let requests = others.ok().and_then(Result::ok).into_iter().flatten().map(|other| {
+            let request =
+                forward::forward_to_broker_group(&self.node, other.group_id, context, &time);
+            tokio::time::timeout_at(deadline, request)
+        });
+        let responses = join_all(requests.collect::<Vec<_>>()).await;
+        Ok(responses.into_iter().flatten().flatten().any(is_earlier))
     }
 
     /// Returns whether the locally read messages may be delivered. Requests a lease from the leader

@@ -590,6 +590,7 @@ async fn init_consumer_offsets(
             group_id: ids.group.get(),
             topic_id: topic_id.get(),
             queues: queues.clone(),
+            is_reset: false,
         };
         new.map(set_offsets).map(Command::SetOffsets).collect::<Vec<_>>()
     };

@@ -487,7 +487,7 @@ pub(super) async fn clone_offsets(request: &ClientRequest<'_>) -> Result<String,
 ///
 /// The tools send the request to every broker name, and the request to the first name resets the
 /// queues of all names. The other requests skip the reset if all queues are already at the new
-/// offsets with no message in flight, because each reset pauses the members for 10 s.
+/// offsets with no message in flight, because each reset interrupts the members.
 pub(super) async fn reset(
     request: &ClientRequest<'_>,
     target: &TargetBroker,

@@ -6,6 +6,7 @@ use raftmq_proto::raftmq as wire;
 
 use super::retention::delete_keys;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
+use crate::CursorReset;
 
 impl ApplyContext<'_> {
     /// Resets the cursors of the listed queues. Their in-flight and deferred (skipped for now, to
@@ -14,16 +15,34 @@ impl ApplyContext<'_> {
     pub(super) fn set_offsets(&mut self, command: &wire::SetOffsets) -> ApplyResult {
         let ids = command.ids();
         for (queue_id, offset) in clamp_offsets(self.state, ids, &command.queues)? {
+            if command.is_reset {
+                let reset = CursorReset { index: self.index, offset, is_pending: true };
+                let consumer_state = self.state.consumer_state(ids);
+                consumer_state.cursor_or_insert(queue_id).reset = Some(reset);
+                // Consumers may have read beyond the cursor, so this is a reset even if the cursor
+                // does not move backwards.
+                consumer_state.last_reset_index = self.index;
+                self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));
+            }
             self.move_cursor(ids, queue_id, offset);
         }
         Ok(CommandReply::Done)
     }
 
     /// Moves cursors forward. A queue's in-flight and deferred messages are discarded as in a
-    /// reset, unless any of them is still invisible.
+    /// reset, unless any of them is still invisible. A queue with a pending reset is skipped unless
+    /// the command confirms that reset.
     pub(super) fn commit_offsets(&mut self, command: &wire::CommitOffsets) -> ApplyResult {
         let ids = command.ids();
         for (queue_id, offset) in clamp_offsets(self.state, ids, &command.queues)? {
+            let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
+            if let Some(reset) = cursor.reset.as_mut().filter(|reset| reset.is_pending) {
+                if reset.index.get() != command.reset_index {
+                    continue;
+                }
+                reset.is_pending = false;
+                self.put_cursor(ids, queue_id);
+            }
             let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
             if offset < cursor.next_offset {
                 // A later commit has already moved the cursor further.
@@ -65,12 +84,17 @@ impl ApplyContext<'_> {
     }
 
     /// Persists a group's cursor in a queue, together with its number of blocked messages, which
-    /// wait behind a deferred message of their message group.
+    /// wait behind a deferred message of their message group, and its last reset.
     pub(super) fn put_cursor(&mut self, ids: GroupTopic, queue_id: QueueId) {
         let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
         let mut value = cursor.next_offset.get().to_be_bytes().to_vec();
-        if cursor.blocked_count > 0 {
+        if cursor.blocked_count > 0 || cursor.reset.is_some() {
             value.extend_from_slice(&cursor.blocked_count.to_be_bytes());
+        }
+        if let Some(reset) = cursor.reset {
+            value.extend_from_slice(&reset.index.get().to_be_bytes());
+            value.extend_from_slice(&reset.offset.get().to_be_bytes());
+            value.push(u8::from(reset.is_pending));
         }
         self.batch.put(&keys::key(table::CURSOR, (ids, queue_id)), &value);
     }

@@ -154,8 +154,14 @@ impl Writer {
                 group_id,
                 topic_id,
                 queues: queue_offsets(2),
+                reset_index: 0,
             }),
-            Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues: queue_offsets(1) }),
+            Command::SetOffsets(wire::SetOffsets {
+                group_id,
+                topic_id,
+                queues: queue_offsets(1),
+                is_reset: true,
+            }),
         ] {
             self.write_one(command).await;
         }

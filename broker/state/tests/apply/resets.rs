@@ -280,3 +280,25 @@ fn auto_renewed_pop(visible_at_ms: u64, part: wire::QueuePop) -> Command {
         ..commands::pop(visible_at_ms, vec![part])
     })
 }
+
+#[test]
+fn pending_reset_ignores_commits_until_one_confirms_it() {
+    let mut replica = replica_with_inflight(commands::fifo_group("g", 3));
+    let queues = |offset| vec![wire::QueueOffset { queue_id: 0, offset }];
+    let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues: queues(1), is_reset: true };
+    let index = replica.next_index();
+    setup::apply_one(&mut replica, 4, Command::SetOffsets(reset));
+    for (offset, reset_index, expected) in [(4, 0, 1), (4, index - 1, 1), (0, index, 1), (3, 0, 3)]
+    {
+        replica.reload();
+        let commit =
+            wire::CommitOffsets { group_id: 1, topic_id: 1, queues: queues(offset), reset_index };
+        setup::apply_one(&mut replica, 5, Command::CommitOffsets(commit));
+        assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(expected));
+    }
+    replica.reload();
+    let state = replica.state.read();
+    let consumer_state = state.consumer_states.get(&GroupTopic::new(GroupId(1), TopicId(1)));
+    let reset = consumer_state.unwrap().queues.values().next().unwrap().reset.unwrap();
+    assert_eq!((reset.index.get(), reset.offset, reset.is_pending), (index, QueueOffset(1), false));
+}

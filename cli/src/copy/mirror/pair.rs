@@ -327,7 +327,7 @@ impl Cursor for MirrorCursor<'_> {
         let mut direction = self.pair.directions[self.side].lock();
         direction.next = direction.next.max(batch.next_offset());
         if batch.is_out_of_range {
-            direction.missed += (batch.next_offset() - batch.offset) as u64;
+            direction.missed += (batch.next_offset() - batch.offset).max(0) as u64;
         }
         if direction.end.is_none_or(|end| end <= direction.next) {
             direction.oldest_ms = None;

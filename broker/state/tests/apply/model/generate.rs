@@ -385,9 +385,9 @@ fn reset(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
         }
     }
     Some(if rng.chance(50) {
-        Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
+        Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues, reset_index: 0 })
     } else {
-        Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues })
+        Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues, is_reset: false })
     })
 }
 

@@ -1,0 +1,144 @@
+//! Protects the messages of remoting consumers that share queues but have different filters.
+//!
+//! A group has one offset per queue, so a message that the queue's current owner skips is lost for
+//! the other members. A pull therefore stops before a message that only another live member wants.
+//! The queue continues when it moves to such a member, or when that member leaves.
+//!
+//! After all nodes have restarted, the members are unknown until their next heartbeat. To cover
+//! that time, the leader stores differing filters as the group's subscriptions.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftmq_filter::{Filter, SHORT_BYTES_MAX};
+use raftmq_proto::ids::GroupTopic;
+use raftmq_proto::raftmq as wire;
+use raftmq_state::command::Command;
+
+use super::find_consumer;
+use crate::clients::{FILTERS_MAX, TopicFilter};
+use crate::node::Node;
+use crate::request::HandleError;
+
+/// The time after a restart within which every live member sends a heartbeat. Clients send one
+/// every 30 s.
+const RESTART_GRACE: Duration = Duration::from_secs(35);
+/// The maximum number of conflicts that [`filter_conflicts`] returns.
+const CONFLICTS_MAX: usize = 100;
+/// The maximum number of filters that are listed for one conflict.
+const LISTED_FILTERS_MAX: usize = 4;
+/// The number of characters to which a listed filter is shortened.
+const LISTED_CHARS_MAX: usize = 100;
+
+fn to_subscription(filter: TopicFilter) -> wire::Subscription {
+    let filter_type = if filter.is_sql { wire::FilterType::Sql } else { wire::FilterType::Tag };
+    wire::Subscription { filter_type: filter_type.into(), expression: filter.expression }
+}
+
+fn live_subscriptions(node: &Node, group: &str, topic: &str) -> Vec<wire::Subscription> {
+    node.clients.differing_filters(group, topic).into_iter().map(to_subscription).collect()
+}
+
+/// Returns the stored filters of members that may not have sent a heartbeat since this node
+/// restarted.
+pub(crate) fn awaited_filters(node: &Node, group: &str, topic: &str) -> Vec<wire::Subscription> {
+    if node.clients.uptime() >= RESTART_GRACE {
+        return Vec::new();
+    }
+    let (started_ms, state) = (node.clients.started_ms(), node.state.read());
+    let has_restarted =
+        state.topic(topic).is_some_and(|topic| topic.record.created_ms < started_ms);
+    let consumer = find_consumer(&state, group, topic).filter(|_| has_restarted);
+    consumer.map_or_else(Vec::new, |consumer| consumer.subscriptions.clone())
+}
+
+/// Returns the filters, other than `own`, whose messages a pull by `client_id` must not skip.
+pub(super) async fn other_filters(
+    node: &Node,
+    (client_id, group, topic): (&str, &str, &str),
+    own: Option<&Filter>,
+) -> Result<Vec<Filter>, HandleError> {
+    if own == Some(&Filter::All) || node.clients.is_broadcasting(client_id, group) {
+        return Ok(Vec::new());
+    }
+    node.wait_for_client_lists().await?;
+    let mut subscriptions = live_subscriptions(node, group, topic);
+    if subscriptions.len() > FILTERS_MAX {
+        // There are too many filters to evaluate, so assume that every message is wanted.
+        return Ok(vec![Filter::All]);
+    }
+    subscriptions.extend(awaited_filters(node, group, topic));
+    let mut others = Vec::new();
+    for subscription in &subscriptions {
+        let _permit = Filter::acquire_parse_permit(&subscription.expression).await;
+        // A member whose filter is invalid receives nothing.
+        let filter = Filter::from_subscription(subscription);
+        let is_new = |filter: &Filter| own != Some(filter) && !others.contains(filter);
+        if let Some(filter) = filter.filter(is_new) {
+            others.push(filter);
+        }
+    }
+    Ok(others)
+}
+
+/// Makes the group's stored subscriptions equal to the differing filters of its live members.
+pub(super) async fn store_filters(
+    node: &Node,
+    ids: GroupTopic,
+    (group, topic): (&str, &str),
+) -> Result<(), HandleError> {
+    let (stored, has_all_cursors) = {
+        let state = node.state.read();
+        let Some(consumer) = state.consumer_states.get(&ids) else { return Ok(()) };
+        let queue_count = state.topics.get(&ids.topic).map(|topic| topic.queues.len());
+        (consumer.subscriptions.clone(), queue_count == Some(consumer.queues.len()))
+    };
+    if stored.is_empty() && node.clients.differing_filters(group, topic).is_empty() {
+        return Ok(());
+    }
+    node.wait_for_client_lists().await?;
+    // The subscriptions of pop consumers belong to the dispatcher.
+    if !node.clients.uses_client_rebalance(group) || !awaited_filters(node, group, topic).is_empty()
+    {
+        return Ok(());
+    }
+    let mut live = live_subscriptions(node, group, topic);
+    // Long filters count against a memory limit that only receive requests check.
+    live.retain(|subscription| subscription.expression.len() <= SHORT_BYTES_MAX);
+    live.truncate(FILTERS_MAX);
+    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    let mut commands = Vec::new();
+    for removed in stored.iter().filter(|subscription| !live.contains(subscription)) {
+        let subscription = Some(removed.clone());
+        commands.push(Command::Unsubscribe(wire::Unsubscribe { group_id, topic_id, subscription }));
+    }
+    // Subscribing would create the missing cursors, whose offsets the members must choose.
+    for added in live.into_iter().filter(|live| has_all_cursors && !stored.contains(live)) {
+        let subscription = Some(added);
+        let subscribe = wire::Subscribe { group_id, topic_id, subscription, from_first: true };
+        commands.push(Command::Subscribe(subscribe));
+    }
+    for command in &commands {
+        node.proposer.propose(command).await?;
+    }
+    Ok(())
+}
+
+/// Returns the topics for which the remoting members of a group have different filters. This scans
+/// all members, so it must run on a blocking thread.
+pub(crate) fn filter_conflicts(node: &Node) -> Vec<wire::FilterConflict> {
+    let conflict = |(group, topic): (String, String)| {
+        let subscriptions = live_subscriptions(node, &group, &topic);
+        let filters = subscriptions.iter().filter_map(Filter::from_subscription);
+        let canonical: BTreeSet<String> = filters.map(|filter| filter.text().1).collect();
+        let listed = canonical.iter().take(LISTED_FILTERS_MAX);
+        let expressions =
+            listed.map(|text| text.chars().take(LISTED_CHARS_MAX).collect()).collect();
+        (canonical.len() > 1).then_some(wire::FilterConflict { group, topic, expressions })
+    };
+    let subscribed = node.clients.groups_with_several_members().into_iter().flat_map(|group| {
+        let topics = node.clients.subscribed_topics(&group).into_iter();
+        topics.map(move |topic| (group.clone(), topic))
+    });
+    subscribed.filter_map(conflict).take(CONFLICTS_MAX).collect()
+}

@@ -1,0 +1,148 @@
+//! The offset at which a remoting consumer starts in a queue for which it has none.
+//!
+//! A consumer that starts "at the end" learns of a queue up to 50 s after the queue was created,
+//! and would skip everything sent until then. RocketMQ prevents this by starting at offset 0 while
+//! the first message of the queue is in the page cache (`ConsumerManageProcessor`), and
+//! applications rely on that. RaftMQ does so while the queue is *young*, which means that it still
+//! has its first message and that this message was stored less than an hour ago.
+
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::names;
+use raftmq_raft_store::state::StateStore;
+use raftmq_state as state;
+use raftmq_state::Queue;
+use serde::{Deserialize, Serialize};
+
+use super::offsets::{ResolvedQueue, find_queue};
+use crate::clients::ConsumeFrom;
+use crate::log::clock;
+use crate::node::Node;
+use crate::request::{BrokerRequest, HandleError, RequestContext, Resources};
+
+/// The age of its first message up to which a queue is young.
+const YOUNG_QUEUE_MS: u64 = 3_600_000;
+
+/// Returns the time at which the first message was stored, if the queue is young at `now_ms`.
+fn young_since_ms(
+    store: &StateStore,
+    topic_id: TopicId,
+    (queue_id, queue): (QueueId, Queue),
+    now_ms: u64,
+) -> Option<u64> {
+    if queue.min > QueueOffset(0) {
+        return None;
+    }
+    let (_, first) = state::first_index_entry(store, topic_id, queue_id, queue.min, queue.max)?;
+    (now_ms.saturating_sub(first.stored_ms) < YOUNG_QUEUE_MS).then_some(first.stored_ms)
+}
+
+/// Returns for each of `queues` whether a group without an offset reads it from its oldest message,
+/// whichever position the client would choose. `start` is that position, if it is known.
+pub(super) async fn starts_at_first(
+    node: &Node,
+    ids: GroupTopic,
+    start: Option<ConsumeFrom>,
+    queues: Vec<(QueueId, Queue)>,
+) -> Vec<bool> {
+    let (is_all_new, is_newer_topic, now_ms) = {
+        let state = node.state.read();
+        let found = state.topics.get(&ids.topic).zip(state.groups.get(&ids.group));
+        let Some((topic, group)) = found else { return vec![false; queues.len()] };
+        let name = &topic.record.name;
+        if name.starts_with(names::RETRY_PREFIX) {
+            return vec![true; queues.len()];
+        }
+        let is_all_new = state.has_consumed_deleted(ids.group, name);
+        (is_all_new, topic.record.created_ms >= group.created_ms, clock::not_before(state.time_ms))
+    };
+    // An explicit start time takes precedence, unlike in RocketMQ.
+    if start == Some(ConsumeFrom::Timestamp) {
+        return vec![false; queues.len()];
+    }
+    let look_up = move |store: &StateStore| -> Vec<bool> {
+        let is_young = |(queue_id, queue): (QueueId, Queue)| {
+            // A message could arrive in an empty queue before the client has asked for its end.
+            is_newer_topic && queue.max == QueueOffset(0)
+                || young_since_ms(store, ids.topic, (queue_id, queue), now_ms).is_some()
+        };
+        queues.into_iter().map(|queue| is_all_new || is_young(queue)).collect()
+    };
+    node.raft.query_state(look_up).await
+}
+
+/// A request for the time at which the first message of a young queue was stored, as Unix time in
+/// milliseconds. The response is `None` if the queue is empty or not young.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetQueueAge {
+    pub(crate) topic: String,
+    pub(crate) queue_id: i64,
+}
+
+impl BrokerRequest for GetQueueAge {
+    const NAME: &'static str = "queue-age";
+    type Response = Option<u64>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Option<u64>, HandleError> {
+        let ResolvedQueue { topic_id, queue_id, queue } =
+            find_queue(node, &self.topic, self.queue_id)?;
+        let now_ms = clock::not_before(node.state.read().time_ms);
+        let look_up =
+            move |store: &StateStore| young_since_ms(store, topic_id, (queue_id, queue), now_ms);
+        Ok(node.raft.query_state(look_up).await)
+    }
+}
+
+/// A request for the time since which the calling client has subscribed to a topic, as Unix time in
+/// milliseconds. The response is `None` if the broker group knows no such subscription.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetSubscriptionTime {
+    pub(crate) topic: String,
+    pub(crate) group: String,
+}
+
+impl BrokerRequest for GetSubscriptionTime {
+    const NAME: &'static str = "subscription-time";
+    type Response = Option<u64>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    async fn handle(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<Option<u64>, HandleError> {
+        node.wait_for_client_lists().await?;
+        Ok(node.clients.subscribed_since_ms(&caller.client_id, &self.group, &self.topic))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_state::command::NewMessage;
+
+    use super::*;
+    use crate::consume::fill;
+    use crate::node::test_util::single_node_fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn queue_is_young_for_an_hour_unless_it_was_trimmed() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let message =
+            |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
+        fill(&node, false, (0..2).map(message).collect()).await;
+        let ResolvedQueue { topic_id, queue_id, queue } = find_queue(&node, "t", 0).unwrap();
+        let since =
+            |queue, now_ms| young_since_ms(node.raft.store(), topic_id, (queue_id, queue), now_ms);
+        let stored_ms = since(queue, clock::now_ms()).unwrap();
+        assert_eq!(since(queue, stored_ms + YOUNG_QUEUE_MS - 1), Some(stored_ms));
+        assert_eq!(since(queue, stored_ms + YOUNG_QUEUE_MS), None);
+        assert_eq!(since(Queue { min: QueueOffset(1), ..queue }, stored_ms), None);
+        raft.shutdown().await;
+    }
+}

@@ -1,0 +1,347 @@
+//! Tests of the state that the broker keeps for each remoting consumer: its filter, its start
+//! position, and whether its offsets predate an offset reset or the topic's recreation.
+
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::reset_offset_request::To;
+use raftmq_proto::remoting::record::Record;
+use raftmq_proto::remoting::{Frame, codes, read_frame};
+use serde_json::json;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+
+use crate::cluster::{Cluster, TEST_TIMEOUT};
+
+/// The bits in the `sysFlag` of a pull that commit an offset, enable long polling and include a
+/// filter.
+const FLAG_COMMIT_OFFSET: i64 = 1;
+const FLAG_SUSPEND: i64 = 2;
+const FLAG_SUBSCRIPTION: i64 = 4;
+/// The version number of the Java client 5.3.3.
+const JAVA_5_3_3: i32 = 479;
+
+/// A response code, the offset at which to continue, and the number of messages.
+type Outcome = (i32, i64, usize);
+
+const fn moved(offset: i64) -> Outcome {
+    (codes::PULL_OFFSET_MOVED, offset, 0)
+}
+
+/// A connection whose requests concern group `g` and the first queue of topic `t`.
+struct Client(TcpStream);
+
+/// The settings that a member reports in its heartbeat.
+#[derive(Clone, Copy)]
+struct Member {
+    id: &'static str,
+    model: &'static str,
+    start: &'static str,
+    filter_type: &'static str,
+    expression: &'static str,
+    version: u64,
+}
+
+const MEMBER: Member = Member {
+    id: "c",
+    model: "CLUSTERING",
+    start: "CONSUME_FROM_LAST_OFFSET",
+    filter_type: "TAG",
+    expression: "*",
+    version: 1,
+};
+
+fn request(code: i32) -> Frame {
+    let mut request = Frame::request(code).with("bname", "broker-a.0").with("topic", "t");
+    (request.language, request.version) = ("JAVA".to_owned(), JAVA_5_3_3);
+    request.with("consumerGroup", "g").with("queueId", 0)
+}
+
+fn pull_request(offset: i64, flags: i64) -> Frame {
+    let request = request(codes::PULL_MESSAGE).with("queueOffset", offset).with("maxMsgNums", 4);
+    request.with("sysFlag", flags).with("subscription", "*").with("suspendTimeoutMillis", 15_000)
+}
+
+impl Client {
+    async fn new(cluster: &Cluster, node: usize) -> Self {
+        Self(TcpStream::connect(cluster.address(node)).await.unwrap())
+    }
+
+    async fn join(cluster: &Cluster, node: usize, member: Member) -> Self {
+        let subscription = json!({
+            "topic": "t",
+            "expressionType": member.filter_type,
+            "subString": member.expression,
+            "subVersion": member.version,
+        });
+        let consumer = json!({
+            "groupName": "g",
+            "consumeType": "CONSUME_PASSIVELY",
+            "messageModel": member.model,
+            "consumeFromWhere": member.start,
+            "subscriptionDataSet": [subscription],
+        });
+        let body = json!({ "clientID": member.id, "consumerDataSet": [consumer] }).to_string();
+        let mut client = Self::new(cluster, node).await;
+        client.succeed(request(codes::HEART_BEAT).with_body(body)).await;
+        client
+    }
+
+    async fn response(&mut self) -> Frame {
+        loop {
+            let next = tokio::time::timeout(TEST_TIMEOUT, read_frame(&mut self.0, |_| true)).await;
+            let next = next.expect("timed out waiting for a response").unwrap().unwrap();
+            if next.is_response() {
+                return next;
+            }
+        }
+    }
+
+    /// Sends a request, and repeats it while there is no leader.
+    async fn invoke(&mut self, request: Frame) -> Frame {
+        let started = Instant::now();
+        loop {
+            self.0.write_all(&request.encode()).await.unwrap();
+            let response = self.response().await;
+            // Java clients get a success with a remark if an offset query finds no leader.
+            let is_deferred = response.code == codes::SUCCESS && !response.remark.is_empty();
+            if response.code != codes::SERVICE_NOT_AVAILABLE && !is_deferred {
+                return response;
+            }
+            assert!(started.elapsed() < TEST_TIMEOUT, "{response:?}");
+        }
+    }
+
+    async fn succeed(&mut self, request: Frame) -> Frame {
+        let response = self.invoke(request).await;
+        assert_eq!(response.code, codes::SUCCESS, "{response:?}");
+        response
+    }
+
+    /// Sends one message for each character of `tags`, which becomes its tag and its property `p`.
+    async fn send(&mut self, tags: &str) {
+        for tag in tags.chars() {
+            let properties = format!("TAGS\u{1}{tag}\u{2}p\u{1}{tag}\u{2}");
+            let send = request(codes::SEND_MESSAGE).with("properties", properties);
+            self.succeed(send.with_body("x")).await;
+        }
+    }
+
+    /// Pulls like a lite pull consumer, which includes its filter and commits separately.
+    async fn pull(&mut self, offset: i64) -> Outcome {
+        outcome(&self.invoke(pull_request(offset, FLAG_SUBSCRIPTION)).await)
+    }
+
+    /// Pulls like a push consumer that has consumed everything before `offset`.
+    async fn push_pull(&mut self, offset: i64) -> Outcome {
+        let pull = pull_request(offset, FLAG_COMMIT_OFFSET).with("commitOffset", offset);
+        outcome(&self.invoke(pull).await)
+    }
+
+    async fn offset(&mut self, code: i32) -> Option<i64> {
+        self.invoke(request(code)).await.int_field("offset")
+    }
+
+    /// Commits one-way, like a consumer, and returns the offset at which the group would resume.
+    async fn commit(&mut self, offset: i64) -> Option<i64> {
+        let commit = request(codes::UPDATE_CONSUMER_OFFSET).with("commitOffset", offset);
+        self.0.write_all(&commit.one_way().encode()).await.unwrap();
+        self.offset(codes::QUERY_CONSUMER_OFFSET).await
+    }
+
+    async fn wait_for_member_count(&mut self, count: usize) {
+        let started = Instant::now();
+        loop {
+            let listed = self.invoke(request(codes::GET_CONSUMER_LIST_BY_GROUP)).await;
+            let body: serde_json::Value = serde_json::from_slice(&listed.body).unwrap_or_default();
+            if body["consumerIdList"].as_array().map(Vec::len) == Some(count) {
+                return;
+            }
+            assert!(started.elapsed() < TEST_TIMEOUT, "{listed:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+fn outcome(response: &Frame) -> Outcome {
+    let count = Record::decode_all(response.body.clone()).unwrap().len();
+    (response.code, response.int_field("nextBeginOffset").unwrap_or(-1), count)
+}
+
+/// Starts a cluster with topic `t` and group `g`, and sends one message for each of `tags`. Returns
+/// the indexes of the leader and of the other nodes.
+async fn start(count: usize, tags: &str) -> (Cluster, [usize; 3]) {
+    let cluster = Cluster::start(count as u64).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let leader = cluster.leader().await;
+    Client::new(&cluster, leader).await.send(tags).await;
+    cluster.wait_for_convergence().await;
+    (cluster, [0, 1, 2].map(|step| (leader + step) % count))
+}
+
+async fn reset(cluster: &Cluster, offset: u64) {
+    let request = wire::ResetOffsetRequest {
+        group: "g".into(),
+        topic: "t".into(),
+        queue_id: Some(0),
+        to: Some(To::Offset(offset)),
+        ..Default::default()
+    };
+    cluster.admin(cluster.leader().await).await.reset_offset(request).await.unwrap();
+}
+
+async fn recreate_topic(cluster: &Cluster, tags: &str) {
+    let leader = cluster.leader().await;
+    let mut admin = cluster.admin(leader).await;
+    admin.delete_topic(wire::DeleteTopicRequest { name: "t".into() }).await.unwrap();
+    let create = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
+    admin.create_topic(create).await.unwrap();
+    Client::new(cluster, leader).await.send(tags).await;
+    cluster.wait_for_convergence().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pull_stops_before_a_message_that_only_another_member_wants() {
+    for (filter_type, old, new) in [("TAG", "a", "a || b"), ("SQL92", "p = 'a'", "p <> 'c'")] {
+        let (cluster, [leader, follower, other]) = start(3, "cabaaaaaaaaa").await;
+        let old = Member { id: "old", filter_type, expression: old, ..MEMBER };
+        let new = Member { id: "new", expression: new, version: 2, ..old };
+        let mut old = Client::join(&cluster, follower, old).await;
+        let mut new = Client::join(&cluster, other, new).await;
+        old.wait_for_member_count(2).await;
+        assert_eq!(old.push_pull(0).await, (codes::SUCCESS, 2, 1), "{filter_type}");
+        assert_eq!(old.push_pull(2).await, (codes::PULL_NOT_FOUND, 2, 0), "{filter_type}");
+        assert_eq!(new.push_pull(2).await, (codes::SUCCESS, 6, 4), "{filter_type}");
+        let listed =
+            cluster.admin(leader).await.list_groups(wire::ListGroupsRequest::default()).await;
+        let conflicts = listed.unwrap().into_inner().filter_conflicts;
+        assert!(matches!(&conflicts[..], [only] if only.expressions.len() == 2), "{conflicts:?}");
+
+        old.0.write_all(&pull_request(2, FLAG_SUSPEND).encode()).await.unwrap();
+        drop(new);
+        assert_eq!(old.response().await.code, codes::SUCCESS, "the queue stayed blocked");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_node_protects_the_messages_of_a_member_that_has_not_reconnected() {
+    let (mut cluster, _) = start(1, "ab").await;
+    let old = Member { id: "old", expression: "a", ..MEMBER };
+    let _new = Client::join(&cluster, 0, Member { id: "new", expression: "b", ..MEMBER }).await;
+    let mut client = Client::join(&cluster, 0, old).await;
+    assert_eq!(client.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+    assert_eq!(client.push_pull(0).await, (codes::SUCCESS, 1, 1));
+    cluster.stop_node(0).await;
+    cluster.start_node(0).await;
+    let mut client = Client::join(&cluster, 0, old).await;
+    assert_eq!(client.push_pull(1).await, (codes::PULL_NOT_FOUND, 1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_moves_a_consumer_across_a_failover_and_a_reconnect() {
+    let (mut cluster, [leader, follower, other]) = start(3, "aaaaaaaaaaaa").await;
+    let mut consumer = Client::new(&cluster, follower).await;
+    assert_eq!(consumer.pull(0).await, (codes::SUCCESS, 4, 4));
+    assert_eq!(consumer.commit(4).await, Some(4));
+    reset(&cluster, 1).await;
+    cluster.stop_node(leader).await;
+    cluster.leader().await;
+    assert_eq!(consumer.commit(4).await, Some(1), "a stale commit undid the reset");
+    let mut reconnected = Client::new(&cluster, other).await;
+    assert_eq!(reconnected.commit(4).await, Some(1), "a stale commit undid the reset");
+    assert_eq!(reconnected.pull(4).await, moved(1));
+    assert_eq!(reconnected.commit(4).await, Some(1), "the consumer has not pulled that far");
+    assert_eq!(reconnected.pull(1).await, (codes::SUCCESS, 5, 4));
+    assert_eq!(reconnected.commit(3).await, Some(3));
+    // The reset has been confirmed, so only a connection that pulled before it is still outdated.
+    assert_eq!(Client::new(&cluster, other).await.pull(5).await, (codes::SUCCESS, 9, 4));
+    assert_eq!(consumer.pull(4).await, moved(3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forward_reset_ends_a_waiting_pull_and_survives_old_commits() {
+    let (cluster, _) = start(1, "aaa").await;
+    let mut consumer = Client::new(&cluster, 0).await;
+    assert_eq!(consumer.pull(0).await, (codes::SUCCESS, 3, 3));
+    consumer
+        .0
+        .write_all(&pull_request(3, FLAG_SUBSCRIPTION | FLAG_SUSPEND).encode())
+        .await
+        .unwrap();
+    assert_eq!(consumer.commit(1).await, Some(1));
+    reset(&cluster, 3).await;
+    assert_eq!(outcome(&consumer.response().await), moved(3));
+    assert_eq!(consumer.pull(3).await, (codes::PULL_NOT_FOUND, 3, 0));
+    assert_eq!(consumer.commit(1).await, Some(3));
+    assert_eq!(Client::new(&cluster, 0).await.commit(1).await, Some(3));
+    assert_eq!(consumer.pull(1).await, (codes::SUCCESS, 3, 2));
+    assert_eq!(consumer.commit(1).await, Some(1), "a consumer must be able to seek backwards");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offsets_of_a_deleted_topic_are_not_used_in_its_replacement() {
+    let (cluster, [_, follower, other]) = start(3, "aaa").await;
+    let mut consumer = Client::join(&cluster, follower, MEMBER).await;
+    assert_eq!(consumer.push_pull(0).await, (codes::SUCCESS, 3, 3));
+    assert_eq!(consumer.commit(3).await, Some(3));
+    // A follower can serve a backlog of this size itself.
+    recreate_topic(&cluster, "bbbbbbbbbbbb").await;
+    assert_eq!(consumer.commit(3).await, Some(0));
+    let mut reconnected = Client::new(&cluster, other).await;
+    assert_eq!(reconnected.commit(3).await, Some(0));
+    assert_eq!(reconnected.push_pull(3).await, moved(0));
+    assert_eq!(consumer.push_pull(3).await, moved(0));
+    assert_eq!(consumer.commit(3).await, Some(0), "the consumer has not pulled that far");
+    let mut seeking = Client::new(&cluster, other).await;
+    assert_eq!(seeking.offset(codes::GET_MAX_OFFSET).await, Some(12));
+    assert_eq!(seeking.pull(3).await, (codes::SUCCESS, 7, 4));
+    assert_eq!(consumer.push_pull(0).await, (codes::SUCCESS, 4, 4));
+    assert_eq!(consumer.commit(4).await, Some(4));
+    assert_eq!(Client::new(&cluster, other).await.push_pull(4).await, (codes::SUCCESS, 8, 4));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broadcasting_consumer_reads_a_queue_whole_if_it_subscribed_before_the_first_message() {
+    let (cluster, _) = start(1, "").await;
+    let broadcasting = Member { model: "BROADCASTING", ..MEMBER };
+    let running = Client::join(&cluster, 0, broadcasting).await;
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+    // Leave room for the granularity of the timestamps.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    Client::new(&cluster, 0).await.send("aaa").await;
+    let reconnected = Member { id: "reconnected", version: now_ms - 10_000, ..broadcasting };
+    for (mut client, expected) in [
+        (running, (codes::PULL_RETRY_IMMEDIATELY, 0, 0)),
+        (Client::join(&cluster, 0, reconnected).await, (codes::PULL_RETRY_IMMEDIATELY, 0, 0)),
+        (
+            Client::join(&cluster, 0, Member { id: "new", ..broadcasting }).await,
+            (codes::PULL_NOT_FOUND, 3, 0),
+        ),
+    ] {
+        assert_eq!(client.offset(codes::GET_MAX_OFFSET).await, Some(3));
+        assert_eq!(client.pull(3).await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_group_reads_a_young_queue_whole_unless_it_has_a_start_time() {
+    let (cluster, _) = start(1, "aa").await;
+    let mut tool = Client::new(&cluster, 0).await;
+    assert_eq!(tool.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+    let strict = request(codes::QUERY_CONSUMER_OFFSET).with("setZeroIfNotFound", false);
+    assert_eq!(tool.invoke(strict).await.code, codes::QUERY_NOT_FOUND);
+    let timed = Member { id: "timed", start: "CONSUME_FROM_TIMESTAMP", ..MEMBER };
+    let mut timed = Client::join(&cluster, 0, timed).await;
+    assert_eq!(timed.offset(codes::QUERY_CONSUMER_OFFSET).await, None);
+    // The new topic is younger than the group.
+    recreate_topic(&cluster, "aa").await;
+    assert_eq!(timed.offset(codes::QUERY_CONSUMER_OFFSET).await, None);
+    let mut default = Client::join(&cluster, 0, MEMBER).await;
+    assert_eq!(default.offset(codes::QUERY_CONSUMER_OFFSET).await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pull_beyond_the_end_is_moved_to_the_end() {
+    let (cluster, _) = start(1, "aaa").await;
+    assert_eq!(Client::new(&cluster, 0).await.pull(1000).await, moved(3));
+}
