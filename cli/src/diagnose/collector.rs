@@ -10,9 +10,9 @@ use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, RpcError, probe, remoting};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, ListGroupsRequest,
-    ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest, ListUsersRequest, RouteMember,
-    TopicPermission, Transaction,
+    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, FilterConflict,
+    ListGroupsRequest, ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest,
+    ListUsersRequest, RouteMember, TopicPermission, Transaction,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -59,6 +59,7 @@ impl Collector {
         };
         let restart_problems = restart_problems(&self.admin, &broker_groups).await;
         let oldest_transactions = oldest_transactions(&self.admin, &broker_groups).await;
+        let filter_conflicts = filter_conflicts(&self.admin, &broker_groups).await;
         let topology = Topology { endpoints, broker_groups };
         let mut targets = advertised(&topology);
         // Neither a name server nor an admin port has listed any address, so ask the endpoints that
@@ -81,6 +82,7 @@ impl Collector {
             advertised,
             restart_problems,
             oldest_transactions,
+            filter_conflicts,
             servers,
             requested_ms,
             responded_ms,
@@ -351,6 +353,24 @@ async fn oldest_transactions(
         admin.call(request, AdminClient::list_transactions).await.ok()?.transactions.pop()
     });
     join_all(oldest).await.into_iter().flatten().collect()
+}
+
+/// Returns the filter conflicts that the leaders report, each once. Failures are ignored, because
+/// not every user may list consumer groups.
+async fn filter_conflicts(
+    admin: &Admin,
+    broker_groups: &[ClusterStatusResponse],
+) -> Vec<FilterConflict> {
+    let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
+    let listed = with_leader.map(async |broker_group| {
+        let admin = admin.for_broker_group(broker_group.group.as_str());
+        let listed = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
+        listed.map(|listed| listed.filter_conflicts).unwrap_or_default()
+    });
+    let mut conflicts: Vec<_> = join_all(listed).await.into_iter().flatten().collect();
+    let mut seen = BTreeSet::new();
+    conflicts.retain(|conflict| seen.insert((conflict.group.clone(), conflict.topic.clone())));
+    conflicts
 }
 
 /// Returns every address that brokers advertise to clients.

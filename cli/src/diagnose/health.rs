@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, MemberStatus, NodeStatusResponse, RouteTopic, Transaction,
+    ClusterStatusResponse, FilterConflict, MemberStatus, NodeStatusResponse, RouteTopic,
+    Transaction,
 };
 use raftmq_proto::route::{broker_group_of, is_ordered};
 use raftmq_transport::is_loopback;
@@ -32,6 +33,8 @@ pub struct Observations {
     pub restart_problems: Vec<String>,
     /// The oldest pending transaction of each broker group.
     pub oldest_transactions: Vec<Transaction>,
+    /// The topics for which the remoting members of a consumer group have different filters.
+    pub filter_conflicts: Vec<FilterConflict>,
     /// Data read from the client ports of servers for which no admin port reported a status.
     pub servers: Vec<ServerInfo>,
     /// The local time just before the servers' clocks were queried, as Unix time in milliseconds.
@@ -91,6 +94,7 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     findings
         .extend(restarts.map(|problem| Finding::new(problem, "fix this before the node restarts")));
     findings.extend(observations.oldest_transactions.iter().filter_map(check_transaction));
+    findings.extend(observations.filter_conflicts.iter().map(filter_conflict_finding));
     findings.extend(check_clocks(observations));
     findings.extend(check_endpoints(&observations.topology));
     findings.extend(check_ordered_topics(&observations.topology));
@@ -130,6 +134,20 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn filter_conflict_finding(conflict: &FilterConflict) -> Finding {
+    let FilterConflict { group, topic, expressions } = conflict;
+    // The debug format escapes the control characters that a client may have sent.
+    let filters: Vec<String> = expressions.iter().map(|filter| format!("{filter:?}")).collect();
+    Finding::new(
+        format!(
+            "the members of consumer group {group} have different filters for topic {topic}: {}; \
+             a queue stops at the first message that only another member wants",
+            filters.join(", ")
+        ),
+        "finish the rollout, or use a separate consumer group for each filter",
+    )
 }
 
 fn check_transaction(transaction: &Transaction) -> Option<Finding> {
@@ -614,6 +632,16 @@ mod tests {
         };
         assert!(problems(TRANSACTION_WARNING_MS).is_empty());
         assert!(problems(TRANSACTION_WARNING_MS + 1)[0].contains("A1 of topic orders"));
+    }
+
+    #[test]
+    fn different_filters_in_a_group_are_reported() {
+        let problems = problems_after(|observations| {
+            let (group, topic) = ("readers".to_owned(), "orders".to_owned());
+            let expressions = vec!["a".to_owned(), "a||b".to_owned()];
+            observations.filter_conflicts = vec![FilterConflict { group, topic, expressions }];
+        });
+        assert!(problems[0].contains(r#"for topic orders: "a", "a||b""#), "{problems:?}");
     }
 
     #[test]

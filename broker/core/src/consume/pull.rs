@@ -620,12 +620,12 @@ impl Pull {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
     use super::*;
     use crate::clients::{ClientKind, ConsumeFrom, Member, test_profile};
     use crate::consume::receive::tests::{fill, recreate_topic};
     use crate::consume::{GetOffset, flush_buffered_commits};
     use crate::node::test_util::single_node_fixture;
+    use futures::FutureExt;
     use raftmq_state::command::{Command, NewMessage};
 
     impl Pull {

@@ -242,7 +242,7 @@ async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> 
     if !has_cursor {
         // A pop would create the cursor at the group's start position, which may skip the retries.
         let queues = vec![wire::QueueOffset::new(QUEUE, QueueOffset(0))];
-        let first = Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues });
+        let first = crate::consume::offsets::advance_command(ids, queues, None);
         node.proposer.propose(&first).await.ok()?;
     }
     let (offsets, max_attempts, now_ms) = {
