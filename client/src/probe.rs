@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::raftmq::{GroupRoute, ListRoutesRequest};
+use raftmq_proto::raftmq::{ListRoutesRequest, ListRoutesResponse};
 use raftmq_proto::v2::QueryRouteRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use tonic::Response;
@@ -55,14 +55,12 @@ pub async fn date(address: &str) -> Option<String> {
     Some(date.to_owned())
 }
 
-/// Returns the routes of the broker groups registered with a name server, and the names of the
-/// groups that no longer report to it. Returns `None` if `address` belongs to a broker.
+/// Returns what a name server knows about the broker groups, or `None` if `address` belongs to a
+/// broker.
 ///
 /// # Errors
 /// Returns an [`RpcError`] if neither a name server nor a broker responds.
-pub async fn broker_groups(
-    address: &str,
-) -> Result<Option<(Vec<GroupRoute>, Vec<String>)>, RpcError> {
+pub async fn broker_groups(address: &str) -> Result<Option<ListRoutesResponse>, RpcError> {
     let mut server =
         NameServerClient::new(channel(address)?).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let listed = async {
@@ -78,8 +76,5 @@ pub async fn broker_groups(
         // serves clients.
         round_trip(address).await?;
     }
-    Ok(listed.map(|listed| {
-        let routes = listed.routes.into_iter().filter_map(|listed| listed.route);
-        (routes.collect(), listed.silent_groups)
-    }))
+    Ok(listed)
 }

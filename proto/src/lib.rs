@@ -19,6 +19,7 @@ pub mod checksum;
 pub mod codec;
 pub mod ids;
 pub mod limits;
+pub mod missing_topics;
 pub mod names;
 mod permission;
 pub mod remoting;

@@ -29,6 +29,10 @@ pub const RETRY_PREFIX: &str = "%RETRY%";
 /// The topic to which remoting clients write message traces when tracing is enabled.
 pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 
+/// The topic whose route a remoting producer uses for a topic that does not exist yet
+/// (`TopicValidator.AUTO_CREATE_TOPIC_KEY_TOPIC` in RocketMQ). It has a route but stores nothing.
+pub const TEMPLATE_TOPIC: &str = "TBW102";
+
 /// The suffix that follows the cluster name in the reply topic of request-reply messaging.
 pub const REPLY_TOPIC_SUFFIX: &str = "_REPLY_TOPIC";
 
@@ -71,7 +75,7 @@ const SYSTEM_TOPIC_PREFIX: &str = "rmq_sys_";
 const SYSTEM_GROUP_PREFIX: &str = "CID_RMQ_SYS_";
 
 const SYSTEM_TOPICS: [&str; 9] = [
-    "TBW102",
+    TEMPLATE_TOPIC,
     "SCHEDULE_TOPIC_XXXX",
     "BenchmarkTest",
     "RMQ_SYS_TRANS_HALF_TOPIC",

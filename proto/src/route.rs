@@ -30,6 +30,10 @@ pub const ANY_QUEUE: i32 = -1;
 /// The default number of queues of a topic.
 pub const QUEUES_DEFAULT: u32 = 8;
 
+/// The number of queues in the route of [`names::TEMPLATE_TOPIC`], and the most that a send can
+/// request for a new topic: 8 per broker name (`BrokerConfig.defaultTopicQueueNums` in RocketMQ).
+pub const TEMPLATE_QUEUES: u32 = 8 * BROKER_NAME_COUNT;
+
 /// The admin request header that names the target broker group.
 pub const BROKER_GROUP_HEADER: &str = "raftmq-broker-group";
 

@@ -16,6 +16,12 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("DELETE", "/v1/cluster/nodes/{node_id}", "Admin/RemoveNode", "remove_node"),
     ("GET", "/v1/cluster/nodes/{node_id}/settings", "Admin/ListSettings", "list_settings"),
     ("PATCH", "/v1/cluster/nodes/{node_id}/settings", "Admin/ChangeSetting", "change_setting"),
+    (
+        "GET",
+        "/v1/cluster/nodes/{node_id}/missing-topics",
+        "Admin/ListMissingTopics",
+        "list_missing_topics",
+    ),
     ("GET", "/v1/cluster/broker-groups", "Admin/ListBrokerGroups", "list_broker_groups"),
     ("POST", "/v1/cluster/drain", "Admin/DrainBrokerGroup", "drain_broker_group"),
     ("POST", "/v1/cluster/snapshot", "Admin/TriggerSnapshot", "trigger_snapshot"),

@@ -187,7 +187,7 @@ macro_rules! broker_settings {
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         auto_create_groups("BOOL"): bool,
             "Create consumer groups automatically on first use"
-            => auto_create_groups: bool = false;
+            => auto_create_groups: bool = true;
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         require_auth("BOOL"): bool,

@@ -135,6 +135,8 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     });
     let first = sends.next().ok_or(RequestError::from(InvalidMessage::NoMessage))?;
     validate(request.session, request.caller, &first).await?;
+    let queues = u32::try_from(header.int_field("defaultTopicQueueNums", "d")).unwrap_or(0);
+    request.session.service.create_from_template(request.caller, &topic, queues).await?;
     let mut stored = request.call(&first).await?;
     for send in sends {
         validate(request.session, request.caller, &send).await?;

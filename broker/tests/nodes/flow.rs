@@ -342,11 +342,7 @@ async fn a_group_at_its_inflight_limit_does_not_slow_other_groups() {
 const STARVED_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn start_with_auto_create(count: u64) -> Cluster {
-    Cluster::start_with(count, |config| {
-        config.auto_create_topics = true;
-        config.auto_create_groups = true;
-    })
-    .await
+    Cluster::start_with(count, |config| config.auto_create_topics = true).await
 }
 
 async fn route(client: &mut Client, topic: &str) -> v2::QueryRouteResponse {
@@ -451,8 +447,8 @@ async fn new_topics_and_groups_are_immediately_visible_on_followers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_auto_created_by_default() {
-    let cluster = Cluster::start(1).await;
+async fn nothing_is_auto_created_if_disabled() {
+    let cluster = Cluster::start_with(1, |config| config.auto_create_groups = false).await;
     cluster.create_topic_and_group("t", "g").await;
     let mut client = cluster.client(0).await;
     assert_eq!(code(&route(&mut client, "new").await.status), Code::TopicNotFound);
@@ -465,6 +461,21 @@ async fn nothing_is_auto_created_by_default() {
     let mut admin = cluster.admin(0).await;
     let listed = admin.list_topics(wire::ListTopicsRequest::default()).await.unwrap().into_inner();
     assert_eq!(listed.topics.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_topic_is_reported_until_it_is_created() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    assert_eq!(code(&route(&mut client, "new").await.status), Code::TopicNotFound);
+    cluster::send(&mut client, vec![message("new", "id", "b")]).await;
+    let missing = async || {
+        let request = wire::ListMissingTopicsRequest { node_id: 1 };
+        cluster.admin(0).await.list_missing_topics(request).await.unwrap().into_inner().topics
+    };
+    assert_eq!(missing().await, [wire::MissingTopic { name: "new".to_owned(), requests: 2 }]);
+    cluster.create_topic_and_group("new", "g").await;
+    assert!(missing().await.is_empty());
 }
 
 /// Regression test: a consumer in the namespace `staging` received messages from outside of it.

@@ -432,7 +432,8 @@ mod tests {
             let config = config(flags).unwrap();
             (config.auto_create_topics, config.auto_create_groups)
         };
-        assert_eq!(both(&[]), (false, false));
+        assert_eq!(both(&[]), (false, true));
+        assert_eq!(both(&["--auto-create-groups=false"]), (false, false));
         assert_eq!(both(&["--auto-create-topics", "--auto-create-groups=true"]), (true, true));
         assert_eq!(both(&["--auto-create-topics=false", "--auto-create-groups"]), (false, true));
     }

@@ -4,6 +4,7 @@
 mod client_ports;
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
@@ -11,8 +12,9 @@ use raftmq_client::{Admin, AdminError, RpcError, probe, remoting};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, FilterConflict,
-    ListGroupsRequest, ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest,
-    ListUsersRequest, RouteMember, TopicPermission, Transaction,
+    ListGroupsRequest, ListMissingTopicsRequest, ListRoutesResponse, ListSettingsRequest,
+    ListTopicsRequest, ListTransactionsRequest, ListUsersRequest, MemberStatus, MissingTopic,
+    RouteMember, TopicPermission, Transaction,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -60,6 +62,7 @@ impl Collector {
         let restart_problems = restart_problems(&self.admin, &broker_groups).await;
         let oldest_transactions = oldest_transactions(&self.admin, &broker_groups).await;
         let filter_conflicts = filter_conflicts(&self.admin, &broker_groups).await;
+        let missing_topics = missing_topics(&self.admin, &broker_groups).await;
         let topology = Topology { endpoints, broker_groups };
         let mut targets = advertised(&topology);
         // Neither a name server nor an admin port has listed any address, so ask the endpoints that
@@ -83,6 +86,7 @@ impl Collector {
             restart_problems,
             oldest_transactions,
             filter_conflicts,
+            missing_topics,
             servers,
             requested_ms,
             responded_ms,
@@ -247,12 +251,18 @@ impl Collector {
 
     async fn probe_endpoints(&self) -> Vec<Endpoint> {
         let probes = self.endpoints.iter().map(async |address| {
-            let (response, expired_groups) = match probe::broker_groups(address).await {
-                Ok(Some((routes, expired))) => (Ok(Some(routes)), expired),
-                Ok(None) => (Ok(None), Vec::new()),
-                Err(error) => (Err(cause(error)), Vec::new()),
+            let mut listed = probe::broker_groups(address).await.map_err(cause);
+            let (expired_groups, missing_topics) = match &mut listed {
+                Ok(Some(listed)) => {
+                    (mem::take(&mut listed.silent_groups), mem::take(&mut listed.missing_topics))
+                }
+                _ => Default::default(),
             };
-            Endpoint { address: address.clone(), response, expired_groups }
+            let routes = |listed: ListRoutesResponse| {
+                listed.routes.into_iter().filter_map(|listed| listed.route).collect::<Vec<_>>()
+            };
+            let response = listed.map(|listed| listed.map(routes));
+            Endpoint { address: address.clone(), response, expired_groups, missing_topics }
         });
         join_all(probes).await
     }
@@ -325,12 +335,35 @@ fn addresses_without_status<'a>(
     addresses
 }
 
-/// Describes each node that would fail to restart with its current configuration or certificates.
-async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]) -> Vec<String> {
+/// Returns each reachable node with an admin client that targets its broker group.
+fn reachable_members<'a>(
+    admin: &Admin,
+    broker_groups: &'a [ClusterStatusResponse],
+) -> Vec<(Admin, &'a MemberStatus)> {
     let members = broker_groups.iter().flat_map(|broker_group| {
         let reachable = broker_group.members.iter().filter(|member| member.unreachable.is_empty());
         reachable.map(move |member| (admin.for_broker_group(broker_group.group.as_str()), member))
     });
+    members.collect()
+}
+
+/// Returns the missing topics that clients recently requested, each with the node that they asked.
+async fn missing_topics(
+    admin: &Admin,
+    broker_groups: &[ClusterStatusResponse],
+) -> Vec<(String, MissingTopic)> {
+    let lists = reachable_members(admin, broker_groups).into_iter().map(async |(admin, member)| {
+        let request = ListMissingTopicsRequest { node_id: member.node_id };
+        let listed = admin.call(request, AdminClient::list_missing_topics).await;
+        let topics = listed.unwrap_or_default().topics.into_iter();
+        topics.map(|topic| (member.broker_name.clone(), topic)).collect::<Vec<_>>()
+    });
+    join_all(lists).await.into_iter().flatten().collect()
+}
+
+/// Describes each node that would fail to restart with its current configuration or certificates.
+async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]) -> Vec<String> {
+    let members = reachable_members(admin, broker_groups).into_iter();
     let problems = members.map(async |(admin, member)| {
         let request = ListSettingsRequest { node_id: member.node_id };
         let problem = admin.call(request, AdminClient::list_settings).await.ok()?.restart_problem;

@@ -1,11 +1,12 @@
 //! Checks the health of a whole cluster, as clients on this machine see it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, FilterConflict, MemberStatus, NodeStatusResponse, RouteTopic,
-    Transaction,
+    ClusterStatusResponse, FilterConflict, MemberStatus, MissingTopic, NodeStatusResponse,
+    RouteTopic, Transaction,
 };
 use raftmq_proto::route::{broker_group_of, is_ordered};
 use raftmq_transport::is_loopback;
@@ -23,6 +24,8 @@ const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
 /// Transactions that have been pending for longer are reported. Matches the
 /// `RaftmqHalfMessagesStuck` alert.
 const TRANSACTION_WARNING_MS: u64 = 300_000;
+/// The maximum number of missing topics that are reported. A client may generate topic names.
+const MISSING_TOPICS_MAX: usize = 10;
 
 /// The state of a cluster as observed from this machine.
 #[derive(Debug, Default)]
@@ -35,6 +38,8 @@ pub struct Observations {
     pub oldest_transactions: Vec<Transaction>,
     /// The topics for which the remoting members of a consumer group have different filters.
     pub filter_conflicts: Vec<FilterConflict>,
+    /// The missing topics that clients recently requested from brokers, each with the broker name.
+    pub missing_topics: Vec<(String, MissingTopic)>,
     /// Data read from the client ports of servers for which no admin port reported a status.
     pub servers: Vec<ServerInfo>,
     /// The local time just before the servers' clocks were queried, as Unix time in milliseconds.
@@ -100,6 +105,7 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     findings.extend(check_ordered_topics(&observations.topology));
     findings.extend(check_shared_name_servers(&observations.topology));
     findings.extend(check_addresses(observations));
+    findings.extend(check_missing_topics(observations));
     findings
 }
 
@@ -457,6 +463,41 @@ fn check_shared_name_servers(topology: &Topology) -> Vec<Finding> {
     findings
 }
 
+/// Reports the most requested topics that clients recently asked for although they do not exist.
+fn check_missing_topics(observations: &Observations) -> Vec<Finding> {
+    let at_name_servers = observations.topology.endpoints.iter().flat_map(|endpoint| {
+        endpoint.missing_topics.iter().map(|topic| (endpoint.address.as_str(), topic))
+    });
+    let at_brokers = observations.missing_topics.iter().map(|(broker, topic)| (&**broker, topic));
+    let mut topics: BTreeMap<&str, (u64, Vec<&str>)> = BTreeMap::new();
+    for (server, topic) in at_name_servers.chain(at_brokers) {
+        let (requests, servers) = topics.entry(&topic.name).or_default();
+        *requests += topic.requests;
+        servers.push(server);
+    }
+    // A broker also counts a topic as missing if only another broker group has it.
+    for topic in observations.topology.routes().flat_map(|route| &route.topics) {
+        topics.remove(topic.name.as_str());
+    }
+    let mut topics = Vec::from_iter(topics);
+    topics.sort_by_key(|(_, (requests, _))| Reverse(*requests));
+    let findings = topics.into_iter().take(MISSING_TOPICS_MAX).map(|(name, (requests, servers))| {
+        let servers = servers.join(", ");
+        Finding::new(
+            format!(
+                "clients request topic {name}, which does not exist (requests: {requests}, at \
+                 {servers})"
+            ),
+            format!(
+                "create it with `raftmq topic create {}`, or correct the name in the client; the \
+                 server's log names the client's address",
+                names::shell_quote(name)
+            ),
+        )
+    });
+    findings.collect()
+}
+
 fn check_addresses(observations: &Observations) -> Vec<Finding> {
     let down = unreachable_brokers(&observations.topology);
     let loopback = loopback_brokers(&observations.topology);
@@ -583,7 +624,12 @@ mod tests {
     }
 
     fn endpoint(address: &str, response: Result<Option<Vec<GroupRoute>>, String>) -> Endpoint {
-        Endpoint { address: address.to_owned(), response, expired_groups: Vec::new() }
+        Endpoint {
+            address: address.to_owned(),
+            response,
+            expired_groups: Vec::new(),
+            missing_topics: Vec::new(),
+        }
     }
 
     fn status(observations: &mut Observations, node_id: usize) -> &mut NodeStatusResponse {
@@ -901,5 +947,17 @@ mod tests {
                 "no name server or broker is reachable at n3:1: no"
             ]
         );
+    }
+
+    #[test]
+    fn requests_for_a_missing_topic_are_summed_over_name_servers_and_brokers() {
+        let missing = |requests| MissingTopic { name: "ordres".to_owned(), requests };
+        let problems = problems_after(|observations| {
+            observations.topology.endpoints[0].missing_topics = vec![missing(4)];
+            observations.missing_topics = vec![("broker-a-2".to_owned(), missing(1))];
+        });
+        let expected = "clients request topic ordres, which does not exist (requests: 5, at \
+                        ns:8081, broker-a-2)";
+        assert_eq!(problems, [expected]);
     }
 }

@@ -1,7 +1,7 @@
 //! Detects broker groups that are entirely down. Only name servers remember such a group, so a
 //! diagnosis based on the reachable brokers alone would miss it.
 
-use raftmq_proto::raftmq::{ClusterStatusResponse, GroupRoute, MemberStatus};
+use raftmq_proto::raftmq::{ClusterStatusResponse, GroupRoute, MemberStatus, MissingTopic};
 
 use super::{Finding, doctor_command};
 
@@ -22,6 +22,8 @@ pub struct Endpoint {
     pub response: Result<Option<Vec<GroupRoute>>, String>,
     /// The broker groups whose heartbeats this name server no longer receives.
     pub expired_groups: Vec<String>,
+    /// The topics that clients recently asked this name server for and that do not exist.
+    pub missing_topics: Vec<MissingTopic>,
 }
 
 impl Topology {
@@ -75,6 +77,7 @@ mod tests {
             address: "ns:8081".to_owned(),
             response: Ok(Some(routes)),
             expired_groups,
+            missing_topics: Vec::new(),
         };
         let mut topology = Topology::default();
         topology.endpoints.push(name_server(Vec::new(), vec!["broker-b".to_owned()]));

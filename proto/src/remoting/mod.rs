@@ -24,6 +24,7 @@ mod fields;
 mod header;
 pub mod properties;
 pub mod record;
+pub mod requester;
 pub mod route;
 mod stream;
 

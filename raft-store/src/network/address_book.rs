@@ -93,6 +93,12 @@ impl AddressBook {
         self.0.write().last_response.insert(node_id, Instant::now());
     }
 
+    /// Records that a member's host refused a connection. No process listens there, so the member
+    /// is unreachable without waiting for `UNREACHABLE_TIMEOUT`.
+    pub(crate) fn record_refusal(&self, node_id: NodeId) {
+        self.0.write().last_response.remove(&node_id);
+    }
+
     /// Returns the members that have not responded recently, including this node.
     pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
         let entries = self.0.read();

@@ -321,15 +321,20 @@ impl Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let address_book = self.network.address_book.clone();
+        let (address_book, node_id) = (self.network.address_book.clone(), self.node_id);
         let client = self.client().clone();
         let responses = input.then(move |rpc| {
             let mut client = client.clone();
             let mut request = tonic::Request::new(append_to_wire(rpc));
             request.set_timeout(option.hard_ttl());
             address_book.write_heartbeat_headers(request.metadata_mut());
+            let address_book = address_book.clone();
             async move {
-                match client.append_one(request).await {
+                let response = client.append_one(request).await;
+                if response.as_ref().is_err_and(is_refused) {
+                    address_book.record_refusal(node_id);
+                }
+                match response {
                     Ok(response) => append_result(response.into_inner()),
                     Err(status) => Err(rpc_error(status)),
                 }
@@ -531,6 +536,13 @@ fn append_result(response: wire::AppendResponse) -> RpcResult<StreamAppendResult
         }
         None => return Err(unreachable("empty append response")),
     })
+}
+
+/// Returns whether a request failed because the peer's host refused the connection.
+fn is_refused(status: &tonic::Status) -> bool {
+    let sources = std::iter::successors(std::error::Error::source(status), |&error| error.source());
+    let mut io_errors = sources.filter_map(|error| error.downcast_ref::<std::io::Error>());
+    io_errors.any(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
 }
 
 /// Maps every status to `Unreachable`, so that openraft backs off instead of retrying in a loop.

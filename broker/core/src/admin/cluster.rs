@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::run_blocking;
 use crate::admission::disk;
+use crate::log::clock;
 use crate::node::Node;
 
 /// The timeout of a status request to a member.
@@ -116,6 +117,17 @@ pub async fn settings(
         Ok(settings.map(|settings| settings.list()).unwrap_or_default())
     })
     .await
+}
+
+/// Lists the topics that clients recently requested from this node and that still do not exist.
+pub async fn missing_topics(
+    node: &Node,
+    _: wire::ListMissingTopicsRequest,
+) -> Result<wire::ListMissingTopicsResponse, Status> {
+    let mut topics = node.missing_topics.lock().recent(clock::now_ms());
+    let state = node.state.read();
+    topics.retain(|topic| state.topic(&topic.name).is_none());
+    Ok(wire::ListMissingTopicsResponse { topics })
 }
 
 /// Changes a setting of this node until it restarts.

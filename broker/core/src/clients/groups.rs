@@ -40,6 +40,11 @@ impl ClientRegistry {
         self.member_ids(group).into_iter().filter_map(copy).collect()
     }
 
+    /// Returns the consumer groups in which a member uses client-side rebalancing.
+    pub(crate) fn rebalancing_groups(&self) -> BTreeSet<String> {
+        self.index.lock().rebalancing_by_group.0.keys().cloned().collect()
+    }
+
     /// Returns the consumer groups whose registered remoting members subscribe to `topic`.
     pub(crate) fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
         let mut groups: BTreeSet<_> = {

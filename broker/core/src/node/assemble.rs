@@ -63,6 +63,7 @@ pub async fn assemble(
         next_due,
         acl,
         audit_limiter: Arc::default(),
+        missing_topics: Arc::default(),
         stop,
     };
     Ok((node, raft))

@@ -24,9 +24,10 @@ use metrics::Label;
 use raftmq_env::sync::Mutex;
 use raftmq_env::task;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::missing_topics::MissingTopics;
 use raftmq_proto::raftmq::{GroupRoute, RouteMember, RouteTopic};
-use raftmq_proto::route::auto_created_topic;
-use raftmq_proto::{names, raftmq as wire};
+use raftmq_proto::route::{BROKER_NAME_COUNT, auto_created_topic};
+use raftmq_proto::{names, raftmq as wire, remoting};
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{Leadership, ProposeError, RaftHandle, RecordLocation};
@@ -43,8 +44,8 @@ use crate::config::Config;
 use crate::dispatch::Dispatchers;
 use crate::dispatch::pulls::{PullCommitBuffer, UnnoticedResets, WaitingPulls};
 use crate::error::{HandleError, RequestError};
-use crate::log::Record;
 use crate::log::proposer::Proposer;
+use crate::log::{Record, clock};
 use crate::metrics::Counters;
 use crate::metrics::throughput::Throughput;
 use crate::peers::PeerPool;
@@ -63,6 +64,8 @@ pub(crate) const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a new leader waits for the client lists of all nodes, including unreachable ones.
 /// Every live node has contacted the leader by then.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
+/// The interval at which the leader checks whether a broker name has moved to another node.
+pub(crate) const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The context shared by all components of a broker node. Cheap to clone.
 #[derive(Clone)]
@@ -105,6 +108,7 @@ pub struct Node {
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
     pub(crate) audit_limiter: Arc<AuditLimiter>,
+    pub(crate) missing_topics: Arc<Mutex<MissingTopics>>,
     /// Cancelled when the node stops serving requests.
     pub stop: CancellationToken,
 }
@@ -150,6 +154,15 @@ impl Node {
         ]);
         metrics::histogram!("rocketmq_rpc_latency_milliseconds", labels)
             .record(latency.as_secs_f64() * 1e3);
+    }
+
+    /// Records that the client at `address` requested a topic that does not exist, and logs the
+    /// request subject to a rate limit.
+    pub fn record_missing_topic(&self, topic: &str, address: &str) {
+        let should_log = self.missing_topics.lock().record(topic, clock::now_ms());
+        if should_log {
+            tracing::warn!(topic, from = address, "a client requested a topic that does not exist");
+        }
     }
 
     /// Returns the route to register with name servers, including all topics, or `None` if the node
@@ -225,6 +238,23 @@ impl Node {
             is_leaderless: leader_id == 0,
             cluster_id,
             ..Default::default()
+        }
+    }
+
+    /// Returns the addresses at which routes list the group's broker names for remoting clients.
+    pub(crate) fn remoting_addresses(&self) -> Vec<String> {
+        let route = self.route_without_topics();
+        (0..BROKER_NAME_COUNT).map(|index| remoting::route::address(&route, index)).collect()
+    }
+
+    /// Waits until [`Self::remoting_addresses`] differs from `previous`. A node becomes unreachable
+    /// through a timeout, which raises no event, so this function polls.
+    pub(crate) async fn wait_for_address_change(&self, previous: &[String]) {
+        loop {
+            tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
+            if self.remoting_addresses() != previous {
+                return;
+            }
         }
     }
 

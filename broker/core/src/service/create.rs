@@ -5,7 +5,8 @@
 //! dead-letter topics of existing groups) and the consumer group of RocketMQ's admin tools are
 //! created regardless of the configuration. Other reserved names are rejected.
 //!
-//! Name servers synthesize the routes of topics that do not exist yet (see `raftmq-namesrv`).
+//! For gRPC clients, name servers synthesize the route of a topic that does not exist yet. Remoting
+//! producers use the route of the template topic instead, as in RocketMQ.
 
 use std::time::Duration;
 
@@ -29,25 +30,30 @@ const AUTO_CREATE_MAX: usize = 100_000;
 /// The maximum wait for this node to apply a creation that the leader has made.
 const APPLIED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request whose only effect is the automatic creation of its topic and consumer group. Its
-/// handler is empty, because `AUTO_CREATE` makes the leader create them before it calls the
-/// handler.
+/// A request whose only effect is the automatic creation of its topic and consumer group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct AutoCreate {
     topic: Option<String>,
     group: Option<String>,
+    /// The number of queues of a new topic, or `None` for the default.
+    queue_count: Option<u32>,
 }
 
 impl BrokerRequest for AutoCreate {
     const NAME: &'static str = "create";
-    const AUTO_CREATE: bool = true;
     type Response = ();
 
     fn resources(&self) -> Resources<'_> {
         Resources { topic: self.topic.as_deref(), group: self.group.as_deref() }
     }
 
-    async fn handle(&self, _: &Node, _: &RequestContext) -> Result<(), HandleError> {
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+        if let Some(topic) = &self.topic {
+            ensure_topic(node, topic, self.queue_count).await?;
+        }
+        if let Some(group) = &self.group {
+            ensure_group(node, group).await?;
+        }
         Ok(())
     }
 }
@@ -81,13 +87,34 @@ impl Service {
             .map_err(|_| RequestError::Unavailable(text.to_owned()))
     }
 
+    /// Creates the topic of a remoting send if it is missing and automatic creation is enabled. The
+    /// topic gets `queues_per_broker` queues at each broker name, but no more than the template
+    /// topic has (`TopicConfigManager.createTopicInSendMessageMethod` in RocketMQ).
+    ///
+    /// # Errors
+    /// Fails if the client may not use the topic or the topic cannot be created.
+    pub async fn create_from_template(
+        &self,
+        context: &RequestContext,
+        topic: &str,
+        queues_per_broker: u32,
+    ) -> Result<(), RequestError> {
+        if !self.node.config.auto_create_topics || queues_per_broker == 0 {
+            return Ok(());
+        }
+        let Some(missing) = self.find_missing(Resources::topic(topic)) else { return Ok(()) };
+        let queue_count =
+            queues_per_broker.saturating_mul(route::BROKER_NAME_COUNT).min(route::TEMPLATE_QUEUES);
+        self.call(context, &AutoCreate { queue_count: Some(queue_count), ..missing }).await
+    }
+
     /// Returns a creation request for the resources that this node does not have, if any.
     fn find_missing(&self, resources: Resources<'_>) -> Option<AutoCreate> {
         let state = self.node.state.read();
         let topic = resources.topic.filter(|name| state.topic(name).is_none());
         let group = resources.group.filter(|name| state.group(name).is_none());
-        let missing =
-            AutoCreate { topic: topic.map(str::to_owned), group: group.map(str::to_owned) };
+        let (topic, group) = (topic.map(str::to_owned), group.map(str::to_owned));
+        let missing = AutoCreate { topic, group, queue_count: None };
         (missing.topic.is_some() || missing.group.is_some()).then_some(missing)
     }
 }
@@ -116,12 +143,17 @@ fn check_capacity(node: &Node) -> Result<(), RequestError> {
     check_count(state.topics.len(), state.groups.len())
 }
 
-/// Creates a topic unless it exists. Must run on the leader.
+/// Creates a topic unless it exists, with `queue_count` queues or the default number. Must run on
+/// the leader.
 ///
 /// # Errors
 /// Returns [`HandleError::Rejected`] if the topic is missing and may not be created, or
 /// [`HandleError::RetryOnLeader`] if it may or may not have been created.
-pub(super) async fn ensure_topic(node: &Node, name: &str) -> Result<(), HandleError> {
+pub(super) async fn ensure_topic(
+    node: &Node,
+    name: &str,
+    queue_count: Option<u32>,
+) -> Result<(), HandleError> {
     if node.state.read().topic(name).is_some() {
         return Ok(());
     }
@@ -135,11 +167,14 @@ pub(super) async fn ensure_topic(node: &Node, name: &str) -> Result<(), HandleEr
     let topic = route::auto_created_topic(name);
     let command = Command::CreateTopic(wire::CreateTopic {
         name: topic.name,
-        queue_count: topic.queue_count,
+        queue_count: queue_count.unwrap_or(topic.queue_count),
         message_types: topic.message_types,
         ..Default::default()
     });
-    create(node, "topic", name, command).await
+    create(node, "topic", name, command).await?;
+    // A remoting consumer that started first has no route yet, and asks for one when it rebalances.
+    node.clients.mark_changed(node.clients.groups_of_topic(name));
+    Ok(())
 }
 
 /// Creates a consumer group unless it exists. Must run on the leader.
@@ -178,12 +213,11 @@ async fn create(node: &Node, kind: &str, name: &str, command: Command) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::test_util::single_node_fixture_with;
+    use crate::node::test_util::single_node_fixture;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn groups_with_reserved_topic_prefixes_are_not_auto_created() {
-        let (node, raft, _directory) =
-            single_node_fixture_with(|config| config.auto_create_groups = true).await;
+        let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         assert!(ensure_group(&node, "readers").await.is_ok());
         for name in ["%DLQ%readers", "%RETRY%readers"] {

@@ -12,20 +12,21 @@
 //!
 //! The `clients` module holds the registry of clients and their profiles.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use futures::StreamExt;
 use raftmq_env::sync::Mutex;
 use raftmq_raft_store::Leadership;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Service;
 use crate::clients::{ClientKind, FilterLookup, Profile};
 use crate::consume;
-use crate::node::Node;
+use crate::node::{ADDRESS_POLL_INTERVAL, Node};
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 
 /// The time that a stopping node waits for a new leader in order to send its client list. If the
@@ -41,6 +42,12 @@ const DELIVERY_BATCH_MAX: usize = 1024;
 /// The minimum interval between change notifications, which coalesces the joins and departures of
 /// many clients.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
+/// The number of times that a change notification is repeated. Each rebalance of a remoting
+/// consumer refreshes its route with a probability of 2/3, and skips a topic with a probability of
+/// 4/9 (`raftmq_proto::remoting::requester`). Seven rebalances miss either in under 0.4 % of cases.
+const NOTIFY_REPEATS: u32 = 6;
+/// The interval between repeated notifications. Java 5 clients rebalance at most once per second.
+const NOTIFY_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for reporting a client update to the leader.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for sending the client list to a new leader, which responds only after it has
@@ -197,7 +204,52 @@ pub async fn run(service: Service, stop: CancellationToken) {
     }
 }
 
+/// The number of notifications that remain to be repeated, by consumer group.
+type Repeats = watch::Sender<BTreeMap<String, u32>>;
+
+/// Notifies remoting consumers when their group changes or a broker name moves to another node.
 async fn notify_changes(node: &Node) {
+    let repeats = Repeats::default();
+    // Repeats run separately, so that waiting for a hung node does not delay the next change.
+    tokio::join!(
+        send_notifications(node, &repeats),
+        repeat_notifications(node, &repeats),
+        watch_addresses(node)
+    );
+}
+
+/// Marks all consumer groups as changed whenever the leader moves a broker name. Their rebalances
+/// then fetch the new addresses, which clients otherwise poll only every 30 s.
+async fn watch_addresses(node: &Node) {
+    let mut addresses = node.remoting_addresses();
+    loop {
+        node.wait_for_leadership().await;
+        node.wait_for_address_change(&addresses).await;
+        addresses = node.remoting_addresses();
+        // Let the registrar notice the change too and update the name servers.
+        tokio::time::sleep(ADDRESS_POLL_INTERVAL * 3 / 2).await;
+        node.clients.mark_changed(node.clients.rebalancing_groups());
+    }
+}
+
+async fn repeat_notifications(node: &Node, repeats: &Repeats) {
+    loop {
+        // This cannot fail, because `repeats` is the sender.
+        let _ = repeats.subscribe().wait_for(|groups| !groups.is_empty()).await;
+        tokio::time::sleep(NOTIFY_REPEAT_INTERVAL).await;
+        let mut due = BTreeSet::new();
+        repeats.send_modify(|groups| {
+            due.extend(groups.keys().cloned());
+            groups.values_mut().for_each(|remaining| *remaining -= 1);
+            groups.retain(|_, remaining| *remaining > 0);
+        });
+        if node.leading_term().is_some() {
+            node.notify_members(due).await;
+        }
+    }
+}
+
+async fn send_notifications(node: &Node, repeats: &Repeats) {
     loop {
         node.clients.wait_for_changes().await;
         // Only the leader notifies members, but it may crash before it learns of this change. Keep
@@ -205,6 +257,8 @@ async fn notify_changes(node: &Node) {
         let _ = tokio::time::timeout(REPORT_TIMEOUT, node.wait_for_leadership()).await;
         let groups = node.clients.take_changed();
         if node.leading_term().is_some() && !groups.is_empty() {
+            let counts = groups.iter().map(|group| (group.clone(), NOTIFY_REPEATS));
+            repeats.send_modify(|repeats| repeats.extend(counts));
             node.notify_members(groups).await;
         }
         // Pause after notifying, not before: until a member is notified, it keeps reading queues

@@ -27,6 +27,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use raftmq_proto::names;
 use raftmq_raft_store::{Leadership, ProposeError};
@@ -105,7 +106,11 @@ impl Service {
     ) -> BoxFuture<'a, Result<C::Response, RequestError>> {
         // Boxing keeps this large future out of the type of every caller, where the compiler would
         // process it again each time.
-        Box::pin(self.admit_and_execute(context, request))
+        Box::pin(self.admit_and_execute(context, request).inspect_err(move |error| {
+            if let RequestError::TopicNotFound(topic) = error {
+                self.node.record_missing_topic(topic, &context.address);
+            }
+        }))
     }
 
     async fn admit_and_execute<C: BrokerRequest>(
@@ -270,7 +275,7 @@ async fn handle_unconfirmed<C: BrokerRequest>(
     if C::AUTO_CREATE {
         let Resources { topic, group } = request.resources();
         if let Some(topic) = topic {
-            create::ensure_topic(node, topic).await?;
+            create::ensure_topic(node, topic, None).await?;
         }
         if let Some(group) = group {
             create::ensure_group(node, group).await?;

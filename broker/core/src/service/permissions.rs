@@ -93,7 +93,9 @@ impl RequestName {
             "describe_topic" | "list_lite_topics" | "list_transactions" | "describe_group" => {
                 both(&[Get])
             }
-            "list_topics" | "list_groups" | "list_dead_letters" => cluster(&[List, Get]),
+            "list_topics" | "list_missing_topics" | "list_groups" | "list_dead_letters" => {
+                cluster(&[List, Get])
+            }
             "cluster_status" | "list_settings" | "list_losses" => cluster(&[Get]),
             "transfer_leader" | "add_node" | "remove_node" | "trigger_snapshot"
             | "change_setting" | "drain_broker_group" => cluster(&[Update]),

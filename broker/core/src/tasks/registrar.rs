@@ -41,6 +41,7 @@ pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
     loop {
         leadership.mark_unchanged();
         metadata.mark_unchanged();
+        let addresses = node.remoting_addresses();
         let registered = match node.leading_term() {
             Some(_) => register(&node, &name_server, &mut was_accepted).await,
             None => {
@@ -63,6 +64,7 @@ pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
             () = stop.cancelled() => return,
             Ok(()) = leadership.changed() => (),
             Ok(()) = changed => (),
+            () = node.wait_for_address_change(&addresses), if node.leading_term().is_some() => (),
             () = tokio::time::sleep(HEARTBEAT_INTERVAL) => (),
         }
     }

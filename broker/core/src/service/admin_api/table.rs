@@ -127,6 +127,8 @@ admin_methods! {
 
     cluster_status(ClusterStatusRequest) -> ClusterStatusResponse { cluster::status, AnyMember }
     list_settings(ListSettingsRequest) -> ListSettingsResponse { cluster::settings, Member(node_id) }
+    list_missing_topics(ListMissingTopicsRequest) -> ListMissingTopicsResponse
+        { cluster::missing_topics, Member(node_id) }
     change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
     list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::broker_groups, Anywhere }
     drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse { drain::drain, ConfirmedLeader }
