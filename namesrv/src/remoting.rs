@@ -7,6 +7,8 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use raftmq_proto::names;
+use raftmq_proto::remoting::requester::RouteRequester;
+use raftmq_proto::remoting::route::RouteFormat;
 use raftmq_proto::remoting::{Frame, codes, read_frame, route};
 use raftmq_transport::Connection;
 use serde_json::json;
@@ -50,6 +52,8 @@ pub(crate) async fn serve(
 async fn serve_connection(table: &SharedTable, connection: Connection) -> io::Result<()> {
     let mut connection = BufReader::new(connection);
     let mut read_timeout = FIRST_REQUEST_TIMEOUT;
+    let address = connection.get_ref().connection_info().address;
+    let mut requester = RouteRequester::default();
     loop {
         let mut bytes = 0;
         let is_small = |read| {
@@ -58,12 +62,16 @@ async fn serve_connection(table: &SharedTable, connection: Connection) -> io::Re
         };
         let read = tokio::time::timeout(read_timeout, read_frame(&mut connection, is_small));
         let Some(request) = read.await?? else { return Ok(()) };
+        let format = requester.observe(&request, Instant::now());
         let response = if lists_topics(&request) {
             let request = request.clone();
             table.list(move |groups| topics(&groups, &request)).await?
         } else {
-            table.read(|table, now| handle(table, &request, now))
+            table.read(|table, now| handle(table, &request, format, now))
         };
+        if response.code == codes::TOPIC_NOT_EXIST {
+            table.record_missing_topic(request.field("topic"), Some(address));
+        }
         if response.code != codes::REQUEST_CODE_NOT_SUPPORTED {
             // Protect the connection from eviction when the listener is at its connection limit.
             connection.get_ref().connection_info().protect_connection();
@@ -72,7 +80,6 @@ async fn serve_connection(table: &SharedTable, connection: Connection) -> io::Re
         metrics::remoting_query(request.code, response.code);
         if !request.is_one_way() {
             let response = response.encode();
-            let address = connection.get_ref().connection_info().address;
             let Some(_permit) = table.responses.try_reserve(Some(address), response.len()) else {
                 return Ok(());
             };
@@ -108,17 +115,16 @@ fn topics(groups: &[RouteSnapshot], request: &Frame) -> Frame {
     request.response(codes::SUCCESS).with_body(json!({ "topicList": names }).to_string())
 }
 
-fn handle(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
+fn handle(table: &RouteTable, request: &Frame, format: RouteFormat, now: Instant) -> Frame {
     if let Some(reason) = request.unsupported_namespace_error() {
         return request.response_with_remark(codes::SYSTEM_ERROR, reason);
     }
-    let standard = request.accepts_standard_json();
     let success = |body: Vec<u8>| request.response(codes::SUCCESS).with_body(body);
     match request.code {
         codes::GET_ROUTEINFO_BY_TOPIC => {
             let topic = request.field("topic");
-            match table.groups(topic, now) {
-                Ok(groups) => success(route::topic_route_data(&groups, standard)),
+            match table.placements(topic, now) {
+                Ok(placements) => success(route::topic_route_data(&placements, format)),
                 Err(reason) => {
                     let code = match reason {
                         NoRoute::UnknownTopic => codes::TOPIC_NOT_EXIST,
@@ -130,7 +136,7 @@ fn handle(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
             }
         }
         codes::GET_BROKER_CLUSTER_INFO => {
-            success(route::cluster_info(&table.all_groups(now), standard))
+            success(route::cluster_info(&table.all_groups(now), format.standard_json))
         }
         // The body consists of `key=value` lines. There are no settings that the admin tools could
         // change.
@@ -190,7 +196,8 @@ mod tests {
     fn deleting_absent_order_topic_config_succeeds() {
         let request = Frame::request(codes::DELETE_KV_CONFIG);
         let request = request.with("namespace", "ORDER_TOPIC_CONFIG").with("key", "%RETRY%g");
-        let deleted = handle(&RouteTable::default(), &request, Instant::now());
+        let deleted =
+            handle(&RouteTable::default(), &request, RouteFormat::default(), Instant::now());
         assert_eq!(deleted.code, codes::SUCCESS);
     }
 }

@@ -12,12 +12,13 @@
 //!   revision (the version of the group's topics). Each term has only one leader.
 //! - A copy of a group's data that runs at other addresses gets no routes while the original group
 //!   reports.
-//! - A route that was not renewed within its TTL is never returned.
+//! - The addresses of a route that was not renewed within its TTL are never returned.
+//! - A rejected registration evicts no group.
 //! - The numbers of groups, members and topics are bounded. At the limit, the group that registered
 //!   last is evicted or rejected.
 //! - All groups with the same cluster name have the same cluster id, or none yet.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,8 +27,9 @@ use prost::Message;
 use raftmq_proto::limits::TERM_STEP_MAX;
 use raftmq_proto::raftmq::{
     BrokerGroup, DefinitionsVersion, GroupRoute, ListClusterRequest, ListedRoute, RouteMember,
-    RouteTopic, TopicPermission,
+    RouteTopic,
 };
+use raftmq_proto::remoting::route::Placement;
 use raftmq_proto::route::Shape;
 use raftmq_proto::v2::{Assignment, MessageQueue, Permission, Resource};
 use raftmq_proto::{names, route};
@@ -85,6 +87,12 @@ struct RouteEntry {
     route: GroupRoute,
     topics: Arc<Topics>,
     expires: Instant,
+}
+
+impl RouteEntry {
+    fn placement(&self, topic: &str) -> Option<Placement<'_>> {
+        self.topics.get(topic).map(|topic| Placement::new(&self.route, topic))
+    }
 }
 
 /// The topics of a group. They are immutable, so they can be listed without holding the table lock.
@@ -179,8 +187,8 @@ struct Owner {
     first_seen: Instant,
     /// Whether the group is being drained (emptied) for removal.
     is_draining: bool,
-    /// The topics that the group had when its route expired.
-    topics: Arc<Topics>,
+    /// The group's route and topics at the time when the route expired.
+    expired: Option<RouteEntry>,
     /// The leader of the last conflicting group that was rejected, and the time of the rejection.
     last_conflict: Option<(String, Instant)>,
 }
@@ -312,8 +320,7 @@ impl RouteTable {
     ///
     /// # Errors
     /// Returns a [`RegisterError`] if the route is stale, conflicts with another group, is
-    /// malformed, exceeds a limit, or omits topics that the table does not have. A rejected route
-    /// is not stored, but it may already have evicted other groups.
+    /// malformed, exceeds a limit, or omits topics that the table does not have.
     pub fn register(
         &mut self,
         route: GroupRoute,
@@ -338,9 +345,13 @@ impl RouteTable {
         let expires = now + ttl.clamp(TTL_MIN, TTL_MAX);
         let mut accepted = Accepted::Changed;
         let mut has_topics = !route.without_topics;
-        self.check_cluster(route, now)?;
-        self.check_ownership(route, now)?;
+        let displaced = self.check_cluster(route, now)?;
+        let takes_name = displaced.contains(&route.group);
+        if !takes_name {
+            self.check_ownership(route, now)?;
+        }
         if let Some(existing) = self.groups.get(&route.group)
+            && !takes_name
             && existing.expires > now
             && existing.route.group_id == route.group_id
         {
@@ -357,8 +368,16 @@ impl RouteTable {
         if !has_topics {
             return Err(RegisterError::NeedsTopics);
         }
+        let mut evicted = displaced.clone();
         if !route.without_topics {
-            self.evict_to_fit(route, registration.topics.all.len(), now)?;
+            self.select_evictions(route, registration.topics.all.len(), now, &mut evicted)?;
+        }
+        // The registration is accepted.
+        for name in &displaced {
+            self.owners.remove(name);
+        }
+        for name in &evicted {
+            self.groups.remove(name);
         }
         self.record_owner(route, now);
         let existing = self.groups.remove(&route.group);
@@ -415,15 +434,21 @@ impl RouteTable {
 
     /// Rejects a group whose cluster id differs from the id of the known groups. An expired group
     /// with the same name is ignored, because the new group may be replacing it.
-    fn check_cluster(&mut self, route: &GroupRoute, now: Instant) -> Result<(), RegisterError> {
+    ///
+    /// Returns the groups of another cluster that the registration displaces if it is accepted.
+    fn check_cluster(
+        &self,
+        route: &GroupRoute,
+        now: Instant,
+    ) -> Result<BTreeSet<String>, RegisterError> {
         let is_live = self.is_live(&route.group, now);
         let other = self
             .joined_groups(&route.cluster, now)
             .find(|(name, _)| is_live || **name != route.group);
-        let Some(registered) = other.map(|(_, owner)| owner.cluster_id) else { return Ok(()) };
         let cluster_id = route.cluster_id;
+        let registered = other.map_or(cluster_id, |(_, owner)| owner.cluster_id);
         if cluster_id == 0 || cluster_id == registered {
-            return Ok(());
+            return Ok(BTreeSet::new());
         }
         let in_grace_period = self.grace_period_end.is_some_and(|end| now < end);
         if !(in_grace_period && route.was_accepted && cluster_id < registered) {
@@ -434,13 +459,10 @@ impl RouteTable {
             });
         }
         // The sender reports that it was accepted before this name server restarted, and its
-        // cluster is older than the one that registered first. Evict the younger cluster.
-        self.owners
-            .retain(|_, owner| owner.cluster != route.cluster || owner.cluster_id != registered);
-        self.groups.retain(|_, entry| {
-            entry.route.cluster != route.cluster || entry.route.cluster_id != registered
-        });
-        Ok(())
+        // cluster is older than the one that registered first. It displaces the younger cluster.
+        let younger = self.joined_groups(&route.cluster, now);
+        let younger = younger.filter(|(_, owner)| owner.cluster_id == registered);
+        Ok(younger.map(|(name, _)| name.clone()).collect())
     }
 
     /// Rejects a group whose name is owned by another group, or that is a copy of a live group.
@@ -492,7 +514,7 @@ impl RouteTable {
             last_seen: now,
             first_seen: previous.as_ref().map_or(now, |previous| previous.first_seen),
             is_draining: route.is_draining,
-            topics: Arc::default(),
+            expired: None,
             last_conflict: previous.and_then(|previous| previous.last_conflict),
         };
         self.owners.insert(route.group.clone(), owner);
@@ -545,29 +567,55 @@ impl RouteTable {
         })
     }
 
-    /// Returns the groups that have `topic`, each with its queue count and permission, for remoting
-    /// clients. Topics that these clients use internally, such as retry topics, are reported in every group.
+    /// Returns the queues of `topic` in each group for remoting clients, sorted by group.
+    ///
+    /// Topics that these clients use internally, such as retry topics, are reported in every live
+    /// group. Unlike gRPC clients, they get no route for a topic that would be created on first use:
+    /// connectors request a route to test whether a topic exists.
     ///
     /// # Errors
     /// Returns [`NoRoute`] if the topic has no route.
-    pub fn groups(
-        &self,
-        topic: &str,
-        now: Instant,
-    ) -> Result<Vec<(&GroupRoute, u32, TopicPermission)>, NoRoute> {
+    pub fn placements(&self, topic: &str, now: Instant) -> Result<Vec<Placement<'_>>, NoRoute> {
         let cluster = topic.strip_suffix(names::REPLY_TOPIC_SUFFIX);
         let is_known_cluster = |name| self.live(now).any(|entry| entry.route.cluster == name);
-        if names::is_routable_before_creation(topic) && cluster.is_none_or(is_known_cluster) {
-            let queue_count = route::auto_created_topic(topic).queue_count;
-            let groups: Vec<_> = self
-                .live(now)
-                .map(|entry| (&entry.route, queue_count, TopicPermission::ReadWrite))
-                .collect();
-            return if groups.is_empty() { Err(NoRoute::NoGroup) } else { Ok(groups) };
+        let is_valid = cluster.is_none_or(is_known_cluster);
+        let mut placements = Vec::new();
+        if !(is_valid && names::is_routable_before_creation(topic)) {
+            placements = self.existing_placements(topic, now);
         }
-        self.collect(topic, now, |group, topic| {
-            vec![(group, topic.queue_count, topic.permission())]
-        })
+        if placements.is_empty() && is_valid {
+            let mut groups = self.all_groups(now);
+            if topic == names::TEMPLATE_TOPIC {
+                groups = Vec::from_iter(self.creator(now));
+            }
+            placements
+                .extend(groups.into_iter().filter_map(|group| Placement::implied(group, topic)));
+        }
+        if placements.is_empty() { Err(self.no_route(topic, now)) } else { Ok(placements) }
+    }
+
+    /// Returns the placements of a topic that a live group has. Unless the topic is ordered and
+    /// thus in only one group, they include the unreachable groups of the same cluster.
+    fn existing_placements(&self, topic: &str, now: Instant) -> Vec<Placement<'_>> {
+        let mut placements: Vec<_> =
+            self.live(now).filter_map(|entry| entry.placement(topic)).collect();
+        let Some(first) = self.groups_with_topic(topic, now).next() else { return placements };
+        let unreachable = self.unreachable_owners(now);
+        let unreachable = unreachable.filter_map(|(name, owner)| self.last_entry(name, owner));
+        let shared = unreachable.filter(|entry| {
+            entry.route.cluster == first.route.cluster
+                && !entry.topics.has_ordered(topic)
+                && !first.topics.has_ordered(topic)
+        });
+        let shared = shared.filter_map(|entry| entry.placement(topic));
+        placements.extend(shared.map(|placement| Placement { is_unreachable: true, ..placement }));
+        placements.sort_by(|one, other| one.route.group.cmp(&other.route.group));
+        placements
+    }
+
+    /// Returns whether a live group has `topic`.
+    pub fn has_topic(&self, topic: &str, now: Instant) -> bool {
+        self.groups_with_topic(topic, now).next().is_some()
     }
 
     /// Returns all live groups.
@@ -679,12 +727,13 @@ impl RouteTable {
     pub fn expire(&mut self, now: Instant) -> Vec<String> {
         let expired = self.groups.extract_if(.., |_, entry| entry.expires <= now);
         let mut names = Vec::new();
-        for (name, RouteEntry { topics, .. }) in expired {
-            let kept = self.owners.values().map(|owner| owner.topics.all.len()).sum::<usize>();
+        for (name, entry) in expired {
+            let kept = self.owners.values().filter_map(|owner| owner.expired.as_ref());
+            let kept = kept.map(|entry| entry.topics.all.len()).sum::<usize>();
             if let Some(owner) = self.owners.get_mut(&name)
-                && kept + topics.all.len() <= TOPICS_MAX
+                && kept + entry.topics.all.len() <= TOPICS_MAX
             {
-                owner.topics = topics;
+                owner.expired = Some(entry);
             }
             names.push(name);
         }
@@ -694,9 +743,13 @@ impl RouteTable {
     /// Returns the unreachable groups that have `topic` as an ordered topic.
     fn leaderless(&self, topic: &str, now: Instant) -> impl Iterator<Item = (&String, &Owner)> {
         self.unreachable_owners(now).filter(move |(name, owner)| {
-            let topics = self.groups.get(*name).map_or(&owner.topics, |entry| &entry.topics);
-            topics.has_ordered(topic)
+            self.last_entry(name, owner).is_some_and(|entry| entry.topics.has_ordered(topic))
         })
+    }
+
+    /// Returns the last registration of an unreachable group, if it was kept.
+    fn last_entry<'a>(&'a self, name: &str, owner: &'a Owner) -> Option<&'a RouteEntry> {
+        self.groups.get(name).or(owner.expired.as_ref())
     }
 
     /// Returns the numbers of groups and topics in memory. Expired routes are counted until
@@ -737,31 +790,46 @@ impl RouteTable {
         if !found.is_empty() {
             return Ok(found);
         }
-        if self.leaderless(topic, now).next().is_some() {
-            return Err(NoRoute::Leaderless);
+        match (self.no_route(topic, now), self.creator(now)) {
+            (NoRoute::UnknownTopic, Some(creator)) if names::validate_new_topic(topic).is_ok() => {
+                Ok(to_items(creator, &route::auto_created_topic(topic)))
+            }
+            (reason, _) => Err(reason),
         }
-        // The first group that auto-creates topics will get the topic, unless it is draining and
-        // another one is not.
-        let creators = self.live(now).filter(|entry| entry.route.auto_create_topics);
-        if let Some(creator) = creators.min_by_key(|entry| entry.route.is_draining)
-            && names::validate_new_topic(topic).is_ok()
-        {
-            return Ok(to_items(&creator.route, &route::auto_created_topic(topic)));
-        }
-        Err(if self.live(now).next().is_some() { NoRoute::UnknownTopic } else { NoRoute::NoGroup })
     }
 
-    /// Evicts groups that first registered later than the group of `route`, until the group and
-    /// topic limits allow the registration. Rejects the registration if that is not enough.
-    fn evict_to_fit(
-        &mut self,
+    /// Returns the group that gets automatically created topics: the first that creates them, unless
+    /// it is draining and another one is not.
+    fn creator(&self, now: Instant) -> Option<&GroupRoute> {
+        let creators = self.live(now).filter(|entry| entry.route.auto_create_topics);
+        creators.min_by_key(|entry| entry.route.is_draining).map(|entry| &entry.route)
+    }
+
+    /// Returns the reason why no live group has `topic`.
+    fn no_route(&self, topic: &str, now: Instant) -> NoRoute {
+        if self.leaderless(topic, now).next().is_some() {
+            NoRoute::Leaderless
+        } else if self.live(now).next().is_some() {
+            NoRoute::UnknownTopic
+        } else {
+            NoRoute::NoGroup
+        }
+    }
+
+    /// Adds groups that first registered later than the group of `route` to `evicted`, until the
+    /// group and topic limits allow the registration. Rejects the registration if that is not enough.
+    fn select_evictions(
+        &self,
         route: &GroupRoute,
         topic_count: usize,
         now: Instant,
+        evicted: &mut BTreeSet<String>,
     ) -> Result<(), RegisterError> {
         let excess = |count: usize| count.saturating_sub(TOPICS_GUARANTEED);
         loop {
-            let others = self.groups.iter().filter(|(name, _)| **name != route.group);
+            let others = self.groups.iter();
+            let others =
+                others.filter(|(name, _)| **name != route.group && !evicted.contains(*name));
             let topics = others.clone().map(|(_, entry)| excess(entry.topics.all.len()));
             let (groups, topics) = (others.clone().count(), topics.sum::<usize>());
             let is_full = groups >= GROUPS_MAX;
@@ -775,7 +843,7 @@ impl RouteTable {
                 .map(|(name, _)| (first_seen(name), name.clone()))
                 .max();
             match last {
-                Some((last, name)) if last > first_seen(&route.group) => self.groups.remove(&name),
+                Some((last, name)) if last > first_seen(&route.group) => evicted.insert(name),
                 _ if is_full => {
                     let text = format!("group limit reached ({GROUPS_MAX} groups)");
                     return Err(RegisterError::TooMany(text));

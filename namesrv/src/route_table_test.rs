@@ -219,9 +219,9 @@ fn unknown_topic_routes_to_group_that_would_create_it() {
     assert_eq!(demo.len(), 3 * 6);
     let dead_letters = table.message_queues(&resource("%DLQ%g"), Shape::OneAddress, now);
     assert_eq!(dead_letters, Err(NoRoute::UnknownTopic));
-    assert_eq!(table.groups("%DLQ%g", now), Err(NoRoute::UnknownTopic));
+    assert_eq!(table.placements("%DLQ%g", now), Err(NoRoute::UnknownTopic));
     // Retry topics always have a route, because consumers send failed messages to them.
-    assert_eq!(table.groups("%RETRY%g", now).unwrap().len(), 3);
+    assert_eq!(table.placements("%RETRY%g", now).unwrap().len(), 3);
     let later = now + TTL;
     table.register(group("a", 1, 1, 1), TTL, later).unwrap();
     let gone = table.message_queues(&resource("new"), Shape::OneAddress, later);
@@ -520,4 +520,56 @@ fn route_response_includes_every_group_and_fits_client_limit() {
     assert!(bytes < 4 << 20, "{bytes}");
     let brokers = queues.iter().filter_map(|queue| Some(queue.broker.as_ref()?.name.clone()));
     assert!(brokers.collect::<std::collections::BTreeSet<_>>().len() >= 900);
+}
+
+/// Returns the name of each group in a remoting route, and whether the group is unreachable.
+fn placed(table: &RouteTable, topic: &str, now: Instant) -> Result<Vec<(String, bool)>, NoRoute> {
+    let placements = table.placements(topic, now)?.into_iter();
+    Ok(placements.map(|placed| (placed.route.group.clone(), placed.is_unreachable)).collect())
+}
+
+#[test]
+fn remoting_clients_get_routes_for_the_template_and_the_cluster_but_not_for_missing_topics() {
+    let (mut table, now) = (RouteTable::default(), Instant::now());
+    table.register(group("a", 1, 1, 1), TTL, now).unwrap();
+    assert_eq!(placed(&table, "TBW102", now), Err(NoRoute::UnknownTopic));
+    let creates = GroupRoute { auto_create_topics: true, ..group("b", 1, 1, 1) };
+    table.register(creates, TTL, now).unwrap();
+    assert_eq!(placed(&table, "new", now), Err(NoRoute::UnknownTopic));
+    assert_eq!(placed(&table, "other_REPLY_TOPIC", now), Err(NoRoute::UnknownTopic));
+    assert_eq!(placed(&table, "TBW102", now), Ok(vec![("b".to_owned(), false)]));
+    assert_eq!(placed(&table, "DefaultCluster", now).unwrap().len(), 2);
+}
+
+#[test]
+fn remoting_route_keeps_the_queues_of_an_unreachable_group() {
+    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let topics = vec![topic("demo"), topic("deleted")];
+    table.register(GroupRoute { topics, ..group("a", 1, 1, 1) }, TTL, now).unwrap();
+    table.register(GroupRoute { is_draining: true, ..group("c", 1, 1, 1) }, TTL, now).unwrap();
+    let later = now + TTL;
+    table.register(group("b", 1, 1, 1), TTL, later).unwrap();
+    let outage = Ok(vec![("a".to_owned(), true), ("b".to_owned(), false)]);
+    assert_eq!(placed(&table, "demo", later), outage);
+    table.expire(later);
+    assert_eq!(placed(&table, "demo", later), outage);
+    assert_eq!(placed(&table, "deleted", later), Err(NoRoute::UnknownTopic));
+    assert_eq!(placed(&table, "%RETRY%g", later), Ok(vec![("b".to_owned(), false)]));
+}
+
+#[test]
+fn rejected_registration_evicts_no_group() {
+    let (mut table, now) = (RouteTable::default(), Instant::now());
+    table.register(group_in_cluster("b", 9), TTL, now).unwrap();
+    let older = GroupRoute { was_accepted: true, leader_id: 99, ..group_in_cluster("a", 7) };
+    assert!(matches!(table.register(older, TTL, now), Err(RegisterError::Malformed(_))));
+    assert_eq!(table.list(now).len(), 1);
+
+    let mut table = RouteTable::default();
+    table.register(with_topics("first", 1), TTL, now).unwrap();
+    let later = now + Duration::from_secs(1);
+    table.register(with_topics("second", TOPICS_GUARANTEED + 1), TTL, later).unwrap();
+    let too_many = with_topics("first", TOPICS_MAX + TOPICS_GUARANTEED + 1);
+    assert!(matches!(table.register(too_many, TTL, later), Err(RegisterError::TooMany(_))));
+    assert_eq!(table.list(later).len(), 2);
 }

@@ -6,10 +6,13 @@ mod messaging;
 mod registry;
 
 use std::io;
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use raftmq_proto::missing_topics::MissingTopics;
+use raftmq_proto::raftmq::MissingTopic;
 use tokio::sync::Semaphore;
 
 use crate::metrics;
@@ -22,6 +25,8 @@ pub(crate) use registry::Registry;
 
 /// Allows only one listing of all topics at a time, to leave CPU and memory for other requests.
 static LISTING: Semaphore = Semaphore::const_new(1);
+/// The origin of the clock for [`MissingTopics`].
+static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The route table and the memory budget for responses that clients have not read yet, shared by
 /// all services.
@@ -29,11 +34,30 @@ static LISTING: Semaphore = Semaphore::const_new(1);
 pub(crate) struct SharedTable {
     table: Arc<RwLock<RouteTable>>,
     pub(crate) responses: ResponseBudget,
+    missing_topics: Arc<Mutex<MissingTopics>>,
 }
 
 impl SharedTable {
     pub(crate) fn read<T>(&self, query: impl FnOnce(&RouteTable, Instant) -> T) -> T {
         query(&self.table.read(), Instant::now())
+    }
+
+    /// Records that the client at `from` requested a topic that does not exist, and logs the request
+    /// subject to a rate limit.
+    pub(crate) fn record_missing_topic(&self, topic: &str, from: Option<SocketAddr>) {
+        let should_log =
+            self.missing_topics.lock().record(topic, STARTED.elapsed().as_millis() as u64);
+        if should_log {
+            let from = from.map(tracing::field::display);
+            tracing::warn!(topic, from, "a client requested a topic that does not exist");
+        }
+    }
+
+    /// Returns the topics that clients recently requested and that still do not exist.
+    pub(crate) fn missing_topics(&self) -> Vec<MissingTopic> {
+        let mut topics = self.missing_topics.lock().recent(STARTED.elapsed().as_millis() as u64);
+        self.read(|table, now| topics.retain(|topic| !table.has_topic(&topic.name, now)));
+        topics
     }
 
     /// Builds a response from all broker groups and their topics on a blocking thread, without

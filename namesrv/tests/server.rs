@@ -56,6 +56,27 @@ async fn registered_routes_are_served_to_clients() {
 }
 
 #[tokio::test]
+async fn missing_topics_of_both_protocols_are_listed_until_they_exist() {
+    let (server, channel) = start().await;
+    let mut leaders = NameServerClient::new(channel.clone());
+    leaders.register(RegisterRequest { route: Some(route()), ttl_ms: 60_000 }).await.unwrap();
+    query(&mut MessagingServiceClient::new(channel), "new").await;
+    let mut client = TcpStream::connect(server.client_address()).await.unwrap();
+    let request = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC).with("topic", "new");
+    client.write_all(&request.encode()).await.unwrap();
+    let response = read_frame(&mut client, |_| true).await.unwrap().unwrap();
+    assert_eq!(response.code, codes::TOPIC_NOT_EXIST);
+    let missing =
+        leaders.list_routes(ListRoutesRequest {}).await.unwrap().into_inner().missing_topics;
+    assert_eq!((missing.len(), missing[0].name.as_str(), missing[0].requests), (1, "new", 2));
+
+    let created = GroupRoute { topics: vec![auto_created_topic("new")], term: 3, ..route() };
+    leaders.register(RegisterRequest { route: Some(created), ttl_ms: 60_000 }).await.unwrap();
+    let listed = leaders.list_routes(ListRoutesRequest {}).await.unwrap().into_inner();
+    assert!(listed.missing_topics.is_empty());
+}
+
+#[tokio::test]
 async fn restarted_name_server_requests_topics_once() {
     let all = RegisterRequest { route: Some(route()), ttl_ms: 60_000 };
     let without = GroupRoute { topics: vec![], without_topics: true, ..route() };

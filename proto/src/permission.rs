@@ -35,6 +35,11 @@ impl TopicPermission {
         Self::new(self.is_readable(), false)
     }
 
+    /// Returns this permission without the right to receive.
+    pub fn without_reads(self) -> Self {
+        Self::new(false, self.is_writable())
+    }
+
     /// Converts the `perm` value of the remoting protocol. Returns `None` if it is invalid.
     ///
     /// The lowest bit (`PermName.PERM_INHERIT`) is ignored. It makes a topic a template for

@@ -121,6 +121,7 @@ impl MessagingService {
             address,
             deadline: Instant::now() + timeout(metadata),
             access: AuthContext { request: RequestName::Method(method), ..access },
+            awaited_request_id: None,
         })
     }
 

@@ -166,6 +166,7 @@ impl Session {
                 })
             }
             Notification::MembersChanged(_)
+            | Notification::RequestAbandoned(_)
             | Notification::OffsetsReset { .. }
             | Notification::Question { .. }
             | Notification::Reply { .. } => return None,

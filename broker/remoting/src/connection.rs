@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use raftmq_proto::names;
 use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::remoting::{Frame, read_frame};
@@ -83,10 +84,6 @@ const LARGE_BODY_BYTES: usize = 64 << 10;
 const SMALL_RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// The number of bytes reserved for a response whose size is not known in advance.
 const RESPONSE_RESERVATION_BYTES: usize = 4 << 20;
-
-/// RocketMQ's template topic for automatic topic creation, which does not exist in RaftMQ. Java
-/// clients before 5.1.1 request its route every 30 s, regardless of the topics that they use.
-const AUTO_CREATE_TEMPLATE_TOPIC: &str = "TBW102";
 
 /// Limits the hashing of large bodies to one at a time, which leaves CPU cores for other work.
 static HASHING: Semaphore = Semaphore::const_new(1);
@@ -525,8 +522,9 @@ impl Session {
     /// authorize any names in the body.
     fn authorize_fields(&self, access: &AuthContext, request: &Frame) -> Result<(), RequestError> {
         let field = |name: &str| Some(request.field(name)).filter(|value| !value.is_empty());
+        // Java clients before 5.1.1 request this route every 30 s, regardless of their topics.
         if request.code == codes::GET_ROUTEINFO_BY_TOPIC
-            && field("topic") == Some(AUTO_CREATE_TEMPLATE_TOPIC)
+            && field("topic") == Some(names::TEMPLATE_TOPIC)
         {
             return Ok(());
         }

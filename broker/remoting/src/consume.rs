@@ -89,7 +89,10 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let wait_ms =
         request.unsigned_field("suspendTimeoutMillis").filter(|_| flags & FLAG_SUSPEND != 0);
     let wait = Duration::from_millis(wait_ms.unwrap_or(0)).min(LONG_POLL_MAX);
-    let caller = long_poll_context(request.caller, wait);
+    // The Go client does not fail a pending pull when its connection breaks, but waits 30 s for the
+    // response (`receiveResponse` in its `internal/remote/remote_client.go`).
+    let awaited_request_id = (request.language == "GO").then_some(request.opaque);
+    let caller = RequestContext { awaited_request_id, ..long_poll_context(request.caller, wait) };
     let request = &ClientRequest { caller: &caller, ..*request };
     let queue = request.queue()?;
     let mut offset = request.int_field("queueOffset").unwrap_or(0);

@@ -424,6 +424,13 @@ pub(super) fn notification(session: &Session, notification: Notification) -> Opt
             fields.iter().for_each(|(name, value)| request.fields.set(name, value));
             Some(request)
         }
+        // Clients match a response to its request by the ID alone, on whichever connection.
+        Notification::RequestAbandoned(request_id) => {
+            let mut request = Frame::request(codes::PULL_MESSAGE);
+            request.opaque = request_id;
+            let remark = "the node that received the request has failed; retry".to_owned();
+            Some(request.response_with_remark(codes::SERVICE_NOT_AVAILABLE, remark))
+        }
         Notification::LiteTopicTaken(_) => None,
     }
 }

@@ -1,6 +1,8 @@
 //! Route requests from clients that use a broker's address as their name server address.
 
-use raftmq_proto::names;
+use std::time::Instant;
+
+use raftmq_proto::remoting::route::{Placement, RouteFormat};
 use raftmq_proto::remoting::{Frame, route};
 
 use crate::codes;
@@ -9,31 +11,28 @@ use crate::request::ClientRequest;
 use raftmq_core::node::route_topic;
 use raftmq_core::request::RequestError;
 
-/// Handles `GET_ROUTEINFO_BY_TOPIC` and returns a `TopicRouteData`. A topic that would be created
-/// on first use is reported as if it already existed.
+/// Handles `GET_ROUTEINFO_BY_TOPIC` and returns a `TopicRouteData`.
 pub(super) fn topic_route(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let (node, topic) = (request.node(), request.field("topic"));
-    let existing = node.state.read().topic(topic).map(|topic| route_topic(&topic.record));
-    let is_auto_created = |topic: &str| {
-        names::is_routable_before_creation(topic)
-            || node.config.auto_create_topics && names::validate_new_topic(topic).is_ok()
-    };
-    let topic = match existing {
-        Some(existing) => existing,
-        None if is_auto_created(topic) => raftmq_proto::route::auto_created_topic(topic),
-        None => return Err(RequestError::TopicNotFound(topic.to_owned()).into()),
-    };
+    let (node, name, format) = (request.node(), request.field("topic"), observe(request));
     let broker_group = node.route_without_topics();
-    let body = route::topic_route_data(
-        &[(&broker_group, topic.queue_count, topic.permission())],
-        request.accepts_standard_json(),
-    );
-    Ok(request.response(codes::SUCCESS).with_body(body))
+    let existing = node.state.read().topic(name).map(|topic| route_topic(&topic.record));
+    let placement = existing.map(|topic| Placement::new(&broker_group, &topic));
+    let Some(placement) = placement.or_else(|| Placement::implied(&broker_group, name)) else {
+        node.record_missing_topic(name, &request.caller.address);
+        return Err(RequestError::TopicNotFound(name.to_owned()).into());
+    };
+    Ok(request.response(codes::SUCCESS).with_body(route::topic_route_data(&[placement], format)))
 }
 
 /// Handles `GET_BROKER_CLUSTER_INFO` and returns a `ClusterInfo` that lists only this broker group.
 pub(super) fn cluster_info(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let broker_group = request.node().route_without_topics();
-    let body = route::cluster_info(&[&broker_group], request.accepts_standard_json());
+    let body = route::cluster_info(&[&broker_group], observe(request).standard_json);
     Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+/// Records a request that a client would otherwise send to a name server, and returns the format
+/// for its response.
+fn observe(request: &ClientRequest<'_>) -> RouteFormat {
+    request.session.route_requester.lock().observe(request.frame, Instant::now())
 }

@@ -13,6 +13,7 @@ use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::requester::RouteRequester;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -72,6 +73,8 @@ pub(super) struct Session {
     /// Whether [`Self::schedule_rebalance`] has a notification pending.
     is_rebalance_scheduled: Arc<AtomicBool>,
     notifications: mpsc::Sender<QueuedNotification>,
+    /// What the client's route requests reveal about it, if it uses this node as its name server.
+    pub(super) route_requester: Mutex<RouteRequester>,
     /// Whether the client's requests report the language `JAVA`.
     pub(super) is_java: AtomicBool,
     /// A token that is cancelled when the client disconnects.
@@ -129,6 +132,7 @@ impl Session {
             readers: Readers::default(),
             is_rebalance_scheduled: Arc::default(),
             notifications,
+            route_requester: Mutex::default(),
             is_java,
             disconnected,
         }
@@ -151,6 +155,7 @@ impl Session {
             deadline,
             response_permit,
             access,
+            awaited_request_id: None,
         }
     }
 

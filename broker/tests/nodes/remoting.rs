@@ -1135,3 +1135,74 @@ async fn large_requests_do_not_block_other_clients() {
     let sent = sending.await.unwrap();
     assert_eq!(sent.field("msgId").split(',').count(), 5000, "{}", sent.remark);
 }
+
+/// Each notification makes the consumer rebalance, which refreshes its route only by chance.
+#[tokio::test(flavor = "multi_thread")]
+async fn consumers_are_notified_repeatedly_when_a_broker_name_moves() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let leader = cluster.leader().await;
+    let mut member = Client(TcpStream::connect(cluster.address(leader)).await.unwrap());
+    member.wait_for_route(&cluster, "t", None).await;
+    member.heartbeat("c", "*", 1).await;
+    // The heartbeat's response may follow the first of the seven notifications about the join.
+    for _ in 0..6 {
+        member.wait_for_frame(codes::NOTIFY_CONSUMER_IDS_CHANGED).await;
+    }
+    cluster.stop_node((leader + 1) % 3).await;
+    for _ in 0..3 {
+        member.wait_for_frame(codes::NOTIFY_CONSUMER_IDS_CHANGED).await;
+    }
+}
+
+/// Returns the readable queue counts in the route of `topic`, or the error code.
+async fn queue_counts(client: &mut Client, topic: &str) -> Result<Vec<u64>, i32> {
+    let response =
+        client.invoke(codes::GET_ROUTEINFO_BY_TOPIC, &[("topic", topic.into())], "").await;
+    if response.code != codes::SUCCESS {
+        return Err(response.code);
+    }
+    let route: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
+    let queues = route["queueDatas"].as_array().unwrap().iter();
+    Ok(queues.map(|queues| queues["readQueueNums"].as_u64().unwrap()).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_topic_has_no_route_until_a_send_creates_it_from_the_template() {
+    let cluster = Cluster::start_with(1, |config| config.auto_create_topics = true).await;
+    let mut client = Client::new(&cluster).await;
+    assert_eq!(queue_counts(&mut client, "TBW102").await, Ok(vec![8; 3]));
+    assert!(queue_counts(&mut client, "DefaultCluster").await.is_ok());
+    for (topic, requested, expected) in [("two", 2, 2), ("many", 1000, 8)] {
+        assert_eq!(queue_counts(&mut client, topic).await, Err(codes::TOPIC_NOT_EXIST));
+        let fields = [("topic", topic.into()), ("defaultTopicQueueNums", requested.to_string())];
+        client.invoke_with_retry(codes::SEND_MESSAGE, &fields, "body").await;
+        assert_eq!(queue_counts(&mut client, topic).await, Ok(vec![expected; 3]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_queue_counts_of_a_route_can_be_copied_but_not_reduced() {
+    let (_cluster, mut tool) = start().await;
+    let mut update = async |topic: &str, broker_index: u32, read: u32, write: u32| {
+        let request = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
+            .with("bname", format!("broker-a.{broker_index}"))
+            .with("topic", topic)
+            .with("readQueueNums", read)
+            .with("writeQueueNums", write);
+        tool.0.write_all(&request.encode()).await.unwrap();
+        read_frame(&mut tool.0, |_| true).await.unwrap().unwrap().remark
+    };
+    for (topic, counts) in [("eight", [3, 3, 2]), ("one", [1, 0, 0])] {
+        for (broker_index, count) in (0..).zip(counts) {
+            assert_eq!(update(topic, broker_index, count, count.max(1)).await, "", "{topic}");
+        }
+    }
+    assert_ne!(update("eight", 0, 2, 2).await, "");
+    assert_ne!(update("eight", 2, 1, 1).await, "");
+    assert!(
+        update("uneven", 0, 4, 2).await.starts_with("readQueueNums is 4 and writeQueueNums is 2")
+    );
+    assert_eq!(queue_counts(&mut tool, "eight").await, Ok(vec![3; 3]));
+    assert_eq!(queue_counts(&mut tool, "uneven").await, Err(codes::TOPIC_NOT_EXIST));
+}

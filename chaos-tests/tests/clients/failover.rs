@@ -38,7 +38,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for the routes to reflect the state of the leader's followers.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum time for which the queues of a dead follower may be unavailable. Clients poll routes
-/// every 30 s, and name servers detect a dead follower in about 4 s. The rest is slack for a busy
+/// every 30 s, and name servers learn of a dead follower within 3 s. The rest is slack for a busy
 /// machine.
 const QUEUE_OUTAGE_MAX: Duration = Duration::from_secs(45);
 
@@ -234,8 +234,8 @@ async fn send_to_all_names(
     Ok(all)
 }
 
-/// Measures how long the queues of a dead follower are unavailable: until the clients' next route
-/// poll, about 30 s.
+/// Measures how long the queues of a dead follower are unavailable. The leader makes consumers
+/// refresh their routes within seconds, whereas producers wait for their next poll, up to 30 s.
 pub async fn dead_followers_queues_recover_after_a_route_refresh(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {

@@ -214,6 +214,26 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
     assert!(core[0] == "1" || core[1] == "0", "{core:?}");
 }
 
+/// RocketMQ's tools repeat a change at each of the three broker names of a broker group.
+#[test]
+fn repeated_remoting_changes_are_not_audited_as_failures() {
+    let cluster = Cluster::start(1);
+    for code in [codes::UPDATE_AND_CREATE_TOPIC, codes::DELETE_TOPIC_IN_BROKER] {
+        for _broker_name in 0..3 {
+            let mut connection = TcpStream::connect(cluster.nodes[0].client()).unwrap();
+            connection.write_all(&Frame::request(code).with("topic", "t").encode()).unwrap();
+            connection.read_exact(&mut [0]).unwrap();
+        }
+    }
+    cluster.ok("group create last");
+    let log = eventually("the last change is in the audit log", || {
+        Some(cluster.nodes[0].log()).filter(|log| log.contains("create_group"))
+    });
+    let audited: Vec<_> = log.lines().filter(|line| line.contains("TopicRequest")).collect();
+    assert_eq!(audited.len(), 2, "{log}");
+    assert!(audited.iter().all(|line| line.contains("done")), "{log}");
+}
+
 #[test]
 fn a_recall_in_the_console_is_in_the_audit_log() {
     let cluster = Cluster::start(1);

@@ -92,8 +92,9 @@ impl MessagingService for Messaging {
     ) -> Result<Response<QueryRouteResponse>, tonic::Status> {
         let shape = shape(&request);
         let topic = with_namespace(request.metadata(), request.get_ref().topic.as_ref());
-        let found =
-            self.find(&topic, None, |table, topic, now| table.message_queues(topic, shape, now));
+        let found = self.find(&request, &topic, None, |table, topic, now| {
+            table.message_queues(topic, shape, now)
+        });
         let (status, message_queues) = to_response("QueryRoute", found);
         self.table.responses.respond(&request, QueryRouteResponse { status, message_queues })
     }
@@ -106,8 +107,9 @@ impl MessagingService for Messaging {
         let QueryAssignmentRequest { topic, group, .. } = request.get_ref();
         let [topic, group] =
             [topic, group].map(|resource| with_namespace(request.metadata(), resource.as_ref()));
-        let found = self
-            .find(&topic, Some(&group), |table, topic, now| table.assignments(topic, shape, now));
+        let found = self.find(&request, &topic, Some(&group), |table, topic, now| {
+            table.assignments(topic, shape, now)
+        });
         let (status, assignments) = to_response("QueryAssignment", found);
         self.table.responses.respond(&request, QueryAssignmentResponse { status, assignments })
     }
@@ -218,7 +220,7 @@ impl MessagingService for Messaging {
         // Each group that has the topic stores different messages, so all of them need the
         // subscription.
         let groups = match names::validate_topic(&names::qualified_name(&topic)) {
-            Ok(()) => self.find(&topic, None, RouteTable::members),
+            Ok(()) => self.find(&request, &topic, None, RouteTable::members),
             Err(_) => Ok(self.all_members()),
         };
         let call = call!(sync_lite_subscription);
@@ -362,7 +364,7 @@ impl Messaging {
     ) -> Result<Vec<String>, (Code, String)> {
         let topic = with_namespace(request.metadata(), topic);
         match names::validate_topic(&names::qualified_name(&topic)) {
-            Ok(()) => self.find(&topic, None, RouteTable::leaders),
+            Ok(()) => self.find(request, &topic, None, RouteTable::leaders),
             Err(_) => {
                 let brokers: Vec<_> = self.all_members().into_iter().flatten().take(1).collect();
                 if brokers.is_empty() { Err(no_route(&NoRoute::NoGroup, "")) } else { Ok(brokers) }
@@ -392,8 +394,9 @@ impl Messaging {
         }
     }
 
-    fn find<T>(
+    fn find<R, T>(
         &self,
+        request: &Request<R>,
         topic: &Resource,
         group: Option<&Resource>,
         query: impl FnOnce(&RouteTable, &Resource, std::time::Instant) -> Result<T, NoRoute>,
@@ -405,6 +408,10 @@ impl Messaging {
                 .map_err(|error| (Code::IllegalConsumerGroup, error.to_string()))?;
         }
         let found = self.table.read(|table, now| query(table, topic, now));
+        if matches!(found, Err(NoRoute::UnknownTopic)) {
+            let from = request.extensions().get::<ConnectionInfo>().map(|caller| caller.address);
+            self.table.record_missing_topic(&name, from);
+        }
         found.map_err(|reason| no_route(&reason, &name))
     }
 }

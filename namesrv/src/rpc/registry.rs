@@ -84,7 +84,9 @@ impl NameServer for Registry {
         let copy = |groups: Vec<RouteSnapshot>| groups.into_iter().map(ListedRoute::from).collect();
         let routes = self.table.list(copy).await?;
         let silent_groups = self.table.read(RouteTable::unreachable_groups);
-        self.table.responses.respond(&request, ListRoutesResponse { routes, silent_groups })
+        let missing_topics = self.table.missing_topics();
+        let response = ListRoutesResponse { routes, silent_groups, missing_topics };
+        self.table.responses.respond(&request, response)
     }
 
     async fn list_cluster(

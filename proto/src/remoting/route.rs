@@ -11,8 +11,24 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use crate::raftmq::{GroupRoute, RouteMember, TopicPermission};
-use crate::route::{BROKER_NAME_COUNT, queue_count_for_broker};
+use crate::names;
+use crate::raftmq::{GroupRoute, RouteMember, RouteTopic, TopicPermission};
+use crate::route::{
+    BROKER_NAME_COUNT, TEMPLATE_QUEUES, auto_created_topic, queue_count_for_broker,
+};
+
+/// The broker ID of the address that accepts sends (`MixAll.MASTER_ID` in RocketMQ).
+const MASTER_ID: u32 = 0;
+const SLAVE_ID: u32 = 1;
+/// The broker name of the entries that make a consumer fetch the route again. It has no queues.
+const REFRESH_BROKER: &str = "route-refresh";
+/// The number of such entries per entry with an address. With 2, a rebalance fetches the route with
+/// a probability of 2/3, but skips the topic with a probability of 4/9, because it picks once more
+/// from the new route.
+const REFRESH_ENTRIES_PER_BROKER: usize = 2;
+/// The address that is listed for an unreachable broker group. A connection to the group's last
+/// address could block for the whole send timeout. Port 4 and its VIP channel, 2, are unassigned.
+const REFUSING_ADDRESS: &str = "127.0.0.1:4";
 
 /// Returns the broker name `<group>.<index>`. It cannot collide with the names in gRPC routes,
 /// `<group>-<node id>`, because broker group names contain no dot.
@@ -58,39 +74,133 @@ pub fn address_at(member: &RouteMember, broker_index: u32) -> String {
     }
 }
 
+/// The queues that one broker group has of a topic.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Placement<'a> {
+    /// The broker group.
+    pub route: &'a GroupRoute,
+    /// The number of queues across all broker names of the group.
+    pub queue_count: u32,
+    /// The topic's permission in the group.
+    pub permission: TopicPermission,
+    /// Whether the group's route has expired. Producers keep its queues in their list, because a
+    /// queue selector would map keys to other queues if the list became shorter.
+    pub is_unreachable: bool,
+}
+
+impl<'a> Placement<'a> {
+    /// Returns the placement of `topic` in a reachable group.
+    pub fn new(route: &'a GroupRoute, topic: &RouteTopic) -> Self {
+        let (queue_count, permission) = (topic.queue_count, topic.permission());
+        Self { route, queue_count, permission, is_unreachable: false }
+    }
+
+    /// Returns the placement that the group reports for `topic` although it has no such topic, or
+    /// `None` if the topic has no route in this group unless it exists.
+    ///
+    /// - Clients need routes for retry, trace and reply topics before their first use.
+    /// - A producer sends to a missing topic through the route of the template topic.
+    /// - `MQAdminImpl.createTopic` finds brokers by the route of that topic or of the cluster's name.
+    pub fn implied(route: &'a GroupRoute, topic: &str) -> Option<Self> {
+        let implied = Self::new(route, &auto_created_topic(topic));
+        if topic == names::TEMPLATE_TOPIC {
+            route.auto_create_topics.then_some(Self { queue_count: TEMPLATE_QUEUES, ..implied })
+        } else {
+            (topic == route.cluster || names::is_routable_before_creation(topic)).then_some(implied)
+        }
+    }
+}
+
+/// The variant of a route that suits one client. [`super::requester`] selects it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RouteFormat {
+    /// Whether integer keys are quoted. Older clients expect them unquoted.
+    pub standard_json: bool,
+    /// Whether the client is the Go client, which ignores `orderTopicConf` and reads `null` as an
+    /// address (`TopicRouteData.decode` in its `internal/route.go`).
+    pub is_go: bool,
+    /// Whether to add brokers without an address, which make a rebalance fetch the route again.
+    pub has_refresh_entries: bool,
+    /// Whether to list the brokers of unreachable groups, at an address that refuses connections.
+    /// The Java client retries an asynchronous send after a refused connection, but not after a
+    /// missing address. The admin tools fail at any broker that refuses connections.
+    pub has_unreachable_brokers: bool,
+}
+
 /// Encodes the body of a `GET_ROUTEINFO_BY_TOPIC` response (`TopicRouteData` in RocketMQ).
 ///
-/// `groups` lists each broker group with the topic's queue count and permission in that group. If
-/// `standard_json` is false, integer keys are unquoted, as older clients expect.
-pub fn topic_route_data(
-    groups: &[(&GroupRoute, u32, TopicPermission)],
-    standard_json: bool,
-) -> Vec<u8> {
-    let brokers = groups.iter().flat_map(|(route, ..)| brokers(route, standard_json));
-    let brokers = brokers.map(|(_, text)| text).collect::<Vec<_>>().join(",");
-    let has_writable_group = groups.iter().any(|(route, ..)| !route.is_draining);
-    let queues = groups.iter().flat_map(|(route, queue_count, permission)| {
-        let permission = if route.is_draining && has_writable_group {
+/// The queues of several broker groups alternate by broker name. A producer retries a failed send
+/// at the next broker name in its list, which then belongs to another group. The Java client sorts
+/// `queueDatas` by name, so `orderTopicConf` repeats the writable queues in the intended order.
+pub fn topic_route_data(placements: &[Placement<'_>], format: RouteFormat) -> Vec<u8> {
+    let has_writable_group = placements
+        .iter()
+        .any(|placement| !placement.is_unreachable && !placement.route.is_draining);
+    let permission = |placement: &Placement<'_>| match placement.permission {
+        permission if placement.route.is_draining && has_writable_group => {
             permission.without_writes()
-        } else {
-            *permission
-        };
-        (0..BROKER_NAME_COUNT).map(move |broker_index| {
-            let readable = queue_count_for_broker(*queue_count, broker_index);
-            json!({
-                "brokerName": broker_name(&route.group, broker_index),
-                "perm": permission.perm(),
-                "readQueueNums": readable,
-                "topicSysFlag": 0,
-                // A broker name without queues still accepts sends, so that a producer can fail
-                // over to it when another broker name is unreachable.
-                "writeQueueNums": readable.max(1),
-            })
-        })
-    });
-    let queues = queues.collect::<serde_json::Value>();
-    format!(r#"{{"brokerDatas":[{brokers}],"filterServerTable":{{}},"queueDatas":{queues}}}"#)
-        .into()
+        }
+        permission if placement.is_unreachable => permission.without_reads(),
+        permission => permission,
+    };
+    let (mut queues, mut send_order) = (Vec::new(), Vec::new());
+    for broker_index in 0..BROKER_NAME_COUNT {
+        for placement in placements {
+            let name = broker_name(&placement.route.group, broker_index);
+            let readable = queue_count_for_broker(placement.queue_count, broker_index);
+            // A broker name without queues still accepts sends, so that a producer can fail over to
+            // it when another broker name is unreachable.
+            let writable = readable.max(1);
+            if permission(placement).is_writable() {
+                send_order.push(format!("{name}:{writable}"));
+            }
+            if format.is_go || !placement.is_unreachable {
+                queues.push(json!({
+                    "brokerName": name,
+                    "perm": permission(placement).perm(),
+                    "readQueueNums": readable,
+                    "topicSysFlag": 0,
+                    "writeQueueNums": writable,
+                }));
+            }
+        }
+    }
+    let order = if send_order.len() > BROKER_NAME_COUNT as usize {
+        format!(r#""orderTopicConf":{},"#, json!(send_order.join(";")))
+    } else {
+        String::new()
+    };
+    let (brokers, queues) = (route_brokers(placements, format).join(","), json!(queues));
+    format!(
+        r#"{{"brokerDatas":[{brokers}],"filterServerTable":{{}},{order}"queueDatas":{queues}}}"#
+    )
+    .into()
+}
+
+/// Returns the elements of a route's `brokerDatas`.
+fn route_brokers(placements: &[Placement<'_>], format: RouteFormat) -> Vec<String> {
+    let standard_json = format.standard_json;
+    let mut texts = Vec::new();
+    for &Placement { route, is_unreachable, .. } in placements {
+        if !is_unreachable {
+            texts.extend(brokers(route, standard_json).map(|(_, text)| text));
+        } else if format.has_unreachable_brokers {
+            let refusing = address_entry(MASTER_ID, Some(REFUSING_ADDRESS), standard_json);
+            let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.group, index));
+            texts.extend(names.map(|name| broker_data(&route.cluster, &name, &refusing)));
+        }
+    }
+    let reachable = placements.iter().find(|placement| !placement.is_unreachable);
+    if let Some(Placement { route, .. }) = reachable.filter(|_| format.has_refresh_entries) {
+        let entry = |address: &str| broker_data(&route.cluster, REFRESH_BROKER, address);
+        let no_address =
+            if format.is_go { String::new() } else { address_entry(SLAVE_ID, None, standard_json) };
+        texts.extend(vec![entry(&no_address); REFRESH_ENTRIES_PER_BROKER * (texts.len() + 1)]);
+        // A client's address table keeps the last entry of each name. That entry needs an address,
+        // because Java 5 dereferences all of them on each connect (`onChannelActive`).
+        texts.push(entry(&address_entry(SLAVE_ID, Some(&address(route, 0)), standard_json)));
+    }
+    texts
 }
 
 /// Encodes the body of a `GET_BROKER_CLUSTER_INFO` response (`ClusterInfo` in RocketMQ).
@@ -109,16 +219,26 @@ pub fn cluster_info(groups: &[&GroupRoute], standard_json: bool) -> Vec<u8> {
 /// Returns each broker name of a broker group with its JSON description (`BrokerData` in RocketMQ).
 fn brokers(route: &GroupRoute, standard_json: bool) -> impl Iterator<Item = (String, String)> {
     (0..BROKER_NAME_COUNT).map(move |broker_index| {
-        let key = if standard_json { r#""0""# } else { "0" };
-        let (address, cluster) = (json!(address(route, broker_index)), json!(route.cluster));
         let name = broker_name(&route.group, broker_index);
-        // Some clients parse this by splitting at commas and colons, so it must not contain spaces.
-        let text = format!(
-            r#"{{"brokerAddrs":{{{key}:{address}}},"brokerName":{},"cluster":{cluster},"enableActingMaster":false}}"#,
-            json!(name)
-        );
+        let master = address_entry(MASTER_ID, Some(&address(route, broker_index)), standard_json);
+        let text = broker_data(&route.cluster, &name, &master);
         (name, text)
     })
+}
+
+/// Encodes a `BrokerData` whose address map has the content `addresses`.
+fn broker_data(cluster: &str, name: &str, addresses: &str) -> String {
+    let (cluster, name) = (json!(cluster), json!(name));
+    // Some clients parse this by splitting at commas and colons, so it must not contain spaces.
+    format!(
+        r#"{{"brokerAddrs":{{{addresses}}},"brokerName":{name},"cluster":{cluster},"enableActingMaster":false}}"#
+    )
+}
+
+/// Encodes one entry of an address map.
+fn address_entry(broker_id: u32, address: Option<&str>, standard_json: bool) -> String {
+    let quote = if standard_json { "\"" } else { "" };
+    format!("{quote}{broker_id}{quote}:{}", json!(address))
 }
 
 #[cfg(test)]
@@ -181,26 +301,78 @@ mod tests {
         assert_eq!([parse_broker_name("g", "g.3"), parse_broker_name("g", "g-1")], [None, None]);
     }
 
+    fn placement(route: &GroupRoute, queue_count: u32) -> Placement<'_> {
+        Placement { queue_count, ..Placement::new(route, &auto_created_topic("t")) }
+    }
+
+    fn parsed(placements: &[Placement<'_>], format: RouteFormat) -> serde_json::Value {
+        let format = RouteFormat { standard_json: true, ..format };
+        serde_json::from_slice(&topic_route_data(placements, format)).unwrap()
+    }
+
+    /// Returns one field of each element of a list.
+    fn column(list: &serde_json::Value, field: &str) -> serde_json::Value {
+        list.as_array().unwrap().iter().map(|element| element[field].clone()).collect()
+    }
+
     #[test]
     fn draining_group_is_read_only_unless_it_is_the_only_group() {
         let (drained, other) = (GroupRoute { is_draining: true, ..route(1, &[]) }, route(1, &[]));
         let permissions = |groups: &[&GroupRoute], permission| {
-            let groups: Vec<_> = groups.iter().map(|route| (*route, 3, permission)).collect();
-            let parsed: serde_json::Value =
-                serde_json::from_slice(&topic_route_data(&groups, true)).unwrap();
-            let queues = parsed["queueDatas"].as_array().unwrap().iter();
-            queues.filter_map(|queue| queue["perm"].as_u64()).collect::<Vec<_>>()
+            let placements =
+                groups.iter().map(|route| Placement { permission, ..placement(route, 3) });
+            let route = parsed(&placements.collect::<Vec<_>>(), RouteFormat::default());
+            // Producers would send to every queue in this field, whatever its permission.
+            assert!(route["orderTopicConf"].is_null(), "{route}");
+            column(&route["queueDatas"], "perm")
         };
-        assert_eq!(permissions(&[&drained], TopicPermission::ReadWrite), [6, 6, 6]);
+        assert_eq!(permissions(&[&drained], TopicPermission::ReadWrite), json!([6, 6, 6]));
         let both = [&drained, &other];
-        assert_eq!(permissions(&both, TopicPermission::ReadWrite), [4, 4, 4, 6, 6, 6]);
-        assert_eq!(permissions(&both, TopicPermission::WriteOnly), [0, 0, 0, 2, 2, 2]);
+        assert_eq!(permissions(&both, TopicPermission::ReadWrite), json!([4, 6, 4, 6, 4, 6]));
+        assert_eq!(permissions(&both, TopicPermission::WriteOnly), json!([0, 2, 0, 2, 0, 2]));
+    }
+
+    #[test]
+    fn send_order_alternates_groups_and_survives_an_outage() {
+        let (g, h) = (route(1, &[]), GroupRoute { group: "h".into(), ..route(1, &[]) });
+        let healthy = [placement(&g, 8), placement(&h, 8)];
+        let outage = [healthy[0], Placement { is_unreachable: true, ..healthy[1] }];
+        let go = RouteFormat { is_go: true, has_unreachable_brokers: true, ..Default::default() };
+        for placements in [healthy, outage] {
+            let java = parsed(&placements, RouteFormat::default());
+            assert_eq!(java["orderTopicConf"], "g.0:3;h.0:3;g.1:3;h.1:3;g.2:2;h.2:2");
+            let names = column(&parsed(&placements, go)["queueDatas"], "brokerName");
+            assert_eq!(names, json!(["g.0", "h.0", "g.1", "h.1", "g.2", "h.2"]));
+        }
+        // Tools and consumers do not see the unreachable group.
+        let plain = parsed(&outage, RouteFormat::default());
+        for list in ["brokerDatas", "queueDatas"] {
+            assert_eq!(column(&plain[list], "brokerName"), json!(["g.0", "g.1", "g.2"]));
+        }
+        let for_go = parsed(&outage, go);
+        assert_eq!(column(&for_go["queueDatas"], "perm"), json!([6, 2, 6, 2, 6, 2]));
+        assert_eq!(for_go["brokerDatas"][3]["brokerAddrs"], json!({ "0": REFUSING_ADDRESS }));
+    }
+
+    #[test]
+    fn two_thirds_of_the_brokers_are_refresh_entries_and_the_last_has_an_address() {
+        let route = route(1, &[]);
+        for (is_go, no_address) in [(false, json!({ "1": null })), (true, json!({}))] {
+            let format = RouteFormat { is_go, has_refresh_entries: true, ..Default::default() };
+            let parsed = parsed(&[placement(&route, 1)], format);
+            let addresses = column(&parsed["brokerDatas"], "brokerAddrs");
+            let addresses = addresses.as_array().unwrap();
+            let refreshing = addresses.iter().filter(|address| **address == no_address).count();
+            assert_eq!((refreshing, addresses.len()), (8, 12));
+            assert_eq!(addresses[11], json!({ "1": "10.0.0.3:1" }));
+            assert_eq!(column(&parsed["queueDatas"], "brokerName"), json!(["g.0", "g.1", "g.2"]));
+        }
     }
 
     #[test]
     fn route_json_matches_the_client_format() {
         let (route, text) = (route(1, &[]), |json| String::from_utf8(json).unwrap());
-        let topic = text(topic_route_data(&[(&route, 1, TopicPermission::ReadWrite)], false));
+        let topic = text(topic_route_data(&[placement(&route, 1)], RouteFormat::default()));
         let broker = r#"{"brokerAddrs":{0:"10.0.0.3:1"},"brokerName":"g.0","cluster":"c","enableActingMaster":false}"#;
         assert!(topic.starts_with(&format!(r#"{{"brokerDatas":[{broker},"#)), "{topic}");
         let queues = r#"{"brokerName":"g.1","perm":6,"readQueueNums":0,"topicSysFlag":0,"writeQueueNums":1}"#;

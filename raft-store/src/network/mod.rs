@@ -591,4 +591,12 @@ mod tests {
             assert_eq!(next().await, expected);
         }
     }
+
+    #[tokio::test]
+    async fn refused_connection_is_distinguished_from_a_timeout() {
+        let mut closed = peer_client("127.0.0.1:4").unwrap();
+        let status = closed.append_one(wire::AppendRequest::default()).await.unwrap_err();
+        assert!(is_refused(&status), "{status:?}");
+        assert!(!is_refused(&tonic::Status::deadline_exceeded("")));
+    }
 }

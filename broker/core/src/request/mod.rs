@@ -181,6 +181,10 @@ pub struct RequestContext {
     pub response_permit: Arc<ResponsePermit>,
     /// The identity against which the request is authorized.
     pub access: AuthContext,
+    /// The ID (`opaque`) of a remoting request, if its client would keep waiting for the response
+    /// even after its connection broke. If the forwarding node dies, the leader then fails the
+    /// request through another connection of the client.
+    pub awaited_request_id: Option<i32>,
 }
 
 impl RequestContext {
@@ -195,6 +199,7 @@ impl RequestContext {
             address,
             deadline: Instant::now() + timeout,
             access: AuthContext::default(),
+            awaited_request_id: None,
         }
     }
 

@@ -41,6 +41,9 @@ use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError};
 /// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
 /// reads the rest once its memory budget allows.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// The delay before an abandoned request is failed. If the forwarding node is alive and has
+/// responded itself, its response arrives first, and the client ignores the second one.
+const ABANDON_DELAY: Duration = Duration::from_millis(200);
 
 /// The leader's result for a forwarded request.
 #[derive(Serialize, Deserialize)]
@@ -130,6 +133,7 @@ fn envelope<C: BrokerRequest>(context: &RequestContext, call: Bytes) -> wire::Fo
         call,
         user: context.access.user.as_deref().unwrap_or_default().to_owned(),
         number: 0,
+        awaited_request_id: context.awaited_request_id,
     }
 }
 
@@ -174,6 +178,29 @@ impl ForwardService {
     }
 }
 
+/// Fails a client's request through another of its connections if the forwarding node abandons the
+/// request, as it does when it dies.
+struct AbandonGuard<'a> {
+    service: &'a ForwardService,
+    /// The client ID and [`RequestContext::awaited_request_id`], while the request is pending.
+    awaited: Option<(String, i32)>,
+}
+
+impl Drop for AbandonGuard<'_> {
+    fn drop(&mut self) {
+        let Some((client_id, request_id)) = self.awaited.take() else { return };
+        let node = self.service.node.clone();
+        self.service.runtime.spawn(async move {
+            tokio::time::sleep(ABANDON_DELAY).await;
+            // After a leader change, the forwarding node has moved the request to the new leader.
+            if node.leading_term().is_some() {
+                let notification = Notification::RequestAbandoned(request_id);
+                node.notify(&Recipient::Client(client_id), &notification).await;
+            }
+        });
+    }
+}
+
 #[tonic::async_trait]
 impl Relay for ForwardService {
     type CallStream = Pin<Box<dyn Stream<Item = Result<wire::ForwardedResponse, Status>> + Send>>;
@@ -185,8 +212,11 @@ impl Relay for ForwardService {
         let request = request.into_inner();
         let _permit = reserve_memory(&self.node, &request)?;
         let node = self.node.clone();
+        let awaited = request.awaited_request_id.map(|id| (request.client_id.clone(), id));
+        let mut guard = AbandonGuard { service: self, awaited };
         let task = self.runtime.spawn(async move { handle_forwarded(&node, request).await });
         let joined = AbortOnDropHandle::new(task).await;
+        guard.awaited = None;
         let response = joined.map_err(|error| Status::internal(error.to_string()))??;
         Ok(Response::new(Box::pin(response.into_chunks(self.node.clone()))))
     }
@@ -605,5 +635,27 @@ mod tests {
         let outcome: Outcome<()> = decode(&response.bytes).unwrap();
         let expected = RequestError::ForeignClient("c".to_owned());
         assert!(matches!(outcome, Outcome::Refused(error) if error == expected));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn abandoned_pull_is_failed_through_another_connection() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic = wire::CreateTopic { name: "t".into(), queue_count: 1, ..Default::default() };
+        node.proposer.propose(&raftmq_state::command::Command::CreateTopic(topic)).await.unwrap();
+        node.clients.register("c", test_profile(ClientKind::Classic, &["g"]), None).unwrap();
+        let (stream, mut notifications) = mpsc::channel(1);
+        node.clients.stream_opened("c", stream);
+        let wait = Duration::from_secs(20);
+        let context = RequestContext::new(&node, "c".to_owned(), String::new(), wait);
+        let context = RequestContext { awaited_request_id: Some(7), ..context };
+        let pull = envelope::<Pull>(&context, encode(&Pull::for_test(0, wait)).unwrap().into());
+        let service = ForwardService::new(node.clone());
+        let mut call = service.call(Request::new(pull));
+        assert!(futures::poll!(&mut call).is_pending());
+        drop(call);
+        let received = tokio::time::timeout(wait, notifications.recv()).await;
+        assert!(matches!(received, Ok(Some((Notification::RequestAbandoned(7), _)))));
+        raft.shutdown().await;
     }
 }

@@ -173,7 +173,11 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     // Do not try to create an existing group, because the audit log would record a failure.
     let existing = match find() {
         Some(existing) => existing,
-        None => match admin_service(request).create_group(Request::new(create)).await {
+        None => match admin_service(request)
+            .expecting(Code::AlreadyExists)
+            .create_group(Request::new(create))
+            .await
+        {
             Ok(_) => return Ok(String::new()),
             Err(status) if status.code() == Code::AlreadyExists => {
                 catch_up(request).await?;
@@ -210,7 +214,9 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
 /// Handles `DELETE_SUBSCRIPTION_GROUP` (`DeleteSubscriptionGroupRequestHeader`).
 pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let delete = wire::DeleteGroupRequest { name: request.field("groupName").to_owned() };
-    ignore_not_found(admin_service(request).delete_group(Request::new(delete)).await)
+    ignore_not_found(
+        admin_service(request).expecting(Code::NotFound).delete_group(Request::new(delete)).await,
+    )
 }
 
 /// Handles `GET_ALL_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupWrapper`.

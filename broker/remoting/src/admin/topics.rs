@@ -47,12 +47,11 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         request.session.service.ensure_exists(request.caller, Resources::topic(&name)).await?;
         return set_permission(request, None, &name, TopicPermission::ReadWrite, permission).await;
     }
-    let per_broker = u32::try_from(request.int_field("writeQueueNums").unwrap_or(QUEUES_DEFAULT));
-    let per_broker = per_broker.map_err(|_| bad_request("the number of queues is negative"))?;
+    let per_broker = parse_queue_count(request)?;
     // `raftmq migrate` and `raftmq mirror` send the total queue count across all broker names.
     let count = |field| request.int_field(field).and_then(|count| u32::try_from(count).ok());
     let total = count("queueCount");
-    let queue_count = total.unwrap_or(per_broker.saturating_mul(BROKER_NAME_COUNT));
+    let queue_count = total.unwrap_or(per_broker.saturating_mul(BROKER_NAME_COUNT).max(1));
     // The queue of a message group depends on the queue count that the topic was created with. A
     // topic that is copied from another cluster is therefore created with the original's initial
     // count, and expanded below.
@@ -67,7 +66,11 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         permission: permission.into(),
         ..Default::default()
     };
-    match admin_service(request).create_topic(Request::new(create)).await {
+    match admin_service(request)
+        .expecting(Code::AlreadyExists)
+        .create_topic(Request::new(create))
+        .await
+    {
         Ok(_) if initial_count == queue_count => return Ok(String::new()),
         Err(status) if status.code() != Code::AlreadyExists => return Err(status.into()),
         _ => (),
@@ -85,7 +88,8 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         )));
     }
     let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
-    if lacks_queues || existing.queue_count.div_ceil(BROKER_NAME_COUNT) != per_broker {
+    if lacks_queues || !is_satisfied(existing.queue_count, per_broker, request.broker_index().ok())
+    {
         let queue_count = Some(queue_count);
         let update =
             wire::UpdateTopicRequest { name: name.clone(), queue_count, ..Default::default() };
@@ -163,6 +167,31 @@ fn check_supported(request: &Frame) -> Result<(), RemotingError> {
     }
 }
 
+/// Returns the number of queues that a request asks for at each broker name.
+fn parse_queue_count(request: &Frame) -> Result<u32, RemotingError> {
+    let (read, write) = (request.int_field("readQueueNums"), request.int_field("writeQueueNums"));
+    let write = write.or(read).unwrap_or(QUEUES_DEFAULT);
+    let read = read.unwrap_or(write);
+    // Routes list one writable queue at a broker name that has no queue, and tools copy that.
+    if read != write && (read, write) != (0, 1) {
+        return Err(bad_request(format!(
+            "readQueueNums is {read} and writeQueueNums is {write}, but every queue is both readable \
+             and writable; pass the same number to -r and -w"
+        )));
+    }
+    u32::try_from(read).map_err(|_| bad_request(format!("invalid number of queues: {read}")))
+}
+
+/// Returns whether a topic with `queue_count` queues already satisfies a request for `per_broker`
+/// queues at the broker name `broker_index`, which is `None` if the request does not reveal it.
+///
+/// The counts in a route can differ by one, such as 3, 3 and 2, and tools copy them to other topics.
+/// The first broker name always has the highest count, so a lower count there is a request to shrink.
+fn is_satisfied(queue_count: u32, per_broker: u32, broker_index: Option<u32>) -> bool {
+    let highest = queue_count.div_ceil(BROKER_NAME_COUNT);
+    per_broker == highest || (broker_index != Some(0) && highest.checked_sub(1) == Some(per_broker))
+}
+
 /// Returns whether the comma-separated attributes contain `+cleanup.policy=COMPACTION`.
 fn is_compacted(attributes: &str) -> bool {
     attributes.split(',').any(|attribute| attribute.trim() == "+cleanup.policy=COMPACTION")
@@ -191,7 +220,10 @@ pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, Remoti
     let delete = wire::DeleteTopicRequest { name: request.field("topic").to_owned() };
     let owner = remote_owner(request.node(), &delete.name).await;
     ignore_not_found(
-        admin_service(request).delete_topic(request_for(owner.as_deref(), delete)).await,
+        admin_service(request)
+            .expecting(Code::NotFound)
+            .delete_topic(request_for(owner.as_deref(), delete))
+            .await,
     )
 }
 

@@ -47,6 +47,8 @@ type Handler<R, A> = fn(&Node, R) -> BoxFuture<'_, Result<A, Status>>;
 pub struct AdminService {
     node: Node,
     origin: AdminOrigin,
+    /// The error that is not written to the audit log (see [`Self::expecting`]).
+    expected: Option<Code>,
 }
 
 /// The origin of admin requests, which determines how they are authenticated.
@@ -115,7 +117,13 @@ impl<R, A> MethodSpec<R, A> {
 impl AdminService {
     /// Creates the service. `origin` determines how its requests are authenticated.
     pub fn new(node: Node, origin: AdminOrigin) -> Self {
-        Self { node, origin }
+        Self { node, origin, expected: None }
+    }
+
+    /// Returns a service that does not write failures with `code` to the audit log. RocketMQ's tools
+    /// repeat a change at every broker name, and only the first request has anything to do.
+    pub fn expecting(self, code: Code) -> Self {
+        Self { expected: Some(code), ..self }
     }
 
     /// Authorizes a request, executes it on the responsible node, and writes changes to the audit
@@ -141,7 +149,10 @@ impl AdminService {
             request.metadata_mut().remove("grpc-timeout");
             let task = raftmq_env::task::spawn(async move {
                 let result = service.execute(spec, request).await;
-                audit_change(&access, &description, result.as_ref().err().map(Status::message));
+                let error = result.as_ref().err();
+                if error.is_none_or(|error| Some(error.code()) != service.expected) {
+                    audit_change(&access, &description, error.map(Status::message));
+                }
                 result
             });
             task.await.map_err(|error| Status::internal(error.to_string()))?
