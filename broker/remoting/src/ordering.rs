@@ -13,7 +13,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use raftmq_proto::remoting::Frame;
-use tokio::sync::oneshot;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::codes;
 
@@ -25,8 +25,8 @@ const CLIENT_SLOT: usize = 0;
 /// The slot for queue lock and unlock requests.
 const LOCK_SLOT: usize = 1;
 
-/// A signal that resolves when a request completes and drops its sender.
-type Completion = oneshot::Receiver<()>;
+/// A signal that is cancelled when a request completes.
+type Completion = CancellationToken;
 
 /// The ordering state of a connection: the completion signal of the most recent request in each
 /// slot.
@@ -37,7 +37,7 @@ pub(super) struct RequestSequencer([Option<Completion>; SLOT_COUNT]);
 #[derive(Default)]
 pub(super) struct Ticket {
     predecessors: Vec<Completion>,
-    done: Option<oneshot::Sender<()>>,
+    done: Option<DropGuard>,
 }
 
 impl Default for RequestSequencer {
@@ -48,25 +48,22 @@ impl Default for RequestSequencer {
 
 impl RequestSequencer {
     pub(super) fn enqueue(&mut self, request: &Frame) -> Ticket {
-        let (slot, predecessors) = match request.code {
+        let slots = match request.code {
             codes::QUERY_CONSUMER_OFFSET | codes::UPDATE_CONSUMER_OFFSET => {
                 let slot = queue_slot(request);
-                (slot, self.0[slot].take().into_iter().collect())
+                slot..=slot
             }
-            codes::LOCK_BATCH_MQ | codes::UNLOCK_BATCH_MQ => {
-                (LOCK_SLOT, self.0[LOCK_SLOT].take().into_iter().collect())
-            }
-            codes::HEART_BEAT => (CLIENT_SLOT, self.0[CLIENT_SLOT].take().into_iter().collect()),
-            // Wait for all slots. Once the client has left, other members of its consumer group
-            // take over its queues, so its offset commits and unlocks must be complete.
-            codes::UNREGISTER_CLIENT => {
-                (CLIENT_SLOT, self.0.iter_mut().filter_map(Option::take).collect())
-            }
+            codes::LOCK_BATCH_MQ | codes::UNLOCK_BATCH_MQ => LOCK_SLOT..=LOCK_SLOT,
+            codes::HEART_BEAT => CLIENT_SLOT..=CLIENT_SLOT,
+            // Occupy all slots. Once the client has left, other members of its consumer group take
+            // over its queues, so its offset commits and unlocks must be complete.
+            codes::UNREGISTER_CLIENT => 0..=SLOT_COUNT - 1,
             _ => return Ticket::default(),
         };
-        let (done, completion) = oneshot::channel();
-        self.0[slot] = Some(completion);
-        Ticket { predecessors, done: Some(done) }
+        let completion = Completion::new();
+        let predecessors =
+            self.0[slots].iter_mut().filter_map(|slot| slot.replace(completion.clone())).collect();
+        Ticket { predecessors, done: Some(completion.drop_guard()) }
     }
 }
 
@@ -82,9 +79,8 @@ fn queue_slot(request: &Frame) -> usize {
 impl Ticket {
     /// Waits until all requests that this request depends on have completed.
     pub(super) async fn wait(&mut self) {
-        while let Some(completion) = self.predecessors.last_mut() {
-            // No value is ever sent. The receive error signals completion.
-            let _ = completion.await;
+        while let Some(completion) = self.predecessors.last() {
+            completion.cancelled().await;
             self.predecessors.pop();
         }
     }
@@ -125,6 +121,23 @@ mod tests {
         assert!(unlock.wait().now_or_never().is_some() && lock.wait().now_or_never().is_none());
         unlock.complete();
         assert!(lock.wait().now_or_never().is_some());
+    }
+
+    #[test]
+    fn unregister_does_not_let_later_requests_overtake_earlier_ones() {
+        for (first, second) in [
+            (codes::UPDATE_CONSUMER_OFFSET, codes::QUERY_CONSUMER_OFFSET),
+            (codes::UNLOCK_BATCH_MQ, codes::LOCK_BATCH_MQ),
+        ] {
+            let mut sequencer = RequestSequencer::default();
+            let [earlier, mut unregister, mut later] = [first, codes::UNREGISTER_CLIENT, second]
+                .map(|code| sequencer.enqueue(&request(code, 1)));
+            assert!(later.wait().now_or_never().is_none());
+            earlier.complete();
+            assert!(unregister.wait().now_or_never().is_some());
+            unregister.complete();
+            assert!(later.wait().now_or_never().is_some());
+        }
     }
 
     #[test]
