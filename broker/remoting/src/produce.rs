@@ -427,7 +427,8 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
 }
 
 /// Handles `SEND_REPLY_MESSAGE` and `SEND_REPLY_MESSAGE_V2` by pushing the reply to the client that
-/// waits for it.
+/// waits for it. The responder sends the reply to any broker group, whereas the requester may be
+/// connected only to the one that stored the request.
 pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
     let reply = from_client(request.session, &header, header.message(), 0, false);
@@ -438,7 +439,7 @@ pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, Remoting
     let client = client.ok_or_else(|| bad_request("the reply has no REPLY_TO_CLIENT property"))?;
     let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::now_ms() };
     let recipient = Recipient::Client(client.clone());
-    let delivered = request.node().notify(&recipient, &notification);
+    let delivered = request.node().notify_in_cluster(&recipient, &notification);
     let timed_out = |_| RequestError::Unavailable(format!("timed out locating client {client}"));
     if !tokio::time::timeout_at(request.caller.deadline, delivered).await.map_err(timed_out)? {
         return Err(RequestError::UnknownClient(client).into());

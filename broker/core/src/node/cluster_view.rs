@@ -19,7 +19,7 @@ use crate::peers::{PEER_MESSAGE_BYTES_MAX, Peer, request_with_timeout};
 
 /// The timeout for a request to a name server.
 pub(crate) const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time to live of the cached broker group list that is used to forward sends.
+/// The time to live of the cached broker group list that is used to forward sends and replies.
 const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The maximum wait for a name server to list a new topic. RocketMQ's tools time out topic creation
 /// after 3 s.
@@ -282,18 +282,25 @@ impl Node {
         }
     }
 
+    /// Returns the other broker groups, from a cache that is at most `GROUP_CACHE_TTL` old.
+    ///
+    /// # Errors
+    /// See [`Self::other_broker_groups`].
+    pub(crate) async fn cached_broker_groups(&self) -> Result<BrokerGroups, String> {
+        let cached = self.cluster_view.cached_groups.lock().clone();
+        if let Some((fetched_at, groups)) = cached
+            && fetched_at.elapsed() < GROUP_CACHE_TTL
+        {
+            return Ok(groups);
+        }
+        let groups = Arc::new(self.other_broker_groups(Default::default()).await?);
+        *self.cluster_view.cached_groups.lock() = Some((Instant::now(), groups.clone()));
+        Ok(groups)
+    }
+
     /// Returns a client for the leader of another broker group.
     pub(crate) async fn broker_group_leader(&self, broker_group_id: u64) -> Result<Peer, String> {
-        let cached = self.cluster_view.cached_groups.lock().clone();
-        let broker_groups = match cached {
-            Some((fetched_at, groups)) if fetched_at.elapsed() < GROUP_CACHE_TTL => groups,
-            _ => {
-                let broker_groups = Arc::new(self.other_broker_groups(Default::default()).await?);
-                *self.cluster_view.cached_groups.lock() =
-                    Some((Instant::now(), broker_groups.clone()));
-                broker_groups
-            }
-        };
+        let broker_groups = self.cached_broker_groups().await?;
         let broker_group = broker_groups.iter().find(|group| group.group_id == broker_group_id);
         let leader = broker_group.and_then(|group| self.peers.leader_channel(group));
         let leader =

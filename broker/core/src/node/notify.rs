@@ -13,6 +13,9 @@ use crate::peers::{Peer, request_with_timeout};
 
 /// The timeout for a peer to pass a notification to one of its clients.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for another broker group to pass a notification to one of its clients. It leaves
+/// time to try a further group before a remoting request times out.
+const BROKER_GROUP_NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Sends a notification to its recipient and returns whether one was found. Tries each peer in
@@ -20,6 +23,33 @@ impl Node {
     pub async fn notify(&self, recipient: &Recipient, notification: &Notification) -> bool {
         self.notify_local(recipient, notification)
             || self.notify_through_peers(recipient, notification, NOTIFY_TIMEOUT).await.is_some()
+    }
+
+    /// Like [`Self::notify`], but also tries the other broker groups of the cluster, one after
+    /// another. A client is connected only to the broker groups that it has used.
+    pub async fn notify_in_cluster(
+        &self,
+        recipient: &Recipient,
+        notification: &Notification,
+    ) -> bool {
+        if self.notify(recipient, notification).await {
+            return true;
+        }
+        let Ok(encoded) = rmp_serde::to_vec_named(&(recipient, notification)) else { return false };
+        let forwarded = wire::ForwardedNotification { notice: encoded.into(), whole_group: true };
+        for group in self.cached_broker_groups().await.unwrap_or_default().iter() {
+            let Some(leader) = self.peers.leader_channel(group) else { continue };
+            let request = request_with_timeout(BROKER_GROUP_NOTIFY_TIMEOUT, forwarded.clone());
+            match Peer::new(leader).notify(request).await {
+                Ok(response) if response.get_ref().told => return true,
+                Ok(_) => (),
+                Err(status) => {
+                    let broker_group = &group.name;
+                    tracing::debug!(%status, broker_group, "failed to forward notification");
+                }
+            }
+        }
+        false
     }
 
     /// Offers a notification to one peer after another, and returns the response of the first peer
@@ -31,7 +61,8 @@ impl Node {
         timeout: Duration,
     ) -> Option<wire::NotifyResponse> {
         let encoded = rmp_serde::to_vec_named(&(recipient, notification)).ok()?;
-        let notification = wire::ForwardedNotification { notice: encoded.into() };
+        let notification =
+            wire::ForwardedNotification { notice: encoded.into(), whole_group: false };
         for (node_id, mut peer) in self.peer_clients() {
             match peer.notify(request_with_timeout(timeout, notification.clone())).await {
                 Ok(response) if response.get_ref().told => return Some(response.into_inner()),

@@ -252,6 +252,10 @@ impl Relay for ForwardService {
                     answer: encoded.unwrap_or_default().into(),
                 }
             }
+            (recipient, notification) if request.get_ref().whole_group => wire::NotifyResponse {
+                told: self.node.notify(recipient, &notification).await,
+                ..Default::default()
+            },
             (recipient, notification) => wire::NotifyResponse {
                 told: self.node.notify_local(recipient, &notification),
                 ..Default::default()
