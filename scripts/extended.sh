@@ -66,6 +66,11 @@ run_shard() {
         build_release
         cargo_workspace test --test clients -- --ignored --nocapture
         ;;
+    two-groups) ## the scenarios of the remoting clients, in a cluster with two broker groups
+        build_client_drivers
+        build_debug
+        SECOND_BROKER_GROUP=1 cargo_workspace test --test clients classic-
+        ;;
     disks) ## slow and full disks; needs root
         cargo_workspace test --no-fail-fast --test disk --test slow_disks
         ;;

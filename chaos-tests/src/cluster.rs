@@ -1,4 +1,5 @@
-//! Manages a cluster of real processes: one or more name servers and one broker group.
+//! Manages a cluster of real processes: one or more name servers and one broker group. A test can
+//! add further broker groups, which it cannot control individually.
 //!
 //! Server logs are written to the directory of the run. Clients can use any name server as their
 //! endpoint. The client ports of name servers and brokers accept both plaintext and TLS with a
@@ -17,6 +18,7 @@ use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_proto::route::is_ordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
@@ -75,6 +77,8 @@ pub struct StoredMessage {
 pub struct Cluster {
     name_servers: Vec<Node>,
     brokers: Vec<Node>,
+    /// The single node of each further broker group, with the group's name.
+    other_groups: Vec<(String, Node)>,
 }
 
 /// The launch configuration of one server, and its process while it runs. The port fields hold the
@@ -123,7 +127,7 @@ impl Cluster {
         let brokers = (1..=size.brokers)
             .map(|node_id| broker(directory, node_id, &members, &name_servers, broker_options))
             .collect::<anyhow::Result<_>>()?;
-        let mut cluster = Self { name_servers, brokers };
+        let mut cluster = Self { name_servers, brokers, other_groups: Vec::new() };
         for node in cluster.name_servers.iter_mut().chain(&mut cluster.brokers) {
             node.start()?;
         }
@@ -131,6 +135,35 @@ impl Cluster {
             node.wait_for_ready().await?;
         }
         Ok(cluster)
+    }
+
+    /// Starts a further broker group with one node, whose data and logs are in `directory/name`,
+    /// and waits until every name server has its route. `options` are appended to its command line.
+    pub async fn add_broker_group(
+        &mut self,
+        directory: &Path,
+        name: &str,
+        options: &[&str],
+    ) -> anyhow::Result<()> {
+        let (directory, group) = (directory.join(name), format!("--group={name}"));
+        std::fs::create_dir_all(&directory)?;
+        let member = Member::new(ServerPlacement::loopback(&directory, "data"))?;
+        let options = [options, &[group.as_str()]].concat();
+        let mut node = broker(&directory, 1, &[member], &self.name_servers, &options)?;
+        node.start()?;
+        node.wait_for_ready().await?;
+        self.other_groups.push((name.to_owned(), node));
+        eventually(&format!("the route of {name}"), CLUSTER_TIMEOUT, async || {
+            let servers = self.routes().await?;
+            ensure!(servers.iter().all(|routes| routes.len() == self.broker_group_count()));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns the number of broker groups.
+    pub fn broker_group_count(&self) -> usize {
+        1 + self.other_groups.len()
     }
 
     /// Returns the endpoint for clients, which is the address of the first name server.
@@ -516,10 +549,12 @@ impl Cluster {
         }
         for server in &self.name_servers {
             eventually("routes of the new topics", CLUSTER_TIMEOUT, async || {
-                let routes = server.routes().await?.into_iter();
-                let known: Vec<String> =
-                    routes.flat_map(|route| route.topics).map(|topic| topic.name).collect();
-                let missing = topics.iter().find(|topic| !known.contains(&topic.name));
+                let routes = server.routes().await?;
+                let missing = topics.iter().find(|topic| {
+                    let is_ordered = is_ordered(&topic.message_types, topic.compacted);
+                    let expected = if is_ordered { 1 } else { self.broker_group_count() };
+                    routes.iter().filter(|route| has_topic(route, &topic.name)).count() < expected
+                });
                 ensure!(missing.is_none(), "{missing:?} is not known to {}", server.name);
                 Ok(())
             })
@@ -567,18 +602,18 @@ impl Cluster {
     /// Returns every message in a topic with all its properties, without consuming them. Fails if
     /// retention has deleted any.
     pub async fn messages(&self, topic: &str) -> anyhow::Result<Vec<raftmq_proto::v2::Message>> {
-        let mut admin = self.admin().await?;
-        let request = wire::DescribeTopicRequest { name: topic.into(), ..Default::default() };
-        let queues = admin.describe_topic(request).await?.into_inner().queues;
         let mut stored = Vec::new();
-        for queue in queues {
-            ensure!(queue.min_offset == 0, "retention has trimmed queue {}", queue.queue_id);
-            let request = wire::PeekMessagesRequest {
-                topic: topic.into(),
-                queue_id: Some(queue.queue_id),
-                ..Default::default()
-            };
-            stored.extend(read_queue(&mut admin, request, 0..queue.max_offset).await?);
+        for mut admin in self.admins(Some(topic)).await? {
+            let request = wire::DescribeTopicRequest { name: topic.into(), ..Default::default() };
+            for queue in admin.describe_topic(request).await?.into_inner().queues {
+                ensure!(queue.min_offset == 0, "retention has trimmed queue {}", queue.queue_id);
+                let request = wire::PeekMessagesRequest {
+                    topic: topic.into(),
+                    queue_id: Some(queue.queue_id),
+                    ..Default::default()
+                };
+                stored.extend(read_queue(&mut admin, request, 0..queue.max_offset).await?);
+            }
         }
         Ok(stored)
     }
@@ -588,20 +623,42 @@ impl Cluster {
     /// acknowledged.
     pub async fn unconsumed(&self, group: &str) -> anyhow::Result<u64> {
         let request = wire::DescribeGroupRequest { name: group.into(), ..Default::default() };
-        let described = self.admin().await?.describe_group(request).await?.into_inner();
+        let mut progress = Vec::new();
+        for mut admin in self.admins(None).await? {
+            progress.extend(admin.describe_group(request.clone()).await?.into_inner().progress);
+        }
         let backlog = |queue: &wire::QueueProgress| match queue.lite_topic_count {
             0 => queue.max_offset - queue.commit_offset,
             // Lite topics (small named queues within a topic) are reported together, as message
             // counts without offsets.
             _ => queue.ready_count + queue.inflight_count + queue.held_count,
         };
-        Ok(described.progress.iter().map(backlog).sum())
+        Ok(progress.iter().map(backlog).sum())
     }
 
     /// Returns the last log lines of every running server, for failure reports.
     pub fn log_tails(&self) -> String {
         let running = self.name_servers.iter().chain(&self.brokers);
         running.filter_map(|node| node.process.as_ref()).map(Process::log_tail).collect()
+    }
+
+    /// Connects to the admin service of each broker group. If there are several, `topic` selects
+    /// those whose route lists it.
+    async fn admins(&self, topic: Option<&str>) -> anyhow::Result<Vec<AdminClient<Channel>>> {
+        if self.other_groups.is_empty() {
+            return Ok(vec![self.admin().await?]);
+        }
+        let mut admins = Vec::new();
+        for route in self.name_servers[0].routes().await? {
+            if topic.is_some_and(|topic| !has_topic(&route, topic)) {
+                continue;
+            }
+            admins.push(match self.other_groups.iter().find(|(name, _)| *name == route.group) {
+                Some((_, node)) => AdminClient::new(connect(&node.address(node.admin_port)).await?),
+                None => self.admin().await?,
+            });
+        }
+        Ok(admins)
     }
 
     /// Connects to the admin service of any running broker.
@@ -677,6 +734,10 @@ impl Node {
             .await;
         ready.with_context(|| self.process.as_ref().map(Process::log_tail).unwrap_or_default())
     }
+}
+
+fn has_topic(route: &wire::GroupRoute, name: &str) -> bool {
+    route.topics.iter().any(|topic| topic.name == name)
 }
 
 fn broker_name(node_id: usize) -> String {

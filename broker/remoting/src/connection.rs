@@ -4,6 +4,8 @@
 //! interleaved with the notifications that the broker sends to the client. RocketMQ implements this
 //! layer in `NettyRemotingServer`.
 
+mod held_sends;
+
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -23,6 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub(super) use self::held_sends::HeldSends;
 use crate::codes::RemotingError;
 use crate::ordering::{RequestSequencer, Ticket};
 use crate::permissions::request_name;
@@ -43,8 +46,8 @@ const REQUESTS_MAX: usize = 4096;
 /// proposal queue.
 const SENDS_MAX: usize = 512;
 /// An upper bound on the bytes that a message gains when it is forwarded to the leader: addresses,
-/// an ID and length prefixes.
-const MESSAGE_OVERHEAD_BYTES: usize = 192;
+/// IDs and length prefixes.
+const MESSAGE_OVERHEAD_BYTES: usize = 224;
 /// The maximum number of responses queued for writing.
 const RESPONSES_MAX: usize = 1024;
 /// The maximum number of queued notifications. Further ones are dropped, because clients also poll
@@ -117,7 +120,7 @@ impl<'a> SendCoalescer<'a> {
     }
 
     fn add(&mut self, request: Frame, permits: RequestPermits) {
-        let bytes = request.body.len() + request.fields.bytes() + MESSAGE_OVERHEAD_BYTES;
+        let bytes = forwarded_bytes(&request);
         // Keep the merged request small enough for the shared stream to the leader, which carries
         // no large requests that could delay it.
         let fits = self.bytes + bytes <= STREAMED_BYTES_MAX;
@@ -135,6 +138,10 @@ impl<'a> SendCoalescer<'a> {
             (std::mem::take(&mut self.requests), std::mem::take(&mut self.permits));
         self.bytes = 0;
         let Some(first) = requests.first() else { return };
+        if let Some((topic, rate_max)) = produce::rate_limit(self.session, first) {
+            let (topic, sends) = (topic.to_owned(), requests.into_iter().zip(permits));
+            return held_sends::hold(self.session, topic, rate_max, sends, self.responses);
+        }
         let can_merge = requests.len() > 1 && produce::can_merge(self.session, first);
         let (session, responses) = (self.session.clone(), self.responses.clone());
         let deadline = Instant::now() + REQUEST_TIMEOUT;
@@ -151,6 +158,11 @@ impl<'a> SendCoalescer<'a> {
             }
         });
     }
+}
+
+/// Returns an upper bound on the size of a single-message send when it is forwarded to the leader.
+fn forwarded_bytes(request: &Frame) -> usize {
+    request.body.len() + request.fields.bytes() + MESSAGE_OVERHEAD_BYTES
 }
 
 impl Drop for SendCoalescer<'_> {
@@ -182,8 +194,12 @@ pub(super) async fn serve(
     let address = connection_info.address;
     let session =
         Arc::new(Session::new(service, broker_index, [address, local_address], notifications));
+    let mut closed_at = Instant::now();
     let reading = async {
-        match session.clone().read(&mut reader, &connection_info, responses, &stop).await {
+        let ended = session.clone().read(&mut reader, &connection_info, responses, &stop).await;
+        session.end_of_requests();
+        closed_at = Instant::now();
+        match ended {
             // The listener is at its connection limit and has evicted this connection. A new one
             // waits for it to close, so abandon the in-flight requests.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Err(error),
@@ -196,6 +212,13 @@ pub(super) async fn serve(
         tracing::debug!(%error, %address, "remoting connection closed with an error");
     }
     session.close();
+    if let Ok((read, written)) = &ended
+        && !stop.is_cancelled()
+        && is_closed_by_client(read)
+        && is_closed_by_client(written)
+    {
+        session.release_locks_later(closed_at);
+    }
     if stop.is_cancelled()
         && ended.is_ok_and(|(read, written)| read.and(written).is_ok())
         && session.is_java.load(Ordering::Relaxed)
@@ -203,6 +226,15 @@ pub(super) async fn serve(
         // If the client does not close the connection, it is reset.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, request_close(reader, writer)).await;
     }
+}
+
+/// Returns whether the result of reading or writing is consistent with a client that has closed the
+/// connection, as opposed to one that has timed out or violated the protocol.
+fn is_closed_by_client(result: &io::Result<()>) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
+    result.as_ref().err().is_none_or(|error| {
+        matches!(error.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
+    })
 }
 
 /// Makes a Java client close the connection, and discards incoming data until it does.
@@ -314,6 +346,11 @@ impl Session {
             let Ok(permit) = semaphore.clone().acquire_owned().await else { return Ok(()) };
             if is_single_send {
                 coalescer.add(frame, (permit, reservation));
+                continue;
+            }
+            if let Some((topic, rate_max)) = produce::rate_limit(&self, &frame) {
+                let (topic, batch) = (topic.to_owned(), (frame, (permit, reservation)));
+                held_sends::hold(&self, topic, rate_max, std::iter::once(batch), &responses);
                 continue;
             }
             let (ticket, deadline) =
@@ -571,6 +608,9 @@ impl Session {
 
 /// Dispatches any request other than a send.
 async fn dispatch_other(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    if matches!(request.code, codes::PULL_MESSAGE | codes::UPDATE_CONSUMER_OFFSET) {
+        consume::record_anonymous_read(request);
+    }
     match request.code {
         codes::SEND_REPLY_MESSAGE | codes::SEND_REPLY_MESSAGE_V2 => produce::reply(request).await,
         codes::END_TRANSACTION => produce::end_transaction(request).await,
@@ -788,7 +828,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn sends_are_merged_unless_rejected_or_rate_limited() {
+    async fn sends_are_merged_unless_one_is_rejected() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         for (name, send_rate_max) in [("limited", 1), ("t", 0)] {
@@ -803,7 +843,7 @@ mod tests {
             Frame::request(codes::SEND_MESSAGE_V2).with("b", topic).with_body(body)
         };
         assert!(produce::can_merge(&session, &send("t", "a")));
-        assert!(!produce::can_merge(&session, &send("limited", "a")));
+        assert_eq!(produce::rate_limit(&session, &send("limited", "a")), Some(("limited", 1)));
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         assert!(session.handle_merged(&[send("t", "a"), send("t", "b")], deadline).await.is_some());
         assert!(session.handle_merged(&[send("t", "c"), send("t", "")], deadline).await.is_none());

@@ -29,10 +29,11 @@ use crate::readers::ReaderKey;
 use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{codes, message};
+use raftmq_core::clients::connections::QueueKey;
 use raftmq_core::clients::{ConsumeFrom, FilterLookup, TopicFilter};
 use raftmq_core::consume::{
-    CommitOffset, GetOffset, LockQueues, Position, Pull, Pulled, QueryOffset, QueuedMessage,
-    SendBack,
+    CommitOffset, GetOffset, LockConnection, LockQueues, Position, Pull, Pulled, QueryOffset,
+    QueuedMessage, SendBack,
 };
 use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_core::service::members::GetGroupFilter;
@@ -508,6 +509,18 @@ pub(super) async fn encode_at(
     }
 }
 
+/// Records a pull or offset commit as a sign of life of the queue's lock holder, if the connection
+/// has no client ID yet.
+pub(super) fn record_anonymous_read(request: &ClientRequest<'_>) {
+    if !request.session.is_identified()
+        && let Ok(queue) = request.queue()
+    {
+        let (group, topic) = (request.field("consumerGroup"), request.field("topic"));
+        let key = QueueKey::new(group, topic, queue.queue_id());
+        request.node().connections.record_anonymous_read(key);
+    }
+}
+
 /// A queue in a JSON body (`MessageQueue` in RocketMQ).
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -537,10 +550,19 @@ pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let lock_queues = LockQueues {
         group: lock.consumer_group,
         client_id: lock.client_id,
+        connection: LockConnection {
+            node_id: request.node().config.node_id,
+            broker_index: request.session.broker_index,
+            id: request.session.connection_id,
+            request_number: request.opaque,
+        },
         queues: lock.mq_set.iter().map(resolve_queue).collect::<Result<_, RemotingError>>()?,
         release: request.code == codes::UNLOCK_BATCH_MQ,
     };
     let locked = request.call(&lock_queues).await?;
+    if !lock_queues.release && locked.contains(&true) {
+        request.session.record_locked(lock_queues.group);
+    }
     let acquired = lock.mq_set.iter().zip(locked).filter(|(_, locked)| *locked);
     let acquired = acquired.map(|(queue, _)| queue).collect::<Vec<_>>();
     let body = json!({ "lockOKMQSet": acquired }).to_string();

@@ -5,6 +5,7 @@
 //! `Broker2Client`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
@@ -202,7 +203,12 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
     let producer_groups =
         heartbeat.producer_data_set.into_iter().map(|producer| producer.group_name).collect();
     groups.keys().for_each(|group| request.session.record_joined(group));
+    let names: Vec<String> = groups.keys().cloned().collect();
     register(request, &heartbeat.client_id, groups, producer_groups)?;
+    let Session { connection_id, address_strings: [address, _], broker_index, .. } =
+        request.session;
+    let port = (address.as_str(), *broker_index);
+    request.node().connections.identify(*connection_id, port, &heartbeat.client_id, names.iter());
     Ok(request.response(codes::SUCCESS))
 }
 
@@ -319,6 +325,7 @@ fn language(request: &Frame) -> &'static str {
 /// Handles `UNREGISTER_CLIENT` (`UnregisterClientRequestHeader`), which removes one producer or
 /// consumer of a client.
 pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    request.session.is_sending.store(false, Ordering::Relaxed);
     let (clients, client_id) = (&request.node().clients, request.field("clientID"));
     let user = request.caller.access.user.as_deref();
     let is_owner = clients.is_owned_by(client_id, user, &request.caller.address)

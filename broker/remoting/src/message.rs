@@ -22,6 +22,7 @@ use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message;
 use raftmq_core::produce::message::{PRODUCER_GROUP, SHARDING_KEY, message_type};
 use raftmq_core::request::compression;
+use raftmq_state::command::content_hash;
 
 /// The system flag for a compressed body (`MessageSysFlag.COMPRESSED_FLAG`).
 const COMPRESSED: i32 = 1;
@@ -82,6 +83,10 @@ pub(super) struct IncomingMessage<'a> {
     pub(super) store_host: &'a str,
     /// The message ID to use if the client did not set `UNIQ_KEY`.
     pub(super) fallback_id: &'a dyn Display,
+    /// The send ID that this node has assigned to the message.
+    pub(super) send_id: u64,
+    /// This node's ID, or 0 if the producer expects no response.
+    pub(super) responder_node_id: u64,
 }
 
 /// Converts a producer's message to a log record.
@@ -135,6 +140,8 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
         store_host: sent.store_host.to_owned(),
         retries: sent.retries,
         flag: sent.flag,
+        send_id: sent.send_id,
+        responder_node_id: sent.responder_node_id,
         ..Default::default()
     };
     // The sharding key becomes the message group, which orders messages for gRPC consumers. In the
@@ -145,6 +152,12 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     }
     message.properties = properties.into_iter().collect();
     message.set_message_type(message_type(&message, is_half));
+    // The content of a copy from `raftmq migrate` or `raftmq mirror` includes its position in the
+    // source cluster, so equal content proves a retry. Consumers never get `COPY_BORN_MS`, so a copy
+    // that an application sends again does not have it.
+    if copy_born_ms.is_some() && message.properties.contains_key(names::COPY_OF) {
+        (message.send_id, message.responder_node_id) = (content_hash(&message).max(1), 0);
+    }
     Record::new(message)
 }
 
@@ -371,7 +384,20 @@ mod tests {
             born_host: host,
             store_host: host,
             fallback_id: &"made",
+            send_id: 1,
+            responder_node_id: 1,
         }
+    }
+
+    #[test]
+    fn only_the_attempts_of_a_copy_have_the_same_send_id() {
+        let send_ids = |text: &str| {
+            [1, 2].map(|send_id| from_client(IncomingMessage { send_id, ..sent(text, 0) }).send_id)
+        };
+        let origin = (names::COPY_OF, "b:0:0");
+        let [first, second] = send_ids(&properties::encode([origin, (names::COPY_BORN_MS, "5")]));
+        assert_eq!(first, second);
+        assert_eq!(send_ids(&properties::encode([origin])), [1, 2]);
     }
 
     #[test]

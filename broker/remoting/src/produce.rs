@@ -93,11 +93,15 @@ impl<'a> SendHeader<'a> {
     }
 }
 
+/// Returns the number of messages in a send.
+pub(super) fn message_count(request: &Frame) -> usize {
+    if SendHeader::new(request).is_batch() { record::count_batch(&request.body) } else { 1 }
+}
+
 /// Estimates the memory in bytes that the decoded messages of a send need in addition to the
 /// request itself.
 pub(super) fn overhead_bytes(request: &Frame) -> usize {
-    let count =
-        if SendHeader::new(request).is_batch() { record::count_batch(&request.body) } else { 1 };
+    let count = message_count(request);
     // A batch is decoded all at once, but converted and stored in chunks.
     count.min(MESSAGES_MAX) * MESSAGE_OVERHEAD_BYTES + count * size_of::<BatchMessage>()
 }
@@ -113,11 +117,12 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     }
     let topic = destination_topic(request.session, &header);
     let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);
+    let tracked = request.session.begin_send(sent.len());
     let mut messages = sent
         .into_iter()
         .enumerate()
         .map(|(index, message)| {
-            from_client(request.session, &header, message, index, is_dead_letter)
+            from_client(request.session, &header, message, tracked.send_id(index), is_dead_letter)
         })
         .peekable();
     if let Some(client_id) = messages.peek().and_then(|first| first.properties.get(REPLY_TO_CLIENT))
@@ -142,6 +147,7 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         validate(request.session, request.caller, &send).await?;
         stored.extend(request.call(&send).await?);
     }
+    request.session.complete_send(tracked);
     Ok(send_response(request.session, request, first.messages.first(), queue, &stored))
 }
 
@@ -162,12 +168,22 @@ pub(super) fn has_same_user_and_topic(first: &Frame, second: &Frame) -> bool {
 /// Returns whether the send can be merged with other sends to the same topic.
 ///
 /// Topics that start with `%` are excluded because a send to a retry topic may be redirected to the
-/// dead-letter topic. Rate-limited topics are excluded because the limiter accepts or rejects a
-/// request as a whole.
+/// dead-letter topic.
 pub(super) fn can_merge(session: &Session, request: &Frame) -> bool {
-    let (node, name) = (&session.service.node, SendHeader::new(request).field("topic", "b"));
-    !name.starts_with('%')
-        && node.state.read().topic(name).is_some_and(|topic| topic.record.send_rate_max == 0)
+    let name = SendHeader::new(request).field("topic", "b");
+    !name.starts_with('%') && session.service.node.state.read().topic(name).is_some()
+}
+
+/// Returns the topic of a send and its limit in messages per second, if it has a send rate limit.
+/// Returns `None` for any other request.
+pub(super) fn rate_limit<'a>(session: &Session, request: &'a Frame) -> Option<(&'a str, u32)> {
+    let send_codes = [codes::SEND_MESSAGE, codes::SEND_MESSAGE_V2, codes::SEND_BATCH_MESSAGE];
+    if !send_codes.contains(&request.code) {
+        return None;
+    }
+    let name = SendHeader::new(request).field("topic", "b");
+    let rate_max = session.service.node.state.read().topic(name)?.record.send_rate_max;
+    (rate_max != 0).then_some((name, rate_max))
 }
 
 /// Stores the messages of several single-message sends with one request to the leader, and returns
@@ -181,8 +197,10 @@ pub(super) async fn send_merged(
     requests: &[Frame],
 ) -> Option<Vec<Result<Frame, RemotingError>>> {
     let (mut messages, mut queues) = (Vec::<Record>::new(), Vec::new());
-    for header in requests.iter().map(SendHeader::new) {
-        let message = from_client(session, &header, header.message(), 0, false);
+    let tracked = session.begin_send(requests.len());
+    for (index, header) in requests.iter().map(SendHeader::new).enumerate() {
+        let message =
+            from_client(session, &header, header.message(), tracked.send_id(index), false);
         // The metrics attribute a request to the type of its first message, so all types must
         // match.
         let is_other_type =
@@ -201,6 +219,7 @@ pub(super) async fn send_merged(
     validate(session, caller, &send).await.ok()?;
     match session.service.call(caller, &send).await {
         Ok(stored) => {
+            session.complete_send(tracked);
             let each = requests.iter().zip(&send.messages).zip(queues).zip(stored.chunks(1));
             let responses = each.map(|(((request, message), queue), stored)| {
                 Ok(send_response(session, request, Some(message), queue, stored))
@@ -262,10 +281,11 @@ fn from_client(
     session: &Session,
     header: &SendHeader<'_>,
     sent: BatchMessage,
-    index: usize,
+    send_id: u64,
     is_dead_letter: bool,
 ) -> Record {
-    let (opaque, born_ms) = (header.request.opaque, header.int_field("bornTimestamp", "g"));
+    let born_ms = header.int_field("bornTimestamp", "g");
+    let node_id = session.service.node.config.node_id;
     let [client, node] = &session.address_strings;
     message::from_client(message::IncomingMessage {
         topic: header.field("topic", "b"),
@@ -278,7 +298,9 @@ fn from_client(
         is_dead_letter,
         born_host: client,
         store_host: node,
-        fallback_id: &format_args!("{client}-{born_ms}-{opaque}-{index}"),
+        fallback_id: &format_args!("{client}-{born_ms}-{send_id:x}"),
+        send_id,
+        responder_node_id: if header.request.is_one_way() { 0 } else { node_id },
     })
 }
 

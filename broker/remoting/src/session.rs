@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use raftmq_core::clients::connections::ConnectionId;
 use raftmq_core::clients::notification::{ClientQueryResponse, Notification};
+use raftmq_core::clients::sends::TrackedSend;
 use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
@@ -20,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codes;
+use crate::connection::HeldSends;
 use crate::permissions::request_name;
 use crate::readers::Readers;
 
@@ -36,6 +39,9 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay of the rebalance after a consumer was moved to another offset. Java before 5.2 and Go
 /// release the queue after 10 s, and would take it again only at a periodic rebalance.
 const REBALANCE_DELAY: Duration = Duration::from_secs(11);
+/// The maximum size of `locked_groups`. The locks of further groups are not released before they
+/// expire.
+const LOCKED_GROUPS_MAX: usize = 256;
 /// The timeout of most requests.
 ///
 /// It leaves time for a leader election, which by default starts at most 1.5 s after the leader
@@ -79,6 +85,15 @@ pub(super) struct Session {
     pub(super) is_java: AtomicBool,
     /// A token that is cancelled when the client disconnects.
     pub(super) disconnected: CancellationToken,
+    /// The ID of the connection in the node's connection table.
+    pub(super) connection_id: ConnectionId,
+    /// The consumer groups in which the client has acquired queue locks on this connection.
+    locked_groups: Mutex<BTreeSet<String>>,
+    /// Whether the client has sent a message since it last unregistered. A client that shuts down
+    /// unregisters first, and then does not retry any send.
+    pub(super) is_sending: AtomicBool,
+    /// The sends that wait at a rate limit.
+    pub(super) held_sends: HeldSends,
 }
 
 /// The identity that a client has reported.
@@ -119,7 +134,12 @@ impl Session {
         let [peer_address, local_address] = addresses;
         let address_strings = addresses.map(|address| address.to_string());
         let (client, joined_groups, is_java, disconnected) = Default::default();
+        service.node.sends.connection_opened(&address_strings[0]);
         Self {
+            connection_id: service.node.connections.open(),
+            locked_groups: Mutex::default(),
+            is_sending: AtomicBool::default(),
+            held_sends: HeldSends::default(),
             service,
             broker_index,
             peer_address,
@@ -295,6 +315,46 @@ impl Session {
         drop(client);
         *self.unidentified_producer.lock() = None;
         self.detach_client(previous.filter(|previous| previous.id != caller.client_id));
+    }
+
+    /// Starts tracking a send request with `count` messages.
+    pub(super) fn begin_send(&self, count: usize) -> TrackedSend<'_> {
+        self.is_sending.store(true, Ordering::Relaxed);
+        self.service.node.sends.begin(count)
+    }
+
+    /// Records that the messages of a send request are stored. If the client has disconnected, the
+    /// response counts as missed.
+    pub(super) fn complete_send(&self, tracked: TrackedSend<'_>) {
+        if !self.disconnected.is_cancelled() {
+            tracked.succeed();
+        }
+    }
+
+    /// Records that the client has acquired a queue lock in the consumer group.
+    pub(super) fn record_locked(&self, group: String) {
+        let mut groups = self.locked_groups.lock();
+        if groups.len() < LOCKED_GROUPS_MAX {
+            groups.insert(group);
+        }
+    }
+
+    /// Records that no further request will be read. Earlier requests may still be in progress.
+    pub(super) fn end_of_requests(&self) {
+        let node = &self.service.node;
+        node.connections.close(self.connection_id);
+        if self.is_sending.load(Ordering::Relaxed) {
+            node.sends.connection_broke(&self.address_strings[0]);
+        }
+    }
+
+    /// Schedules the release of the connection's queue locks, after the client closed it at
+    /// `closed_at`.
+    pub(super) fn release_locks_later(&self, closed_at: Instant) {
+        let groups = std::mem::take(&mut *self.locked_groups.lock());
+        if !groups.is_empty() {
+            self.service.release_locks_later(self.connection_id, groups, closed_at);
+        }
     }
 
     /// Detaches the client, if it has identified itself, after the connection has closed.

@@ -31,6 +31,9 @@
 //! | 35 | 1 | number of key hashes |
 //! | 36 | … | key hashes (8 each), message ID, record (an encoded `raftmq.v1.Message`) |
 //!
+//! The visibility has 0x10 added for [`IdRule::MustBeNew`], and 0x20 for [`IdRule::Reused`], whose
+//! send ID (8) precedes the key hashes.
+//!
 //! A timer is the schedule entry of a delayed or half message, and references the message's record.
 //! A relocate body holds the number of timers (4), then for each timer: due time (8), log index
 //! (8), offset (4), record length (4) and the record.
@@ -62,6 +65,9 @@ pub const SEND: u8 = 1;
 const ENTRY_HEADER_BYTES: usize = 16;
 const COMMAND_HEADER_BYTES: usize = 8;
 const MESSAGE_HEADER_BYTES: usize = 36;
+/// The bits of a message's visibility byte that encode its [`IdRule`].
+const MUST_BE_NEW: u8 = 0x10;
+const REUSED: u8 = 0x20;
 const RELOCATED_HEADER_BYTES: usize = 24;
 
 /// The maximum number of indexed keys per message. Further keys are stored but cannot be queried.
@@ -142,7 +148,8 @@ impl Command {
     }
 }
 
-/// A batch of messages for one topic, which is stored atomically.
+/// A batch of messages for one topic. It is stored atomically unless [`IdRule::MustBeNew`] ends it
+/// early.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Send {
     /// The ID of the destination topic.
@@ -166,10 +173,32 @@ pub struct NewMessage {
     pub visibility: Visibility,
     /// The client-assigned message ID, at most 65,535 bytes.
     pub message_id: Bytes,
+    /// The way in which the message is deduplicated by its ID.
+    pub id_rule: IdRule,
     /// The encoded message.
     pub record: Bytes,
     /// The byte offset of the record in the entry body. Only set by decoding.
     pub record_offset: u32,
+}
+
+/// The way in which a message is deduplicated against the message IDs of the deduplication window.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum IdRule {
+    /// The message is a duplicate if its ID is known.
+    #[default]
+    Unique,
+    /// If the ID is known, the command stores neither this message nor the following ones, and its
+    /// reply ends before this message. The leader then determines whether the send is a retry.
+    MustBeNew,
+    /// The ID belongs to an earlier message. This message is stored and deduplicated under the
+    /// [`replacement_id`] for the given send ID, and is recorded as the latest send of its own ID.
+    Reused(u64),
+}
+
+/// Returns the ID under which the state machine knows a message whose own ID belongs to an earlier
+/// message. Consumers still see the message's own ID.
+pub fn replacement_id(message_id: &str, send_id: u64) -> String {
+    format!("{message_id}-{send_id:x}")
 }
 
 /// The condition under which a message becomes visible to consumers.
@@ -400,7 +429,8 @@ fn encode_send(send: &Send) -> Bytes {
         .messages
         .iter()
         .map(|message| {
-            let keys = message.key_hashes.len() * 8;
+            let has_send_id = matches!(message.id_rule, IdRule::Reused(_));
+            let keys = (message.key_hashes.len() + usize::from(has_send_id)) * 8;
             MESSAGE_HEADER_BYTES + keys + message.message_id.len() + message.record.len()
         })
         .sum();
@@ -422,9 +452,16 @@ fn encode_send(send: &Send) -> Bytes {
         };
         bytes.put_u64_le(time_ms);
         bytes.put_u16_le(message.message_id.len() as u16);
-        bytes.put_u8(visibility);
+        bytes.put_u8(match message.id_rule {
+            IdRule::Unique => visibility,
+            IdRule::MustBeNew => visibility | MUST_BE_NEW,
+            IdRule::Reused(_) => visibility | REUSED,
+        });
         let key_hashes = &message.key_hashes[..message.key_hashes.len().min(KEY_HASHES_MAX)];
         bytes.put_u8(key_hashes.len() as u8);
+        if let IdRule::Reused(send_id) = message.id_rule {
+            bytes.put_u64_le(send_id);
+        }
         key_hashes.iter().for_each(|hash| bytes.put_u64_le(*hash));
         bytes.put_slice(&message.message_id);
         bytes.put_slice(&message.record);
@@ -615,7 +652,8 @@ fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
         let message_group_hash = rest.get_u64_le();
         let time_ms = rest.get_u64_le();
         let id_length = rest.get_u16_le() as usize;
-        let visibility = match rest.get_u8() {
+        let mode = rest.get_u8();
+        let visibility = match mode & !(MUST_BE_NEW | REUSED) {
             0 => Visibility::Immediate,
             1 => Visibility::Delayed(time_ms),
             2 => Visibility::OnCommit(time_ms),
@@ -628,6 +666,12 @@ fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
             }
         };
         let key_count = rest.get_u8() as usize;
+        let id_rule = match mode & (MUST_BE_NEW | REUSED) {
+            0 => IdRule::Unique,
+            MUST_BE_NEW => IdRule::MustBeNew,
+            _ if rest.len() < 8 => return Err(truncated()),
+            _ => IdRule::Reused(rest.get_u64_le()),
+        };
         if rest.len() < key_count * 8 + id_length + record_length {
             return Err(truncated());
         }
@@ -642,6 +686,7 @@ fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
             key_hashes,
             visibility,
             message_id,
+            id_rule,
             record,
             record_offset,
         });
@@ -690,6 +735,7 @@ mod tests {
             key_hashes: vec![8; queue_id.index()],
             visibility: Visibility::Delayed(7),
             message_id: Bytes::copy_from_slice(id.as_bytes()),
+            id_rule: [IdRule::Unique, IdRule::MustBeNew, IdRule::Reused(9)][queue_id.index() % 3],
             record: Bytes::copy_from_slice(record),
             record_offset: 0,
         }

@@ -13,7 +13,7 @@ use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
 use crate::keys::BUCKET_MS;
-use crate::{DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, command, decode, keys, table};
+use crate::{DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, Sent, command, decode, keys, table};
 
 /// A row of the message ID table, which serves both deduplication and lookups by ID.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +28,39 @@ pub struct DedupEntry {
     /// The timer that enqueues the message when it is due, if the message was delayed when the row
     /// was written.
     pub timer: Option<wire::Timer>,
+    /// The send ID of the latest message that reused this message ID, if there is one. That message
+    /// has a row under its [`command::replacement_id`].
+    pub latest_send_id: Option<u64>,
+}
+
+impl DedupEntry {
+    /// Returns the result for a send that duplicates this row's message.
+    pub fn to_duplicate(&self) -> Sent {
+        let offset = self.position.map_or(NO_OFFSET, |(_, offset)| offset);
+        Sent { queue_id: self.queue_id, offset, is_duplicate: true, timer: self.timer }
+    }
+}
+
+/// The size of a row of the message ID table, without its optional timer and send ID.
+const ROW_BYTES: usize = 20;
+
+/// Encodes a row of the message ID table.
+pub(super) fn encode_dedup_entry(
+    sent: &Sent,
+    time_ms: u64,
+    latest_send_id: Option<u64>,
+) -> Vec<u8> {
+    let mut value = Vec::with_capacity(ROW_BYTES + keys::TIMER_BYTES);
+    value.extend_from_slice(&sent.queue_id.get().to_be_bytes());
+    value.extend_from_slice(&sent.offset.get().to_be_bytes());
+    value.extend_from_slice(&time_ms.to_be_bytes());
+    if let Some(timer) = &sent.timer {
+        keys::put_timer(&mut value, timer);
+    }
+    if let Some(send_id) = latest_send_id {
+        value.extend_from_slice(&send_id.to_be_bytes());
+    }
+    value
 }
 
 /// Returns all entries for a message ID, newest first.
@@ -66,11 +99,14 @@ pub(super) fn find_since(
 
 fn decode_dedup_entry(value: &[u8]) -> DedupEntry {
     let (queue_id, offset) = (keys::queue_id_at(value, 0), keys::offset_at(value, 4));
+    let has_timer = value.len() >= ROW_BYTES + keys::TIMER_BYTES;
+    let send_id_at = ROW_BYTES + if has_timer { keys::TIMER_BYTES } else { 0 };
     DedupEntry {
         position: (offset != NO_OFFSET).then_some((queue_id, offset)),
         queue_id,
         time_ms: keys::u64_at(value, 12),
-        timer: (value.len() > 20).then(|| keys::timer_at(value, 20)),
+        timer: has_timer.then(|| keys::timer_at(value, ROW_BYTES)),
+        latest_send_id: (value.len() > send_id_at).then(|| keys::u64_at(value, send_id_at)),
     }
 }
 

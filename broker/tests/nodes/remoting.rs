@@ -20,12 +20,34 @@ use crate::cluster::{Cluster, TEST_TIMEOUT};
 const FLAG_SUSPEND: i64 = 2;
 /// The bit in the `sysFlag` of a pull that marks the request as containing a subscription.
 const FLAG_SUBSCRIPTION: i64 = 4;
+/// The time for which a client relies on a lock without renewing it.
+const CLIENT_LOCK_TTL: Duration = Duration::from_secs(30);
 
 struct Client(TcpStream);
 
 impl Client {
     async fn new(cluster: &Cluster) -> Self {
         Self(TcpStream::connect(cluster.address(0)).await.unwrap())
+    }
+
+    async fn connect(cluster: &Cluster, node: usize) -> Self {
+        Self(TcpStream::connect(cluster.address(node)).await.unwrap())
+    }
+
+    /// Closes the connection and waits until the node has noticed.
+    async fn close(mut self) {
+        self.0.shutdown().await.unwrap();
+        while let Ok(Some(_)) = read_frame(&mut self.0, |_| true).await {}
+    }
+
+    /// Returns whether the client `id` gets the lock of a queue of topic `t` for `group`.
+    async fn gets_lock(&mut self, group: &str, id: &str, queue_id: u32) -> bool {
+        let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": queue_id });
+        let lock = json!({ "consumerGroup": group, "clientId": id, "mqSet": [queue] }).to_string();
+        let response = self.lock(&lock).await;
+        assert_eq!(response.code, codes::SUCCESS, "{}", response.remark);
+        let locked: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
+        !locked["lockOKMQSet"].as_array().unwrap().is_empty()
     }
 
     async fn invoke(
@@ -246,20 +268,20 @@ async fn start() -> (Cluster, Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reused_message_id_with_a_different_body_is_not_a_duplicate() {
+async fn every_send_of_a_reused_message_object_is_stored() {
     let (_cluster, mut client) = start().await;
     for body in ["a", "a", "b", "b", "a"] {
         let sent = client.send("t", &[("UNIQ_KEY", "one")], body).await;
         assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
     }
-    assert_eq!(client.bodies("t").await, ["a", "b"]);
+    assert_eq!(client.bodies("t").await, ["a", "a", "b", "b", "a"]);
 
     let delayed = [("UNIQ_KEY", "two"), ("DELAY", "5")];
     let sent = client.send("t", &delayed, "c").await;
     let recall = [("topic", "t".into()), ("recallHandle", sent.field("recallHandle").into())];
     assert_eq!(client.invoke(codes::RECALL_MESSAGE, &recall, "").await.code, codes::SUCCESS);
     assert_eq!(client.send("t", &[("UNIQ_KEY", "two")], "c").await.code, codes::SUCCESS);
-    assert_eq!(client.bodies("t").await, ["a", "b", "c"]);
+    assert_eq!(client.bodies("t").await[5..], ["c"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -267,7 +289,9 @@ async fn a_transaction_can_be_retried_with_the_same_message_id() {
     const COMMIT: &str = "8";
     const ROLLBACK: &str = "12";
     let (_cluster, mut client) = start().await;
-    for (body, decision) in [("a", ROLLBACK), ("a", ROLLBACK), ("a", COMMIT), ("b", COMMIT)] {
+    for (body, decision) in
+        [("a", ROLLBACK), ("a", ROLLBACK), ("a", COMMIT), ("a", COMMIT), ("b", COMMIT)]
+    {
         let sent = client.send("t", &[("TRAN_MSG", "true"), ("UNIQ_KEY", "one")], body).await;
         let end = [
             ("topic", "t".into()),
@@ -278,23 +302,82 @@ async fn a_transaction_can_be_retried_with_the_same_message_id() {
         let ended = client.invoke(codes::END_TRANSACTION, &end, "").await;
         assert_eq!(ended.code, codes::SUCCESS, "{}", ended.remark);
     }
-    assert_eq!(client.bodies("t").await, ["a", "b"]);
+    assert_eq!(client.bodies("t").await, ["a", "a", "b"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resent_batch_is_stored_once() {
-    let (_cluster, mut client) = start().await;
+async fn a_resent_batch_is_stored_once_only_after_a_broken_connection() {
+    let cluster = Cluster::start(3).await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.wait_for_convergence().await;
+    let leader = cluster.leader().await;
+    let mut broken = Client::connect(&cluster, (leader + 1) % 3).await;
+    let mut client = Client::connect(&cluster, (leader + 2) % 3).await;
     let batch = ["a", "b"].map(|body| BatchMessage {
         flag: 0,
         body: body.into(),
         properties: format!("UNIQ_KEY\u{1}id of {body}\u{2}"),
     });
     let fields = [("topic", "t".into()), ("queueId", "0".into()), ("batch", "true".into())];
-    for _ in 0..2 {
+    let sent = broken.invoke(codes::SEND_MESSAGE, &fields, encode_batch(&batch)).await;
+    assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
+    broken.close().await;
+    for expected in [&["a", "b"][..], &["a", "b", "a", "b"]] {
         let sent = client.invoke(codes::SEND_MESSAGE, &fields, encode_batch(&batch)).await;
         assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
+        assert_eq!(Client::connect(&cluster, leader).await.bodies("t").await, expected);
     }
-    assert_eq!(client.bodies("t").await, ["a", "b"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_restart_only_the_latest_send_of_a_message_object_can_be_retried() {
+    let (mut cluster, mut client) = start().await;
+    for (id, body) in [("one", "on"), ("one", "off"), ("two", "retried")] {
+        assert_eq!(client.send("t", &[("UNIQ_KEY", id)], body).await.code, codes::SUCCESS);
+    }
+    cluster.stop_all().await;
+    cluster.start_node(0).await;
+    cluster.wait_until_ready().await;
+    let mut client = Client::new(&cluster).await;
+    for (id, body) in [("two", "retried"), ("one", "on")] {
+        assert_eq!(client.send("t", &[("UNIQ_KEY", id)], body).await.code, codes::SUCCESS);
+    }
+    assert_eq!(client.bodies("t").await, ["on", "off", "retried", "on"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sends_wait_in_order_at_a_rate_limit_without_blocking_other_topics() {
+    const RATE: i32 = 10;
+    const COUNT: i32 = 600;
+    let (cluster, mut client) = start().await;
+    let limited = wire::CreateTopicRequest {
+        name: "limited".into(),
+        send_rate_max: RATE as u32,
+        ..Default::default()
+    };
+    cluster.admin(0).await.create_topic(limited).await.unwrap();
+    // More sends than a connection may have in flight are followed by one to another topic.
+    let sends = (0..=COUNT).flat_map(|number| {
+        let topic = if number < COUNT { "limited" } else { "t" };
+        let mut request = Frame::request(codes::SEND_MESSAGE).with("topic", topic);
+        request.opaque = number;
+        request.with_body(number.to_string()).encode()
+    });
+    client.0.write_all(&sends.collect::<Vec<u8>>()).await.unwrap();
+    let mut stored = Vec::new();
+    for _ in 0..=COUNT {
+        let response = read_frame(&mut client.0, |_| true).await.unwrap().unwrap();
+        match response.code {
+            codes::SUCCESS => stored.push((response.opaque, response.int_field("queueOffset"))),
+            code => assert_eq!(code, codes::SERVICE_NOT_AVAILABLE, "{response:?}"),
+        }
+    }
+    let other_topic = stored.iter().position(|(number, _)| *number == COUNT).unwrap();
+    stored.remove(other_topic);
+    assert!(other_topic < stored.len(), "the other topic waited for the held sends");
+    assert!(stored.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1), "{stored:?}");
+    // The first second's worth needs no wait.
+    assert!((2 * RATE..COUNT / 2).contains(&(stored.len() as i32)), "{stored:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -917,21 +1000,12 @@ async fn a_late_commit_of_a_departed_member_does_not_rewind_the_group() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_lock_survives_a_leader_change() {
-    /// The time for which a client relies on a lock without renewing it.
-    const CLIENT_LOCK_TTL: Duration = Duration::from_secs(30);
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
     cluster.wait_for_convergence().await;
     let leader = cluster.leader().await;
     let mut client = Client(TcpStream::connect(cluster.address((leader + 1) % 3)).await.unwrap());
-    let mut gets_lock = async |id: &str| {
-        let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
-        let lock = json!({ "consumerGroup": "g", "clientId": id, "mqSet": [queue] }).to_string();
-        let response = client.lock(&lock).await;
-        assert_eq!(response.code, codes::SUCCESS, "{}", response.remark);
-        let locked: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
-        !locked["lockOKMQSet"].as_array().unwrap().is_empty()
-    };
+    let mut gets_lock = async |id: &str| client.gets_lock("g", id, 0).await;
     let since = Instant::now();
     assert!(gets_lock("a").await);
     cluster.stop_node(leader).await;
@@ -940,6 +1014,78 @@ async fn a_queue_lock_survives_a_leader_change() {
         granted == [false, true] || since.elapsed() > CLIENT_LOCK_TTL,
         "lock results for b and a: {granted:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_are_released_early_only_if_their_holder_disconnects_and_stays_away() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let leader = cluster.leader().await;
+    let kept =
+        wire::CreateGroupRequest { name: "kept".into(), keep_locks: true, ..Default::default() };
+    cluster.admin(leader).await.create_group(kept).await.unwrap();
+    cluster.wait_for_convergence().await;
+    let (node, stopped_node) = ((leader + 1) % 3, (leader + 2) % 3);
+    let since = Instant::now();
+    // Each holder has a consumer group, a client ID, a queue and a node.
+    let holders = [
+        ("g", "node-stopped", 2, stopped_node),
+        ("g", "reconnected", 0, node),
+        ("kept", "killed", 0, node),
+        ("g", "killed", 1, node),
+    ];
+    let mut connections = Vec::new();
+    for (group, id, queue_id, node) in holders {
+        let mut holder = Client::connect(&cluster, node).await;
+        assert!(holder.gets_lock(group, id, queue_id).await);
+        connections.push(holder);
+    }
+    cluster.stop_node(stopped_node).await;
+    for holder in connections.drain(1..) {
+        holder.close().await;
+    }
+    let (mut reconnected, mut successor) =
+        (Client::connect(&cluster, leader).await, Client::connect(&cluster, node).await);
+    while !successor.gets_lock("g", "successor", 1).await {
+        // A pull contains no client ID, and the next heartbeat may be 30 s away.
+        reconnected.pull("t", 0, FLAG_SUBSCRIPTION).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for (group, id, queue_id, _) in &holders[..3] {
+        assert!(!successor.gets_lock(group, "successor", *queue_id).await, "{id} of {group}");
+    }
+    assert!(since.elapsed() < CLIENT_LOCK_TTL, "the lock was not released before it expired");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_processes_with_one_client_id_get_one_lock_and_are_reported() {
+    let cluster = Cluster::start(3).await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.wait_for_convergence().await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    // A single process keeps its lock when it follows a new route, and when it reconnects.
+    let mut old_route = Client::connect(&cluster, leader).await;
+    let mut closed = Client::connect(&cluster, follower).await;
+    assert!(old_route.gets_lock("g", "id", 0).await && closed.gets_lock("g", "id", 0).await);
+    closed.close().await;
+    let mut holder = Client::connect(&cluster, follower).await;
+    assert!(holder.gets_lock("g", "id", 0).await);
+
+    let mut second = Client::connect(&cluster, follower).await;
+    assert!(!second.gets_lock("g", "id", 0).await && holder.gets_lock("g", "id", 0).await);
+    holder.heartbeat("id", "*", 1).await;
+    second.heartbeat("id", "*", 1).await;
+    holder.wait_for_members(&["id"]).await;
+    let mut admin = cluster.admin(leader).await;
+    let describe = wire::DescribeGroupRequest { name: "g".into(), ..Default::default() };
+    let clients = admin.describe_group(describe).await.unwrap().into_inner().clients;
+    let addresses = [&holder, &second].map(|client| client.0.local_addr().unwrap().to_string());
+    assert_eq!(clients[0].process_addresses, addresses);
+
+    // The holder may only have lost its connection, and still be consuming.
+    holder.close().await;
+    assert!(!second.gets_lock("g", "id", 0).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

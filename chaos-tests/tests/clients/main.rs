@@ -7,6 +7,9 @@
 //! Scenarios run concurrently on a shared cluster of three brokers, and each uses separate topics
 //! and groups. Most clients use one driver process for all scenarios. `docs/clients.md` must have a
 //! table row for each scenario, which a test checks.
+//!
+//! If `SECOND_BROKER_GROUP` is set, the shared cluster has a second broker group. The remoting
+//! scenarios must pass with both kinds of cluster (`make extended SHARD=two-groups`).
 
 mod cross;
 mod deliver;
@@ -305,7 +308,12 @@ impl Fixture {
     async fn start(&self) -> anyhow::Result<Cluster> {
         let directory = &self.directory;
         let site_for = |name: &str| ServerPlacement::loopback(directory, name);
-        Cluster::start_at(directory, ClusterSize::default(), &BROKER_OPTIONS, site_for).await
+        let mut cluster =
+            Cluster::start_at(directory, ClusterSize::default(), &BROKER_OPTIONS, site_for).await?;
+        if std::env::var_os("SECOND_BROKER_GROUP").is_some() {
+            cluster.add_broker_group(directory, "broker-b", &BROKER_OPTIONS).await?;
+        }
+        Ok(cluster)
     }
 }
 

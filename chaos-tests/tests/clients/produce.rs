@@ -230,10 +230,15 @@ pub async fn request_reply_reaches_the_producer(ctx: &TestContext<'_>) -> anyhow
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
     let replies = json!({ "replies": true });
     driver.consumer(&consumer, &ctx.name("group"), &topic, replies).await?;
-    driver.producer(&producer, &topic, json!({})).await?;
-    let response = driver.send(&producer, &topic, &["question"], json!({ "how": "request" })).await;
-    let response = response.with_context(|| format!("{:?}", driver.events(&consumer)))?;
-    ensure!(response["reply"] == "answer to question", "{response}");
+    // A new producer is connected only to the broker that stores its request, and the consumer
+    // sends each reply to the next broker name.
+    for number in 0..2 * ctx.cluster.broker_group_count() {
+        let (producer, request) = (format!("{producer}-{number}"), json!({ "how": "request" }));
+        driver.producer(&producer, &topic, json!({})).await?;
+        let response = driver.send(&producer, &topic, &["question"], request).await;
+        let response = response.with_context(|| format!("{:?}", driver.events(&consumer)))?;
+        ensure!(response["reply"] == "answer to question", "{response}");
+    }
     Ok(())
 }
 

@@ -15,9 +15,13 @@ impl TestContext<'_> {
     }
 }
 
+fn is_queue_row(line: &str) -> bool {
+    line.contains("broker-a.") || line.contains("broker-b.")
+}
+
 /// Sums a zero-based column over the queue rows of an `mqadmin` table.
 fn sum(printed: &str, column: usize) -> u64 {
-    let queues = printed.lines().filter(|line| line.contains("broker-a."));
+    let queues = printed.lines().filter(|line| is_queue_row(line));
     let numbers =
         queues.filter_map(|line| line.split_whitespace().nth(column)?.parse::<u64>().ok());
     numbers.sum()
@@ -68,7 +72,8 @@ pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow:
 
     let status = ctx.mqadmin(&["topicStatus", "-t", &topic]).await?;
     ensure!(sum(&status, 3) == SENT as u64, "{status}");
-    ensure!(status.lines().filter(|line| line.contains("broker-a.")).count() == 6, "{status}");
+    let queue_count = 6 * ctx.cluster.broker_group_count();
+    ensure!(status.lines().filter(|line| is_queue_row(line)).count() == queue_count, "{status}");
     let connected = ctx.mqadmin(&["consumerConnection", "-g", &group]).await?;
     ensure!(connected.contains(&consumer) && connected.contains(&topic), "{connected}");
     let id = connected.split_whitespace().find(|word| word.contains(&format!("{consumer}#")));
@@ -152,7 +157,10 @@ async fn mqadmin_shows_settings(
     group: &str,
 ) -> anyhow::Result<()> {
     let route = ctx.mqadmin(&["topicRoute", "-t", topic]).await?;
-    ensure!(route.matches(r#""writeQueueNums":2"#).count() == 3, "{route}");
+    ensure!(
+        route.matches(r#""writeQueueNums":2"#).count() == 3 * ctx.cluster.broker_group_count(),
+        "{route}"
+    );
     let clusters = ctx.mqadmin(&["topicClusterList", "-t", topic]).await?;
     ensure!(clusters.trim() == "DefaultCluster", "{clusters}");
     let shown = ctx.mqadmin(&["getConsumerConfig", "-g", group]).await?;
@@ -164,7 +172,11 @@ async fn mqadmin_shows_settings(
     ctx.mqadmin(&["exportMetadata", "-c", "DefaultCluster", "-f", &path]).await?;
     let exported = std::fs::read(ctx.directory.join("metadata.json"))?;
     let exported: serde_json::Value = serde_json::from_slice(&exported)?;
-    ensure!(exported["topicConfigTable"][topic]["writeQueueNums"] == 6, "{exported}");
+    ensure!(
+        exported["topicConfigTable"][topic]["writeQueueNums"]
+            == 6 * ctx.cluster.broker_group_count(),
+        "{exported}"
+    );
     ensure!(exported["subscriptionGroupTable"][group]["retryMaxTimes"] == 5, "{exported}");
     Ok(())
 }

@@ -41,6 +41,7 @@ pub enum GroupCommand {
     #[command(group(
         ArgGroup::new("change")
             .args(["receive_rate", "max_attempts", "backoff", "lite_subscriptions", "paused"])
+            .arg("keep_locks")
             .required(true)
             .multiple(true)
     ))]
@@ -62,6 +63,9 @@ pub enum GroupCommand {
         /// Maximum lite topic subscriptions per client and topic, up to 100000
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         lite_subscriptions: Option<u32>,
+        /// Whether the queue locks of a disconnected orderly consumer last until they expire (40 s)
+        #[arg(long, value_name = "BOOL")]
+        keep_locks: Option<bool>,
         /// Whether the group is paused, so that its consumers receive no messages
         #[arg(long, value_name = "BOOL")]
         paused: Option<bool>,
@@ -98,6 +102,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             max_attempts,
             backoff,
             lite_subscriptions,
+            keep_locks,
             paused,
         } => {
             let request = UpdateGroupRequest {
@@ -106,6 +111,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                 max_attempts,
                 backoff,
                 lite_subscriptions_max: lite_subscriptions,
+                keep_locks,
                 paused,
             };
             let group = admin.query_any(request, AdminClient::update_group).await?;
@@ -156,6 +162,7 @@ struct GroupView {
     receive_rate_max: u32,
     lite_subscriptions_max: u32,
     lite_exclusive: bool,
+    keep_locks: bool,
     created: String,
 }
 
@@ -171,6 +178,7 @@ impl From<ConsumerGroup> for GroupView {
             receive_rate_max: group.receive_rate_max,
             lite_subscriptions_max: group.lite_subscriptions_max,
             lite_exclusive: group.lite_exclusive,
+            keep_locks: group.keep_locks,
             created: output::time_ms(group.created_ms),
         }
     }

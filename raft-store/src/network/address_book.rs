@@ -35,8 +35,9 @@ struct Entries {
     current: BTreeMap<NodeId, Node>,
     /// The last membership. A record that changes in it overrides an announced address.
     recorded: BTreeMap<NodeId, Node>,
-    /// The time of each member's last response.
-    last_response: BTreeMap<NodeId, Instant>,
+    /// The time of each member's last response, and whether its host has refused a connection
+    /// since.
+    last_response: BTreeMap<NodeId, (Instant, bool)>,
     /// The unreachable members according to the leader's last heartbeat.
     reported_unreachable: BTreeSet<NodeId>,
     /// The draining node, and the time of the last report about it.
@@ -90,20 +91,32 @@ impl AddressBook {
     }
 
     pub(crate) fn record_response(&self, node_id: NodeId) {
-        self.0.write().last_response.insert(node_id, Instant::now());
+        self.0.write().last_response.insert(node_id, (Instant::now(), false));
     }
 
     /// Records that a member's host refused a connection. No process listens there, so the member
     /// is unreachable without waiting for `UNREACHABLE_TIMEOUT`.
     pub(crate) fn record_refusal(&self, node_id: NodeId) {
-        self.0.write().last_response.remove(&node_id);
+        self.0
+            .write()
+            .last_response
+            .entry(node_id)
+            .and_modify(|(_, is_refused)| *is_refused = true);
+    }
+
+    /// Returns the time since a member last responded to this node.
+    pub(crate) fn silence(&self, node_id: NodeId) -> Option<Duration> {
+        self.0.read().last_response.get(&node_id).map(|(at, _)| at.elapsed())
     }
 
     /// Returns the members that have not responded recently, including this node.
     pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
         let entries = self.0.read();
         let is_reachable = |node_id: &NodeId| {
-            entries.last_response.get(node_id).is_some_and(|at| at.elapsed() <= UNREACHABLE_TIMEOUT)
+            entries
+                .last_response
+                .get(node_id)
+                .is_some_and(|(at, is_refused)| !is_refused && at.elapsed() <= UNREACHABLE_TIMEOUT)
         };
         entries.current.keys().copied().filter(|node_id| !is_reachable(node_id)).collect()
     }

@@ -64,6 +64,12 @@ impl Member {
             .collect()
     }
 
+    /// Returns the time since a member last responded to this node, or `None` if it never has. Only
+    /// the leader is in regular contact with all members.
+    pub fn silence(&self, node_id: NodeId) -> Option<std::time::Duration> {
+        self.address_book.silence(node_id)
+    }
+
     /// Returns the highest feature level (format version) that all members support, or this node's
     /// level if the membership is not known yet.
     pub fn feature_level(&self) -> u32 {

@@ -1,5 +1,7 @@
 //! Manages consumer groups and reports their progress.
 
+use std::collections::BTreeMap;
+
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::limits::LITE_TOPICS_MAX;
 use raftmq_proto::raftmq::start::Kind;
@@ -10,6 +12,7 @@ use super::{
     group_not_found, invalid_argument, log_time_ms, propose_metadata_change, run_blocking,
     validate_limit,
 };
+use crate::clients::ClientKind;
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
@@ -41,6 +44,7 @@ pub async fn create(
         receive_rate_max: request.receive_rate_max,
         lite_subscriptions_max: lite_subscriptions(request.lite_subscriptions_max)?,
         lite_exclusive: request.lite_exclusive,
+        keep_locks: request.keep_locks,
         paused: request.paused,
     });
     match propose_metadata_change(node, &command).await? {
@@ -70,6 +74,7 @@ pub async fn update(
             .lite_subscriptions_max
             .map(lite_subscriptions)
             .transpose()?,
+        keep_locks: request.keep_locks,
         paused: request.paused,
     };
     match propose_metadata_change(node, &Command::UpdateGroup(update)).await? {
@@ -187,6 +192,10 @@ pub async fn describe(
     });
     let (progress, has_remote_backlog) = progress.await?;
     let clients = node.clients.clients_in_group(name);
+    let is_remoting = clients.iter().any(|(_, client)| client.profile.kind == ClientKind::Classic);
+    let shared = if is_remoting { node.shared_client_ids(Some(name)).await } else { Vec::new() };
+    let shared: BTreeMap<_, _> =
+        shared.into_iter().map(|id| (id.client_id, id.addresses)).collect();
     let clients = node.state.flat_map_in_steps(&clients, |state, (client_id, client)| {
         Some(wire::GroupClient {
             client_id: client_id.clone(),
@@ -197,6 +206,7 @@ pub async fn describe(
             kept_count: state.consumer_states.owned_count(group_id, client_id) as u64,
             address: client.profile.address.clone(),
             version: client.profile.release.clone(),
+            process_addresses: shared.get(client_id).cloned().unwrap_or_default(),
         })
     });
     let unreadable = || node.raft.tier_read_failure().filter(|_| has_remote_backlog);
@@ -307,6 +317,7 @@ fn to_wire(group: &wire::GroupRecord) -> wire::ConsumerGroup {
         receive_rate_max: group.receive_rate_max,
         lite_subscriptions_max: group.lite_subscriptions_max,
         lite_exclusive: group.lite_exclusive,
+        keep_locks: group.keep_locks,
         paused: group.paused,
     }
 }

@@ -7,7 +7,9 @@
 //! stored atomically and may exceed that capacity, so an oversized batch is admitted when the
 //! bucket is full and leaves the bucket in debt.
 //!
-//! The callers reject a throttled send and delay a throttled receive.
+//! A throttled gRPC send is rejected, because gRPC clients retry with a backoff. Remoting clients
+//! retry without one, so their sends take tokens in advance and wait until the debt is refilled. A
+//! throttled receive is delayed.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -41,7 +43,7 @@ struct Buckets<Id> {
 struct Bucket {
     /// The refill rate in messages per second, which is also the capacity.
     rate_max: u32,
-    /// The available tokens. Negative after an oversized batch.
+    /// The available tokens. Negative after an oversized batch or while sends are waiting.
     tokens: f64,
     refilled_at: Instant,
 }
@@ -54,6 +56,22 @@ impl RateLimiter {
             let (mut sends, now) = (self.sends.lock(), Instant::now());
             sends.bucket(topic_id, rate_max, now).try_take_exact(count)
         }
+    }
+
+    /// Takes `count` tokens for a send to a topic, and returns the time for which the send must
+    /// wait. Takes none and returns `None` if that time would exceed `wait_max`.
+    pub(crate) fn reserve_send(
+        &self,
+        topic_id: TopicId,
+        rate_max: u32,
+        count: usize,
+        wait_max: Duration,
+    ) -> Option<Duration> {
+        if rate_max == 0 {
+            return Some(Duration::ZERO);
+        }
+        let (mut sends, now) = (self.sends.lock(), Instant::now());
+        sends.bucket(topic_id, rate_max, now).reserve(count, wait_max)
     }
 
     /// Takes up to `count` tokens for a receive and returns the number taken. Use
@@ -120,12 +138,16 @@ impl Bucket {
     }
 
     fn try_take_exact(&mut self, count: usize) -> bool {
-        let count = count as f64;
-        let is_allowed = self.tokens >= count.min(f64::from(self.rate_max));
-        if is_allowed {
+        self.reserve(count, Duration::ZERO).is_some()
+    }
+
+    fn reserve(&mut self, count: usize, wait_max: Duration) -> Option<Duration> {
+        let (count, rate) = (count as f64, f64::from(self.rate_max));
+        let wait_s = (count.min(rate) - self.tokens).max(0.0) / rate;
+        (wait_s <= wait_max.as_secs_f64()).then(|| {
             self.tokens -= count;
-        }
-        is_allowed
+            Duration::from_secs_f64(wait_s)
+        })
     }
 
     fn take_up_to(&mut self, count: usize) -> Result<usize, Duration> {
@@ -171,6 +193,17 @@ mod tests {
             !buckets.bucket(ID, 10, at(3.0)).try_take_exact(11),
             "the bucket must be full first"
         );
+    }
+
+    #[test]
+    fn reservations_wait_in_turn_up_to_the_maximum() {
+        let (mut buckets, start) = (Buckets::default(), Instant::now());
+        let mut reserve = |count| {
+            let wait = buckets.bucket(ID, 4, start).reserve(count, Duration::from_secs(1));
+            wait.map(|wait| wait.as_millis())
+        };
+        let waits = [4, 1, 2, 2, 1].map(&mut reserve);
+        assert_eq!(waits, [Some(0), Some(250), Some(750), None, Some(1000)]);
     }
 
     #[test]

@@ -12,12 +12,14 @@
 //!
 //! One mutex guards the whole registry, so large listings are copied in batches.
 
+pub mod connections;
 mod filters;
 mod groups;
 mod index;
 pub mod notification;
 mod notify;
 mod profile;
+pub mod sends;
 mod sources;
 
 use std::collections::{BTreeSet, HashMap};

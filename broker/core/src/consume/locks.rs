@@ -1,12 +1,23 @@
 //! Exclusive queue locks for remoting clients that consume in order.
+//!
+//! A lock belongs to a process, which is identified by its client ID and its connection. The lock
+//! follows the process to a new connection, but is refused to a second process with the same ID.
+//!
+//! A lock expires if it is not renewed. It is released sooner only if the client itself closed the
+//! connection and stays away, as it does when its process has ended. A client that is silent, or
+//! whose node has failed, may still be consuming the messages that it has buffered.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftmq_proto::ids::QueueId;
+use futures::future::join_all;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId};
 use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 
+use crate::clients::connections::{ConnectionId, QueueKey};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state::CommandReply;
@@ -20,6 +31,39 @@ const LOCK_TTL: Duration = Duration::from_secs(40);
 /// which delays later commands.
 const QUEUES_MAX: usize = 256;
 
+/// The maximum number of earlier connections whose locks one request can take over. A client locks
+/// the queues of one broker name per request, which it normally holds through one connection.
+const PREVIOUS_CONNECTIONS_MAX: usize = 16;
+
+/// The connection on which a lock request arrived.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct LockConnection {
+    /// The node that accepted the connection.
+    pub node_id: u64,
+    /// The index of the broker name whose port accepted the connection, or `None` for the port that
+    /// is shared with gRPC.
+    pub broker_index: Option<u32>,
+    /// The ID of the connection.
+    pub id: ConnectionId,
+    /// The number (`opaque`) of the request. Clients count their requests per process.
+    pub request_number: i32,
+}
+
+impl LockConnection {
+    /// Returns whether this connection belongs to another process than `held_on`, the connection of
+    /// a lock with the same client ID.
+    ///
+    /// A process replaces a closed connection, and connects to another node when its route changes.
+    /// It never has two open connections to one port, and its request numbers never decrease.
+    async fn is_other_process(&self, node: &Node, held_on: wire::LockConnection) -> bool {
+        let is_same_port =
+            (self.node_id, self.broker_index) == (held_on.node_id, held_on.broker_index);
+        let has_lower_number = self.request_number.wrapping_sub(held_on.request_number) < 0;
+        (is_same_port || has_lower_number)
+            && node.is_connection_open(held_on.node_id, ConnectionId(held_on.id)).await
+    }
+}
+
 /// A request to acquire, renew or release a client's exclusive locks on queues.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LockQueues {
@@ -27,6 +71,8 @@ pub struct LockQueues {
     pub group: String,
     /// The id that the client reports for itself.
     pub client_id: String,
+    /// The connection on which the request arrived.
+    pub connection: LockConnection,
     /// The topic name and queue id of each queue.
     pub queues: Vec<(String, QueueId)>,
     /// Whether to release the locks instead of acquiring or renewing them.
@@ -62,19 +108,138 @@ impl BrokerRequest for LockQueues {
             };
             self.queues.iter().map(id).collect()
         };
-        let mut locked = Vec::with_capacity(queues.len());
-        for queues in queues.chunks(QUEUES_MAX) {
-            let command = Command::LockQueues(wire::LockQueues {
+        let LockConnection { node_id, broker_index, id, request_number } = self.connection;
+        let command = wire::LockQueues {
+            group_id: group_id.get(),
+            client_id: self.client_id.clone(),
+            queues: Vec::new(),
+            duration_ms: if self.release { 0 } else { LOCK_TTL.as_millis() as u64 },
+            connection: Some(wire::LockConnection {
+                node_id,
+                broker_index,
+                id: id.0,
+                request_number,
+            }),
+            previous_connection_ids: self.previous_connections(node, group_id, &queues).await,
+        };
+        propose(node, &command, &queues).await
+    }
+}
+
+impl LockQueues {
+    /// Returns the IDs of the other connections through which the requesting process holds locks on
+    /// `queues`.
+    async fn previous_connections(
+        &self,
+        node: &Node,
+        group_id: GroupId,
+        queues: &[wire::QueueId],
+    ) -> Vec<u64> {
+        let others = node.state.flat_map_in_steps(queues, |state, queue| {
+            let consumer =
+                state.consumer_states.get(&GroupTopic::new(group_id, queue.topic_id()))?;
+            let lock = consumer.locks.get(&queue.queue_id())?;
+            let is_held = lock.client_id == self.client_id && lock.until_ms > state.time_ms;
+            lock.connection.filter(|held_on| is_held && held_on.id != self.connection.id.0)
+        });
+        let others: BTreeMap<_, _> =
+            others.into_iter().map(|held_on| (held_on.id, held_on)).collect();
+        let own = others.into_values().take(PREVIOUS_CONNECTIONS_MAX).map(|held_on| async move {
+            (!self.connection.is_other_process(node, held_on).await).then_some(held_on.id)
+        });
+        join_all(own).await.into_iter().flatten().collect()
+    }
+}
+
+/// Proposes `command` for `queues`, and returns for each queue whether it succeeded.
+async fn propose(
+    node: &Node,
+    command: &wire::LockQueues,
+    queues: &[wire::QueueId],
+) -> Result<Vec<bool>, HandleError> {
+    let mut locked = Vec::with_capacity(queues.len());
+    for queues in queues.chunks(QUEUES_MAX) {
+        let command = wire::LockQueues { queues: queues.to_vec(), ..command.clone() };
+        match node.proposer.propose(&Command::LockQueues(command)).await?.into_result()? {
+            CommandReply::Locked(results) => locked.extend(results),
+            other => panic!("unexpected reply to a lock command: {other:?}"),
+        }
+    }
+    Ok(locked)
+}
+
+/// A request to release the locks of a connection that its client closed a few seconds ago. It has
+/// no effect if the client has returned or the consumer group keeps its locks.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReleaseLocks {
+    pub(crate) group: String,
+    pub(crate) connection_id: ConnectionId,
+}
+
+impl BrokerRequest for ReleaseLocks {
+    const NAME: &'static str = "release-locks";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::group(&self.group)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+        let group_id = node.group_id(&self.group)?;
+        if node.state.read().groups.get(&group_id).is_some_and(|group| group.keep_locks) {
+            return Ok(());
+        }
+        for (client_id, queues) in self.locks_by_client(node)? {
+            let (queues, keys): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
+            // If a node does not respond, retry until it does or is considered unreachable.
+            let is_active = node.is_consumer_active(&client_id, keys).await;
+            if is_active.ok_or(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))? {
+                continue;
+            }
+            let connection =
+                wire::LockConnection { id: self.connection_id.0, ..Default::default() };
+            let command = wire::LockQueues {
                 group_id: group_id.get(),
-                client_id: self.client_id.clone(),
-                queues: queues.to_vec(),
-                duration_ms: if self.release { 0 } else { LOCK_TTL.as_millis() as u64 },
-            });
-            match node.proposer.propose(&command).await?.into_result()? {
-                CommandReply::Locked(results) => locked.extend(results),
-                other => panic!("unexpected reply to a lock command: {other:?}"),
+                client_id,
+                connection: Some(connection),
+                ..Default::default()
+            };
+            propose(node, &command, &queues).await?;
+            tracing::info!(
+                group = self.group,
+                client_id = command.client_id,
+                queue_count = queues.len(),
+                "released the queue locks of a disconnected consumer"
+            );
+            // Older clients would request the locks again only at their next periodic rebalance.
+            node.clients.mark_changed([self.group.clone()].into());
+        }
+        Ok(())
+    }
+}
+
+/// The queues on which each client ID holds locks.
+type LocksByClient = BTreeMap<String, Vec<(wire::QueueId, QueueKey)>>;
+
+impl ReleaseLocks {
+    /// Returns the unexpired locks of the connection.
+    fn locks_by_client(&self, node: &Node) -> Result<LocksByClient, RequestError> {
+        let mut by_client = LocksByClient::new();
+        for ids in node.consumed_topics(&self.group)? {
+            let state = node.state.read();
+            let found = state.consumer_states.get(&ids).zip(state.topics.get(&ids.topic));
+            let Some((consumer, topic)) = found else { continue };
+            for (queue_id, lock) in &consumer.locks {
+                if lock.until_ms > state.time_ms
+                    && lock.connection.is_some_and(|held_on| held_on.id == self.connection_id.0)
+                {
+                    let queue =
+                        wire::QueueId { topic_id: ids.topic.get(), queue_id: queue_id.get() };
+                    let key = QueueKey::new(&self.group, &topic.record.name, *queue_id);
+                    by_client.entry(lock.client_id.clone()).or_default().push((queue, key));
+                }
             }
         }
-        Ok(locked)
+        Ok(by_client)
     }
 }

@@ -34,7 +34,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::ack::{Ack, ChangeInvisible, ClientTermination, ForwardToDeadLetter};
 pub use self::lite_topics::SubscribeLite;
-pub use self::locks::LockQueues;
+pub(crate) use self::locks::ReleaseLocks;
+pub use self::locks::{LockConnection, LockQueues};
 pub(crate) use self::offsets::flush_buffered_commits;
 pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::ReportPull;

@@ -115,6 +115,7 @@ impl BrokerRequest for SendBack {
                 key_hashes: command::key_hashes(&record.keys),
                 visibility,
                 message_id,
+                id_rule: command::IdRule::Unique,
                 record: record.bytes().clone(),
                 record_offset: 0,
             }],

@@ -9,12 +9,13 @@
 
 mod assemble;
 pub(crate) mod cluster_view;
+pub(crate) mod connections;
 mod notify;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 
 pub use self::assemble::assemble;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +41,8 @@ use crate::admission::disk::DiskBudget;
 use crate::admission::memory::MemoryBudget;
 use crate::admission::rate::RateLimiter;
 use crate::clients::ClientRegistry;
+use crate::clients::connections::ConnectionTable;
+use crate::clients::sends::SendTracker;
 use crate::config::Config;
 use crate::dispatch::Dispatchers;
 use crate::dispatch::pulls::{PullCommitBuffer, UnnoticedResets, WaitingPulls};
@@ -88,9 +91,10 @@ pub struct Node {
     pub(crate) unnoticed_resets: Arc<UnnoticedResets>,
     /// The last time that this node, as a follower, took too long to read messages for a pull.
     pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
-    /// The content hashes, by topic ID and message ID, of the messages from another cluster that
-    /// are being stored for a migration or mirror. They reveal concurrent copies that share an ID.
-    pub(crate) pending_copies: Arc<Mutex<HashMap<(TopicId, String), u64>>>,
+    /// The open connections of this node's remoting clients.
+    pub connections: Arc<ConnectionTable>,
+    /// The sends of this node's remoting clients whose response may have been missed.
+    pub sends: Arc<SendTracker>,
     pub(crate) rate_limiter: Arc<RateLimiter>,
     pub(crate) throughput: Arc<Throughput>,
     pub(crate) counters: Arc<Counters>,

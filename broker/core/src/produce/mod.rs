@@ -1,21 +1,24 @@
 //! Request handlers for producers, independent of the wire protocol.
 //!
-//! - [`SendMessages`] validates messages, assigns them to queues and stores them atomically.
+//! - [`SendMessages`] validates messages, assigns them to queues and stores them in order.
+//! - [`ReserveSends`] charges remoting sends to the rate limit of their topic.
 //! - [`EndTransaction`] commits or rolls back a transactional (half) message.
 //! - [`Recall`] cancels a delayed message before it is delivered.
 //!
 //! Each request type implements `BrokerRequest`. The node that receives a request validates it, and
 //! the leader handles it by proposing commands to the Raft log. The response is sent only after the
 //! commands are applied. A request may be retried after a leader change, so sends are deduplicated
-//! by message id and the other requests are idempotent.
+//! and the other requests are idempotent.
 
-mod copies;
 pub mod message;
 mod recall;
+mod reserve;
+mod retries;
 mod send;
 pub(crate) mod transaction;
 
 pub use self::recall::Recall;
+pub use self::reserve::ReserveSends;
 pub(crate) use self::send::choose_queue;
 pub use self::send::{SendMessages, Stored};
 pub use self::transaction::EndTransaction;

@@ -4,7 +4,7 @@
 //! The field lengths of a gRPC request are checked before decoding (`raftmq_proto::limits`). The
 //! proposer (`log::proposer`) batches commands into log entries.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use raftmq_proto::{names, raftmq as wire, route};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 
-use super::{copies, message};
+use super::{message, retries};
 use crate::consume::lite_topics;
 use crate::log::{Record, clock};
 use crate::metrics::SeriesKey;
@@ -30,8 +30,8 @@ use crate::request::{
     Resources, Restriction, handle, has_control_chars, validate_label,
 };
 use raftmq_state as state;
-use raftmq_state::command::{Command, NewMessage, Visibility};
-use raftmq_state::{ApplyError, CommandReply, Sent, command, key_index};
+use raftmq_state::command::{Command, IdRule, NewMessage, Visibility};
+use raftmq_state::{ApplyError, CommandReply, Sent, command};
 
 /// The maximum delay before the first transaction check of a half message.
 const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);
@@ -39,7 +39,11 @@ const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// The round-robin counter that spreads sends over queues. Its initial value does not matter.
 static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
 
-/// A request to store messages in one topic atomically. Retries are deduplicated by message id.
+/// A request to store messages in one topic, in order.
+///
+/// A gRPC message is deduplicated by its message id. A remoting message has a send id instead, and
+/// is deduplicated only if it is a retry (see `produce::retries`). The messages are stored
+/// atomically unless one of them reuses a message id.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SendMessages {
     /// The topic that receives all messages of the request.
@@ -49,7 +53,8 @@ pub struct SendMessages {
     pub messages: Vec<Record>,
     /// The queue that a remoting client chose, or `None` for a gRPC client. An id that the topic
     /// does not have is mapped to an existing queue. If this is set, the message type is checked
-    /// only for lite and compacted topics, because remoting clients are unaware of topic types.
+    /// only for lite and compacted topics, because remoting clients are unaware of topic types, and
+    /// the rate limit is left to [`ReserveSends`](super::ReserveSends).
     pub queue_id: Option<QueueId>,
     /// The queue id of each message if several remoting requests were merged. Empty otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -122,29 +127,28 @@ impl BrokerRequest for SendMessages {
         let _reservation = node.disk_budget.reserve(&sizes)?;
         let topic = check_topic(node, self)?;
         let topic_id = topic.id();
-        let mut messages = choose_queues(node, self, &topic).await?;
-        let id_claim = if self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
-            let claim = copies::disambiguate_ids(node, topic_id, &self.messages, &mut messages);
-            Some(Box::pin(claim).await)
-        } else {
-            None
-        };
-        let mut sent = store(node, topic_id, messages).await?;
-        drop(id_claim);
-        let mut new_ids = BTreeMap::new();
-        if self.queue_id.is_some() && sent.iter().any(|sent| sent.is_duplicate) {
-            new_ids = Box::pin(self.store_with_new_ids(node, &topic, &mut sent)).await?;
+        let messages = choose_queues(node, self, &topic).await?;
+        let (mut sent, rest) = store(node, topic_id, messages).await?;
+        let mut new_ids = Vec::new();
+        if !rest.is_empty() {
+            new_ids.resize(sent.len(), String::new());
+            let storing = retries::store_rest(node, topic_id, &self.messages[sent.len()..], rest);
+            for (outcome, new_id) in Box::pin(storing).await? {
+                sent.push(outcome);
+                new_ids.push(new_id);
+            }
         }
+        let mut new_ids = new_ids.into_iter();
         let duplicates = sent.iter().filter(|sent| sent.is_duplicate).count() as u64;
         node.throughput.record_send(sizes.len() as u64 - duplicates, started.elapsed());
         self.record_metrics(node, topic_id, &sizes, duplicates);
         let recall_handle = |timer| handle::encode_recall(topic_id, &timer);
-        let stored = sent.into_iter().enumerate().map(|(index, sent)| Stored {
+        let stored = sent.into_iter().map(|sent| Stored {
             topic_id,
             queue_id: sent.queue_id,
             offset: sent.offset,
             recall_handle: sent.timer.map_or_else(String::new, recall_handle),
-            new_id: new_ids.remove(&index).unwrap_or_default(),
+            new_id: new_ids.next().unwrap_or_default(),
         });
         Ok(stored.collect())
     }
@@ -170,106 +174,32 @@ impl SendMessages {
             metrics::counter!("raftmq_repeated_sends_total").increment(duplicates);
         }
     }
-
-    /// Assigns new ids to the messages that were wrongly deduplicated, and stores them. Returns the
-    /// new ids by index in the request.
-    ///
-    /// A remoting client keeps the message id in an object that the application may refill and send
-    /// again. A message whose content differs from the first message with its id is therefore a new
-    /// message.
-    async fn store_with_new_ids(
-        &self,
-        node: &Node,
-        topic: &wire::TopicRecord,
-        sent: &mut [Sent],
-    ) -> Result<BTreeMap<usize, String>, HandleError> {
-        let mut new_ids = BTreeMap::<usize, String>::new();
-        // Derive the new id from the content hash, so that a retry is deduplicated. If that id is
-        // also a duplicate of a message that differs or no longer exists, a retry cannot be
-        // recognized, so the second pass uses the current time.
-        for is_second_pass in [false, true] {
-            let mut changed = BTreeMap::new();
-            for (index, (message, sent)) in self.messages.iter().zip(&*sent).enumerate() {
-                let id = new_ids.get(&index).unwrap_or(&message.message_id);
-                if sent.is_duplicate
-                    && differs_from_stored(node, topic.id(), id, message, sent).await
-                {
-                    let suffix = if is_second_pass {
-                        clock::now_ms()
-                    } else {
-                        command::content_hash(message)
-                    };
-                    changed.insert(index, format!("{id}-{suffix:x}"));
-                }
-            }
-            if changed.is_empty() {
-                break;
-            }
-            let mut messages = choose_queues(node, self, topic).await?;
-            let resent = changed.iter().map(|(index, id)| NewMessage {
-                message_id: id.clone().into(),
-                ..std::mem::take(&mut messages[*index])
-            });
-            let resent = store(node, topic.id(), resent.collect()).await?;
-            changed.keys().zip(resent).for_each(|(index, stored)| sent[*index] = stored);
-            new_ids.extend(changed);
-        }
-        Ok(new_ids)
-    }
 }
 
-/// Returns whether the message that was first stored with this id has different content or no
-/// longer exists.
-async fn differs_from_stored(
-    node: &Node,
-    topic_id: TopicId,
-    id: &str,
-    message: &Record,
-    sent: &Sent,
-) -> bool {
-    let store = node.raft.store();
-    let timer = match sent.timer {
-        // A timer tracks each stored message that is not in a queue yet. This is a half message,
-        // which has one unless it was rolled back.
-        None if sent.offset == state::NO_OFFSET => {
-            let half = key_index::half_message(store, topic_id, id.as_bytes());
-            half.and_then(|half| half.timer)
-        }
-        timer => timer,
-    };
-    let entry = match &timer {
-        Some(timer) if key_index::is_recalled(store, timer) => return true,
-        Some(timer) => state::timer(store, timer).map(|(_, entry)| entry),
-        None => node.index_entry(topic_id, sent.queue_id, sent.offset).await,
-    };
-    let Some(entry) = entry else {
-        // If no timer was found above, the message was rolled back, compacted away or deleted.
-        // Otherwise the timer has just been removed because the message moved to its queue.
-        return timer.is_none();
-    };
-    let first = node.read_one(&entry).await;
-    first.is_ok_and(|stored| command::content_hash(&stored) != command::content_hash(message))
-}
-
-async fn store(
+/// Proposes the messages. Returns the results of those that the command covered, and the remaining
+/// messages, of which the first has violated [`IdRule::MustBeNew`].
+pub(super) async fn store(
     node: &Node,
     topic_id: TopicId,
     messages: Vec<NewMessage>,
-) -> Result<Vec<Sent>, HandleError> {
+) -> Result<(Vec<Sent>, Vec<NewMessage>), HandleError> {
     let command = Command::Send(command::Send { topic_id, messages });
-    match node.proposer.propose(&command).await? {
-        CommandReply::Sent(sent) => Ok(sent),
+    match (node.proposer.propose(&command).await?, command) {
+        (CommandReply::Sent(sent), Command::Send(mut send)) => {
+            let rest = send.messages.split_off(sent.len());
+            Ok((sent, rest))
+        }
         // The lite topic (a named queue that is created on first use) expired, or the topic moved
         // to another broker group. A retry recreates the lite topic or finds the new broker group.
-        CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved) => {
+        (CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved), _) => {
             Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
         }
         // The retry is rejected by `check_topic`, whose error names the topic and the remedy.
-        CommandReply::Rejected(ApplyError::TopicNotWritable) => {
+        (CommandReply::Rejected(ApplyError::TopicNotWritable), _) => {
             Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
         }
-        CommandReply::Rejected(rejection) => Err(rejection.into()),
-        other => panic!("unexpected reply to a send: {other:?}"),
+        (CommandReply::Rejected(rejection), _) => Err(rejection.into()),
+        (other, _) => panic!("unexpected reply to a send: {other:?}"),
     }
 }
 
@@ -292,7 +222,7 @@ async fn choose_queues(
         let lite_id = record.lite_topic.as_ref().and_then(|name| lite_ids.get(name));
         // A message that `raftmq migrate` or `raftmq mirror` copied from another cluster must stay
         // in its queue, because consumer offsets are copied per queue.
-        let is_copy = !topic.compacted && copies::is_copy(record);
+        let is_copy = !topic.compacted && record.properties.contains_key(names::COPY_OF);
         NewMessage {
             queue_id: match (lite_id, send.queue_ids.get(index).copied().or(send.queue_id)) {
                 (Some(queue_id), _) => *queue_id,
@@ -314,6 +244,7 @@ async fn choose_queues(
                 None => visibility(node, record, now_ms),
             },
             message_id: record.message_id.clone().into(),
+            id_rule: if record.send_id == 0 { IdRule::Unique } else { IdRule::MustBeNew },
             record: record.bytes().clone(),
             record_offset: 0,
         }
@@ -351,8 +282,8 @@ pub(crate) fn choose_queue(
     }
 }
 
-/// Checks that the topic accepts the messages, charges them to its rate limit, and returns the
-/// topic.
+/// Checks that the topic accepts the messages, charges those of a gRPC client to its rate limit,
+/// and returns the topic.
 fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord>, RequestError> {
     let name = send.topic.as_str();
     let state = node.state.read();
@@ -372,7 +303,9 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
     }
     send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
     let (topic_id, rate_max) = (topic.id(), topic.record.send_rate_max);
-    if !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len()) {
+    if send.queue_id.is_none()
+        && !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len())
+    {
         let limit = Limit::SendRate { topic: name.to_owned(), max: rate_max };
         return Err(RequestError::over_limit(limit));
     }
@@ -593,43 +526,6 @@ mod tests {
             message.priority = Some(1);
         });
         assert_eq!(both, conflict("a transaction", "a priority"));
-    }
-
-    /// Sends `body` with a fixed message id, like an application that reuses one message object.
-    /// Returns the offset.
-    async fn send_object(node: &Node, topic: &str, body: &'static str) -> u64 {
-        let message = wire::Message {
-            topic: topic.to_owned(),
-            message_id: "one".to_owned(),
-            body: body.into(),
-            ..Default::default()
-        };
-        let (topic, messages) = (topic.to_owned(), vec![Record::new(message)]);
-        let send = SendMessages::new(topic, messages, Some(QueueId(0)));
-        send.handle(node, &RequestContext::for_test(node)).await.unwrap()[0].offset.get()
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn message_with_a_reused_id_is_stored_and_rate_limited_once() {
-        let (node, raft, _directory) = single_node_fixture().await;
-        node.wait_for_leadership().await;
-        for (name, send_rate_max) in [("limited", 2), ("t", 0)] {
-            let (name, queue_count) = (name.to_owned(), 1);
-            let topic =
-                wire::CreateTopic { name, queue_count, send_rate_max, ..Default::default() };
-            node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
-        }
-        for (offset, body) in [(0, "a"), (1, "b")] {
-            assert_eq!(send_object(&node, "limited", body).await, offset);
-        }
-
-        assert_eq!(send_object(&node, "t", "a").await, 0);
-        let messages = vec![wire::QueueOffset { queue_id: 0, offset: 0 }];
-        let discard = Command::Discard(wire::Discard { topic_id: 2, messages });
-        node.proposer.propose(&discard).await.unwrap();
-        // The original is gone, so the broker cannot compare the contents and stores the message.
-        assert_eq!(send_object(&node, "t", "b").await, 1);
-        raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

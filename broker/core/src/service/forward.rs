@@ -29,13 +29,13 @@ use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
 use crate::consume::{
     Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
-    GetQueueAge, GetSubscriptionTime, LockQueues, Pull, QueryOffset, Receive, ReportPull, SendBack,
-    SubscribeLite,
+    GetQueueAge, GetSubscriptionTime, LockQueues, Pull, QueryOffset, Receive, ReleaseLocks,
+    ReportPull, SendBack, SubscribeLite,
 };
 use crate::node::Node;
 use crate::peers::request_stream::{STREAM_QUEUE_CAPACITY, STREAMED_BYTES_MAX};
 use crate::peers::{Peer, request_with_timeout};
-use crate::produce::{EndTransaction, Recall, SendMessages};
+use crate::produce::{EndTransaction, Recall, ReserveSends, SendMessages};
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError};
 
 /// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
@@ -271,6 +271,14 @@ impl Relay for ForwardService {
         self.node.clients.notify_members(&request.into_inner().groups.into_iter().collect());
         Ok(Response::new(wire::NotifyMembersResponse {}))
     }
+
+    async fn query_connections(
+        &self,
+        request: Request<wire::ConnectionQuery>,
+    ) -> Result<Response<wire::ConnectionReport>, Status> {
+        let report = self.node.report_connections(&decode(&request.get_ref().query)?);
+        Ok(Response::new(wire::ConnectionReport { report: encode(&report)?.into() }))
+    }
 }
 
 /// Charges a forwarded request to the memory budget. The budget is accounted per connection, and
@@ -384,6 +392,7 @@ macro_rules! forwarded_requests {
         #[cfg(feature = "fuzzing")]
         pub fn fuzz(bytes: &[u8]) {
             let _ = decode::<(Recipient, Notification)>(bytes);
+            let _ = decode::<crate::node::connections::ConnectionQuery>(bytes);
             $(
                 let _ = decode::<$request>(bytes);
                 let _ = decode::<Outcome<<$request as BrokerRequest>::Response>>(bytes);
@@ -399,6 +408,7 @@ forwarded_requests! {
     RegisterClient, ClientListComplete, ListMembers, GetGroupFilter, ListGroupClients,
     GetQueueAge, GetSubscriptionTime,
     GetConsumed, GetThroughput, GetSendLatency, GetReadIndex,
+    ReserveSends, ReleaseLocks,
 }
 
 /// Handles an encoded request of type `C`. The future is boxed to reduce compile time.
@@ -564,6 +574,13 @@ mod tests {
             &self,
             _: Request<wire::ChangedGroups>,
         ) -> Result<Response<wire::NotifyMembersResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn query_connections(
+            &self,
+            _: Request<wire::ConnectionQuery>,
+        ) -> Result<Response<wire::ConnectionReport>, Status> {
             Err(Status::unimplemented(""))
         }
     }

@@ -16,6 +16,7 @@ pub(crate) mod access;
 pub mod admin_api;
 pub(crate) mod create;
 mod forward;
+mod locks;
 pub mod members;
 mod peer_port;
 mod permissions;

@@ -485,6 +485,7 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
                 // An empty backoff selects the default.
                 backoff: Some(group.backoff.unwrap_or_default()),
                 lite_subscriptions_max: Some(group.lite_subscriptions_max),
+                keep_locks: Some(group.keep_locks),
                 paused: Some(group.paused),
             })
         } else {
@@ -497,6 +498,7 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
                 receive_rate_max: group.receive_rate_max,
                 lite_subscriptions_max: group.lite_subscriptions_max,
                 lite_exclusive: group.lite_exclusive,
+                keep_locks: group.keep_locks,
                 paused: group.paused,
             })
         });

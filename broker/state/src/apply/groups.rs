@@ -27,6 +27,7 @@ impl ApplyContext<'_> {
             receive_rate_max: command.receive_rate_max,
             lite_subscriptions_max: command.lite_subscriptions_max,
             lite_exclusive: command.lite_exclusive,
+            keep_locks: command.keep_locks,
             paused: command.paused,
         };
         self.state.next_group_id = GroupId(record.id + 1);
@@ -50,6 +51,7 @@ impl ApplyContext<'_> {
         group.lite_subscriptions_max =
             command.lite_subscriptions_max.unwrap_or(group.lite_subscriptions_max);
         group.paused = command.paused.unwrap_or(group.paused);
+        group.keep_locks = command.keep_locks.unwrap_or(group.keep_locks);
         let record = group.clone();
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
         self.bump_revision();

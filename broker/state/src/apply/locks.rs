@@ -1,14 +1,14 @@
 //! Exclusive queue locks, which let one member of a consumer group consume a queue in order.
 
 use prost::Message;
-use raftmq_proto::ids::GroupTopic;
+use raftmq_proto::ids::{GroupTopic, QueueId};
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 
 impl ApplyContext<'_> {
     /// Acquires or renews the requested locks for a client, or releases them if the duration is 0.
-    /// A queue cannot be acquired while another client holds it or while it waits for its parent,
+    /// A queue cannot be acquired while another process holds it or while it waits for its parent,
     /// the queue from which it took over message groups in a split.
     pub(super) fn lock_queues(&mut self, command: &wire::LockQueues) -> ApplyResult {
         if !self.state.groups.contains_key(&command.group_id()) {
@@ -26,8 +26,17 @@ impl ApplyContext<'_> {
         let ids = GroupTopic::new(command.group_id(), topic_id);
         let consumer_state = self.state.consumer_states.get(&ids);
         let existing = consumer_state.and_then(|consumer| consumer.locks.get(&queue_id));
-        let is_holder = existing.is_some_and(|lock| lock.client_id == command.client_id);
+        let with_same_id = existing.filter(|lock| lock.client_id == command.client_id);
+        let held = with_same_id.filter(|lock| is_same_process(lock, command, self.time_ms));
+        let is_holder = held.is_some();
         let is_free = existing.is_none_or(|lock| lock.until_ms <= self.time_ms);
+        let until_ms =
+            if command.duration_ms == 0 { 0 } else { self.time_ms + command.duration_ms };
+        if let Some(lock) = with_same_id.filter(|_| !is_holder && !is_free && until_ms != 0) {
+            let lock = wire::LockRecord { contested_until_ms: until_ms, ..lock.clone() };
+            self.put_lock(ids, queue_id, lock);
+            return false;
+        }
         // Releasing a lock that the client does not hold needs no record.
         if !is_holder && (!is_free || command.duration_ms == 0) {
             return false;
@@ -39,14 +48,26 @@ impl ApplyContext<'_> {
         }
         let lock = wire::LockRecord {
             client_id: command.client_id.clone(),
-            until_ms: match command.duration_ms {
-                0 => 0,
-                duration_ms => self.time_ms + duration_ms,
-            },
+            until_ms,
+            connection: command.connection,
+            contested_until_ms: held.map_or(0, |lock| lock.contested_until_ms),
         };
-        let key = keys::key(table::LOCK, (ids, queue_id));
-        self.batch.put(&key, &lock.encode_to_vec());
-        self.state.consumer_state(ids).locks.insert(queue_id, lock);
+        self.put_lock(ids, queue_id, lock);
         true
     }
+
+    fn put_lock(&mut self, ids: GroupTopic, queue_id: QueueId, lock: wire::LockRecord) {
+        self.batch.put(&keys::key(table::LOCK, (ids, queue_id)), &lock.encode_to_vec());
+        self.state.consumer_state(ids).locks.insert(queue_id, lock);
+    }
+}
+
+/// Returns whether `command` comes from the process that holds `lock`, given that both have the same
+/// client ID. While a second process uses that ID, a new connection could belong to either of them,
+/// so only the lock's own connection counts.
+fn is_same_process(lock: &wire::LockRecord, command: &wire::LockQueues, now_ms: u64) -> bool {
+    let Some(held_on) = lock.connection else { return true };
+    command.connection.is_some_and(|connection| connection.id == held_on.id)
+        || lock.contested_until_ms <= now_ms
+            && command.previous_connection_ids.contains(&held_on.id)
 }

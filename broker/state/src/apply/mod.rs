@@ -55,7 +55,8 @@ pub use self::retention::{
     trim_candidates_by_index,
 };
 use crate::acl::AccessControl;
-use crate::command::{Command, NewMessage, Visibility};
+use crate::command::{Command, IdRule, NewMessage, Visibility};
+use crate::key_index::DedupEntry;
 use crate::keys::{IndexEntry, table};
 use crate::{DEDUP_WINDOW_MS, NO_OFFSET, QueueHead, SharedState, State, command, key_index, keys};
 
@@ -307,14 +308,37 @@ impl ApplyContext<'_> {
         }
         let mut sent = Vec::with_capacity(send.messages.len());
         for message in send.messages {
-            sent.push(match self.find_duplicate(send.topic_id, &message.message_id) {
-                Some(original) => original,
-                None => self.store_message(send.topic_id, message)?,
-            });
+            let Some(outcome) = self.send_message(send.topic_id, message)? else { break };
+            sent.push(outcome);
         }
         self.state.messages_in.current +=
             sent.iter().filter(|sent| !sent.is_duplicate).count() as u64;
         Ok(CommandReply::Sent(sent))
+    }
+
+    /// Stores or deduplicates one message. Returns `None` if it violates [`IdRule::MustBeNew`].
+    fn send_message(
+        &mut self,
+        topic_id: TopicId,
+        mut message: NewMessage,
+    ) -> Result<Option<Sent>, ApplyError> {
+        let (id_rule, mut reused) = (message.id_rule, None);
+        if let IdRule::Reused(send_id) = id_rule {
+            let id =
+                command::replacement_id(&String::from_utf8_lossy(&message.message_id), send_id);
+            reused = Some((std::mem::replace(&mut message.message_id, id.into()), send_id));
+        }
+        let sent = match self.find_duplicate(topic_id, &message.message_id) {
+            Some(original) => original.to_duplicate(),
+            None => self.store_message(topic_id, message)?,
+        };
+        if sent.is_duplicate {
+            return Ok((id_rule != IdRule::MustBeNew).then_some(sent));
+        }
+        if let Some((message_id, send_id)) = reused {
+            self.record_reuse(topic_id, &message_id, send_id);
+        }
+        Ok(Some(sent))
     }
 
     fn store_message(
@@ -368,27 +392,31 @@ impl ApplyContext<'_> {
         Ok(sent)
     }
 
-    /// Returns the result of the original send if the message ID is within the deduplication
+    /// Returns the row of the original send if the message ID is within the deduplication
     /// window.
-    fn find_duplicate(&self, topic_id: TopicId, message_id: &Bytes) -> Option<Sent> {
+    fn find_duplicate(&self, topic_id: TopicId, message_id: &Bytes) -> Option<DedupEntry> {
         let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
         let get = |key: &[u8]| self.get(key);
-        let original =
-            key_index::find_since(get, topic_id, message_id, window_start, self.time_ms)?;
-        let offset = original.position.map_or(NO_OFFSET, |(_, offset)| offset);
-        let key_index::DedupEntry { queue_id, timer, .. } = original;
-        Some(Sent { queue_id, offset, is_duplicate: true, timer })
+        key_index::find_since(get, topic_id, message_id, window_start, self.time_ms)
     }
 
     fn record_message_id(&mut self, topic_id: TopicId, message_id: &[u8], sent: &Sent) {
-        let mut value = Vec::with_capacity(20 + keys::TIMER_BYTES);
-        value.extend_from_slice(&sent.queue_id.get().to_be_bytes());
-        value.extend_from_slice(&sent.offset.get().to_be_bytes());
-        value.extend_from_slice(&self.time_ms.to_be_bytes());
-        if let Some(timer) = &sent.timer {
-            keys::put_timer(&mut value, timer);
-        }
+        let value = key_index::encode_dedup_entry(sent, self.time_ms, None);
         self.set(keys::message_id_key(self.time_ms, topic_id, message_id), value);
+    }
+
+    /// Records the latest send that reused a message ID, and restarts the ID's deduplication
+    /// window, so that the ID stays known for as long as that send can be retried.
+    fn record_reuse(&mut self, topic_id: TopicId, message_id: &Bytes, send_id: u64) {
+        let Some(first) = self.find_duplicate(topic_id, message_id) else { return };
+        let key = |time_ms| keys::message_id_key(time_ms, topic_id, message_id);
+        let (previous_key, current_key) = (key(first.time_ms), key(self.time_ms));
+        if previous_key != current_key {
+            self.unset(previous_key);
+        }
+        let value =
+            key_index::encode_dedup_entry(&first.to_duplicate(), self.time_ms, Some(send_id));
+        self.set(current_key, value);
     }
 
     /// Returns the value of `key`, taking this entry's own writes into account.

@@ -129,7 +129,9 @@ impl Writer {
     /// Writes the subscription commands, and the lock, offset and trim commands for queue 1.
     async fn write_queue_commands(&mut self, group_id: u32, topic_id: u32) {
         let message = |id: &str| NewMessage { queue_id: QueueId(1), ..simple::message(id) };
-        let messages = ["f", "g", "h"].map(message).to_vec();
+        let mut messages = ["f", "g", "h", "h"].map(message).to_vec();
+        (messages[2].id_rule, messages[3].id_rule) =
+            (command::IdRule::MustBeNew, command::IdRule::Reused(7));
         let filter = |tag: &str| wire::Subscription {
             filter_type: wire::FilterType::Tag.into(),
             expression: tag.to_owned(),
@@ -142,8 +144,14 @@ impl Writer {
         let queue_offsets = |offset: u64| vec![wire::QueueOffset { queue_id: 1, offset }];
         let queues = vec![wire::QueueId { topic_id, queue_id: 1 }];
         let client_id = "member".to_owned();
-        let lock =
-            wire::LockQueues { group_id, client_id, queues: queues.clone(), duration_ms: 60_000 };
+        let lock = wire::LockQueues {
+            group_id,
+            client_id,
+            queues: queues.clone(),
+            duration_ms: 60_000,
+            connection: Some(wire::LockConnection { node_id: 1, id: 2, ..Default::default() }),
+            previous_connection_ids: vec![1],
+        };
         for command in [
             Command::Send(command::Send { topic_id: TopicId(topic_id), messages }),
             subscribe("kept"),
@@ -274,6 +282,7 @@ impl Writer {
             max_attempts: Some(5),
             backoff: Some(wire::Backoff { delays_ms: vec![10, 20], ..Default::default() }),
             lite_subscriptions_max: Some(10),
+            keep_locks: Some(true),
             paused: Some(true),
         };
         for update in [Command::UpdateTopic(topic), Command::UpdateGroup(group)] {

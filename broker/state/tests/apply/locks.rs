@@ -22,8 +22,13 @@ fn lock_queue(
 ) -> bool {
     let queues = vec![wire::QueueId { topic_id: 1, queue_id }];
     let client_id = client_id.to_owned();
-    let command =
-        Command::LockQueues(wire::LockQueues { group_id: 1, client_id, queues, duration_ms });
+    let command = Command::LockQueues(wire::LockQueues {
+        group_id: 1,
+        client_id,
+        queues,
+        duration_ms,
+        ..Default::default()
+    });
     match setup::apply_one(replica, time_ms, command) {
         CommandReply::Locked(locked) => locked[0],
         other => panic!("{other:?}"),
@@ -42,6 +47,30 @@ fn lock_is_exclusive_until_it_expires_or_is_released() {
     assert!(!lock(&mut replica, 91, "a", 0), "client a no longer owns the lock");
     assert!(lock(&mut replica, 92, "b", 0));
     assert!(lock(&mut replica, 93, "a", 50));
+}
+
+#[test]
+fn lock_moves_to_another_connection_only_while_its_client_id_is_not_shared() {
+    let mut replica = setup::replica_with_group(commands::group("g", 3));
+    let mut lock = |time_ms, id, previous: &[u64], duration_ms| {
+        let command = Command::LockQueues(wire::LockQueues {
+            group_id: 1,
+            client_id: "a".to_owned(),
+            queues: vec![wire::QueueId { topic_id: 1, queue_id: 0 }],
+            duration_ms,
+            connection: Some(wire::LockConnection { id, ..Default::default() }),
+            previous_connection_ids: previous.to_vec(),
+        });
+        let reply = setup::apply_one(&mut replica, time_ms, command);
+        replica.reload();
+        matches!(reply, CommandReply::Locked(locked) if locked[0])
+    };
+    assert!(lock(10, 1, &[], 50) && lock(11, 2, &[1], 50));
+    assert!(!lock(12, 3, &[], 0), "another process cannot release the lock");
+    assert!(!lock(13, 3, &[], 50) && lock(40, 2, &[], 50));
+    assert!(!lock(41, 4, &[2], 50), "the new connection may belong to the other process");
+    assert!(lock(80, 2, &[], 50));
+    assert!(lock(91, 4, &[2], 50), "the other process has stopped asking");
 }
 
 #[test]

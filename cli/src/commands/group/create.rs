@@ -49,6 +49,11 @@ pub struct CreateArgs {
     /// Deliver each lite topic only to the client that subscribed to it most recently
     #[arg(long)]
     lite_exclusive: bool,
+
+    /// Keep the queue locks of a disconnected orderly consumer until they expire (40 s); use this
+    /// if a proxy can cut off running consumers for more than 5 s
+    #[arg(long)]
+    keep_locks: bool,
 }
 
 pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
@@ -62,6 +67,7 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
         receive_rate_max: args.receive_rate,
         lite_subscriptions_max: args.lite_subscriptions,
         lite_exclusive: args.lite_exclusive,
+        keep_locks: args.keep_locks,
         paused: false,
     };
     let created = admin.call(request, AdminClient::create_group).await?;

@@ -73,6 +73,9 @@ struct ClientView {
     alive: bool,
     /// The number of messages that a push consumer has received but not acknowledged.
     kept_count: u64,
+    /// The address of each process that uses this client ID, if there are several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    process_addresses: Vec<String>,
 }
 
 impl ProgressView {
@@ -108,6 +111,9 @@ impl ClientView {
         self.last_seen_ms_ago = self.last_seen_ms_ago.min(other.last_seen_ms_ago);
         self.alive |= other.alive;
         self.kept_count += other.kept_count;
+        if self.process_addresses.len() < other.process_addresses.len() {
+            self.process_addresses.clone_from(&other.process_addresses);
+        }
     }
 }
 
@@ -120,6 +126,7 @@ impl From<GroupClient> for ClientView {
             last_seen_ms_ago: client.last_seen_ms_ago,
             alive: client.alive,
             kept_count: client.kept_count,
+            process_addresses: client.process_addresses,
         }
     }
 }
@@ -170,6 +177,9 @@ fn text(description: &DescriptionView) -> String {
         let name = shell_quote(&group.name);
         text += &format!("  paused; resume it with: raftmq group update {name} --paused false\n");
     }
+    if group.keep_locks {
+        text.push_str("  the queue locks of a disconnected consumer last until they expire\n");
+    }
     if description.progress.is_empty() {
         text.push_str("\nthe group has not received any messages yet\n");
     } else {
@@ -177,6 +187,14 @@ fn text(description: &DescriptionView) -> String {
     }
     if !description.clients.is_empty() {
         text.push_str(&format!("\n{}", client_table(&description.clients)));
+    }
+    for client in description.clients.iter().filter(|client| !client.process_addresses.is_empty()) {
+        text += &format!(
+            "\nwarning: {} processes use the client id {} ({}); give each its own instance name\n",
+            client.process_addresses.len(),
+            client.client_id,
+            client.process_addresses.join(", ")
+        );
     }
     text
 }

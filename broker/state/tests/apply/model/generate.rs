@@ -144,6 +144,7 @@ fn send(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
             message_id: id.into(),
             record: record.into(),
             record_offset: 0,
+            id_rule: Default::default(),
         });
     }
     Some(Command::Send(Send { topic_id: TopicId(topic_id), messages }))

@@ -1,0 +1,207 @@
+//! The open remoting connections of a node.
+//!
+//! The client registry knows clients by their IDs, which several processes may share. A process has
+//! at most one connection to each port of a node, so connections tell such processes apart. The
+//! leader queries this table (`node::connections`) before it moves or releases a queue lock.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use lru::LruCache;
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use raftmq_proto::ids::QueueId;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// The time after which the queue locks of a process that has closed its connections are released.
+/// It exceeds `ANONYMOUS_READ_TTL`, so that the last requests of a dead process do not count.
+pub const LOCK_RELEASE_DELAY: Duration = Duration::from_millis(5_500);
+/// The time for which a request on a connection without a heartbeat counts as a sign of life.
+/// Consumers repeat a failed pull after 3 s, and commit their offsets every 5 s.
+const ANONYMOUS_READ_TTL: Duration = Duration::from_millis(5_300);
+/// The maximum number of queues for which such a request is remembered.
+const ANONYMOUS_READS_MAX: usize = 100_000;
+/// The maximum number of consumer groups recorded per connection.
+const GROUPS_MAX: usize = 256;
+/// The maximum number of connections that are compared per client ID and port.
+const PROCESSES_MAX: usize = 16;
+
+/// The ID of a connection. IDs start at a random value, so that they are unique across nodes and
+/// restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ConnectionId(pub(crate) u64);
+
+/// A hash that identifies a queue as consumed by one consumer group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct QueueKey(u64);
+
+impl QueueKey {
+    /// Returns the key of a queue of `topic` for the consumer group `group`.
+    pub fn new(group: &str, topic: &str, queue_id: QueueId) -> Self {
+        let seed = xxh3_64_with_seed(group.as_bytes(), queue_id.get().into());
+        Self(xxh3_64_with_seed(topic.as_bytes(), seed))
+    }
+}
+
+/// A client ID, and the index of the broker name whose port the client has connected to (`None` for
+/// the port that is shared with gRPC).
+type ClientPort = (String, Option<u32>);
+
+/// What the latest heartbeat on a connection reported.
+struct Identity {
+    client_port: ClientPort,
+    address: String,
+    /// The hashes of the names of the consumer groups.
+    groups: BTreeSet<u64>,
+}
+
+#[derive(Default)]
+struct Open {
+    /// Each open connection, with its identity once it has sent a heartbeat.
+    by_id: HashMap<ConnectionId, Option<Identity>>,
+    by_client_port: HashMap<ClientPort, BTreeSet<ConnectionId>>,
+    /// The keys of `by_client_port` that have several connections.
+    shared: BTreeSet<ClientPort>,
+}
+
+impl Open {
+    /// Removes a connection and returns whether it was open.
+    fn remove(&mut self, id: ConnectionId) -> bool {
+        let Some(identity) = self.by_id.remove(&id) else { return false };
+        if let Some(Identity { client_port, .. }) = identity
+            && let Some(ids) = self.by_client_port.get_mut(&client_port)
+        {
+            ids.remove(&id);
+            if ids.len() < 2 {
+                self.shared.remove(&client_port);
+            }
+            if ids.is_empty() {
+                self.by_client_port.remove(&client_port);
+            }
+        }
+        true
+    }
+}
+
+/// The remoting connections of this node.
+pub struct ConnectionTable {
+    next_id: AtomicU64,
+    open: Mutex<Open>,
+    /// The time of the last pull or offset commit for each queue that arrived on a connection
+    /// without a heartbeat.
+    anonymous_reads: Mutex<LruCache<QueueKey, Instant>>,
+}
+
+impl Default for ConnectionTable {
+    fn default() -> Self {
+        Self {
+            next_id: AtomicU64::new(rand::random()),
+            open: Mutex::default(),
+            anonymous_reads: Mutex::new(LruCache::unbounded()),
+        }
+    }
+}
+
+impl ConnectionTable {
+    /// Adds a new connection and returns its ID.
+    pub fn open(&self) -> ConnectionId {
+        let id = ConnectionId(self.next_id.fetch_add(1, Ordering::Relaxed));
+        self.open.lock().by_id.insert(id, None);
+        id
+    }
+
+    /// Removes a connection.
+    pub fn close(&self, id: ConnectionId) {
+        self.open.lock().remove(id);
+    }
+
+    pub(crate) fn is_open(&self, id: ConnectionId) -> bool {
+        self.open.lock().by_id.contains_key(&id)
+    }
+
+    /// Records the client ID and the consumer groups that a heartbeat reported on the connection
+    /// from `address` to the port of the broker name `broker_index`.
+    pub fn identify<'a>(
+        &self,
+        id: ConnectionId,
+        (address, broker_index): (&str, Option<u32>),
+        client_id: &str,
+        groups: impl Iterator<Item = &'a String>,
+    ) {
+        let groups = groups.take(GROUPS_MAX).map(|group| xxh3_64(group.as_bytes())).collect();
+        let client_port = (client_id.to_owned(), broker_index);
+        let mut open = self.open.lock();
+        if !open.remove(id) {
+            return;
+        }
+        let ids = open.by_client_port.entry(client_port.clone()).or_default();
+        ids.insert(id);
+        if ids.len() > 1 {
+            open.shared.insert(client_port.clone());
+        }
+        open.by_id.insert(id, Some(Identity { client_port, address: address.to_owned(), groups }));
+    }
+
+    /// Returns up to `count_max` client IDs that have several connections to one port, each with
+    /// the index of that port's broker name.
+    pub(crate) fn shared_client_ids(&self, count_max: usize) -> Vec<ClientPort> {
+        self.open.lock().shared.iter().take(count_max).cloned().collect()
+    }
+
+    /// Returns the address of each connection with this client ID and port whose heartbeat lists
+    /// `group`.
+    pub(crate) fn process_addresses(&self, client_port: &ClientPort, group: &str) -> Vec<String> {
+        let (open, group) = (self.open.lock(), xxh3_64(group.as_bytes()));
+        let ids = open.by_client_port.get(client_port).into_iter().flatten().take(PROCESSES_MAX);
+        let identities = ids.filter_map(|id| open.by_id.get(id)?.as_ref());
+        let members = identities.filter(|identity| identity.groups.contains(&group));
+        members.map(|identity| identity.address.clone()).collect()
+    }
+
+    /// Records a pull or offset commit on a connection that has not sent a heartbeat. These
+    /// requests contain no client ID, and a client that has reconnected may send its next heartbeat
+    /// only 30 s later.
+    pub fn record_anonymous_read(&self, queue: QueueKey) {
+        let mut reads = self.anonymous_reads.lock();
+        reads.put(queue, Instant::now());
+        if reads.len() > ANONYMOUS_READS_MAX {
+            reads.pop_lru();
+        }
+    }
+
+    /// Returns whether an unidentified client has recently consumed from one of the queues.
+    pub(crate) fn has_anonymous_reader(&self, queues: &[QueueKey]) -> bool {
+        let reads = self.anonymous_reads.lock();
+        let mut times = queues.iter().filter_map(|queue| reads.peek(queue));
+        times.any(|read_at| read_at.elapsed() < ANONYMOUS_READ_TTL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_id_is_shared_only_by_open_connections_to_one_port() {
+        let table = ConnectionTable::default();
+        let connect = |address, broker_index, group: &str| {
+            let id = table.open();
+            table.identify(id, (address, Some(broker_index)), "c", [group.to_owned()].iter());
+            id
+        };
+        let first = connect("a:1", 0, "g");
+        connect("a:2", 1, "g");
+        assert!(table.shared_client_ids(9).is_empty());
+        let (second, other_group) = (connect("b:1", 0, "g"), connect("c:1", 0, "h"));
+        let shared = table.shared_client_ids(9);
+        assert_eq!(table.process_addresses(&shared[0], "g"), ["a:1", "b:1"]);
+        table.close(second);
+        table.close(other_group);
+        // A heartbeat may still be in progress when its connection closes.
+        table.identify(second, ("b:1", Some(0)), "c", ["g".to_owned()].iter());
+        assert!(table.shared_client_ids(9).is_empty());
+        assert!(table.is_open(first) && !table.is_open(second));
+    }
+}

@@ -1,0 +1,180 @@
+//! Queries about the remoting connections of any node in the broker group.
+//!
+//! Only the node that holds a connection knows its current state. The leader needs that state for
+//! rare decisions, so it queries the node instead of relying on reports that may be late or lost.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::MemberInfo;
+use serde::{Deserialize, Serialize};
+
+use super::Node;
+use crate::clients::connections::{ConnectionId, QueueKey};
+use crate::clients::sends::{ResponseState, SendAttempt};
+use crate::peers::request_with_timeout;
+
+/// The timeout of a query. It leaves time to complete a lock request, for which clients wait 1 s.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout of a query about responses. It is longer, because a node that does not respond is
+/// assumed to have lost them.
+const RESPONSES_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of shared client IDs that a node examines or reports.
+const SHARED_IDS_MAX: usize = 1000;
+
+/// A query to the node that holds the connections in question.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum ConnectionQuery {
+    /// Requests the state of the responses to send attempts, each given with its age.
+    Responses(Vec<(SendAttempt, Duration)>),
+    /// Asks whether a connection is open.
+    IsOpen(ConnectionId),
+    /// Asks whether a client is connected, or an unidentified one consumes from the queues.
+    IsActive { client_id: String, queues: Vec<QueueKey> },
+    /// Requests the shared client IDs of one consumer group, or of all groups.
+    SharedIds(Option<String>),
+}
+
+/// The response to a [`ConnectionQuery`].
+#[derive(Serialize, Deserialize)]
+pub(crate) enum ConnectionReport {
+    Responses(Vec<ResponseState>),
+    Found(bool),
+    SharedIds(Vec<SharedClientId>),
+}
+
+/// A client ID that several processes of one consumer group use.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SharedClientId {
+    pub(crate) group: String,
+    pub(crate) client_id: String,
+    /// The `ip:port` of one connection of each process.
+    pub(crate) addresses: Vec<String>,
+}
+
+impl Node {
+    /// Executes a query about this node's connections.
+    pub(crate) fn report_connections(&self, query: &ConnectionQuery) -> ConnectionReport {
+        match query {
+            ConnectionQuery::Responses(attempts) => ConnectionReport::Responses(
+                attempts.iter().map(|(send, age)| self.sends.response_state(send, *age)).collect(),
+            ),
+            ConnectionQuery::IsOpen(id) => ConnectionReport::Found(self.connections.is_open(*id)),
+            ConnectionQuery::IsActive { client_id, queues } => ConnectionReport::Found(
+                self.clients.is_connected(client_id)
+                    || self.connections.has_anonymous_reader(queues),
+            ),
+            ConnectionQuery::SharedIds(group) => {
+                ConnectionReport::SharedIds(self.local_shared_ids(group.as_deref()))
+            }
+        }
+    }
+
+    fn local_shared_ids(&self, only_group: Option<&str>) -> Vec<SharedClientId> {
+        let mut shared = Vec::new();
+        for client_port in self.connections.shared_client_ids(SHARED_IDS_MAX) {
+            let client_id = &client_port.0;
+            if only_group.is_some_and(|group| !self.clients.is_member(client_id, group)) {
+                continue;
+            }
+            let groups = self.clients.profile(client_id).map(|profile| profile.groups);
+            for (group, member) in groups.unwrap_or_default() {
+                // Broadcasting consumers divide no queues, so they can safely share an ID.
+                if member.broadcasts || only_group.is_some_and(|only| only != group) {
+                    continue;
+                }
+                let addresses = self.connections.process_addresses(&client_port, &group);
+                if addresses.len() > 1 && shared.len() < SHARED_IDS_MAX {
+                    shared.push(SharedClientId { group, client_id: client_id.clone(), addresses });
+                }
+            }
+        }
+        shared
+    }
+
+    /// Sends a query to a member, which may be this node. Returns `None` if it does not respond.
+    async fn query_connections(
+        &self,
+        member: &MemberInfo,
+        query: &ConnectionQuery,
+        timeout: Duration,
+    ) -> Option<ConnectionReport> {
+        if member.node_id == self.config.node_id {
+            return Some(self.report_connections(query));
+        }
+        let query = wire::ConnectionQuery { query: rmp_serde::to_vec_named(query).ok()?.into() };
+        let mut peer = self.peers.peer(&member.peer_address)?;
+        let response = Box::pin(peer.query_connections(request_with_timeout(timeout, query)));
+        let response = tokio::time::timeout(timeout, response).await.ok()?.ok()?;
+        rmp_serde::from_slice(&response.get_ref().report).ok()
+    }
+
+    fn reachable_member(&self, node_id: u64) -> Option<MemberInfo> {
+        let mut members = self.raft.members().into_iter();
+        members.find(|member| member.node_id == node_id && !member.unreachable)
+    }
+
+    /// Returns the state of the response to each attempt, or `None` if the node that received the
+    /// attempts does not respond.
+    pub(crate) async fn response_states(
+        &self,
+        node_id: u64,
+        attempts: Vec<(SendAttempt, Duration)>,
+    ) -> Option<Vec<ResponseState>> {
+        let (member, query) =
+            (self.reachable_member(node_id)?, ConnectionQuery::Responses(attempts));
+        match self.query_connections(&member, &query, RESPONSES_QUERY_TIMEOUT).await? {
+            ConnectionReport::Responses(states) => Some(states),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a node confirms that one of its connections is open.
+    pub(crate) async fn is_connection_open(&self, node_id: u64, id: ConnectionId) -> bool {
+        let Some(member) = self.reachable_member(node_id) else { return false };
+        let query = ConnectionQuery::IsOpen(id);
+        let report = self.query_connections(&member, &query, QUERY_TIMEOUT).await;
+        matches!(report, Some(ConnectionReport::Found(true)))
+    }
+
+    /// Returns whether any node has a connection of the client or an unidentified consumer of one
+    /// of the queues. Returns `None` if a node that is considered reachable does not respond.
+    pub(crate) async fn is_consumer_active(
+        &self,
+        client_id: &str,
+        queues: Vec<QueueKey>,
+    ) -> Option<bool> {
+        let query = ConnectionQuery::IsActive { client_id: client_id.to_owned(), queues };
+        let members = self.raft.members();
+        // Query unreachable members too, because a new leader may not have heard from them yet.
+        let reports =
+            members.iter().map(|member| self.query_connections(member, &query, QUERY_TIMEOUT));
+        let mut is_complete = true;
+        for (member, report) in members.iter().zip(join_all(reports).await) {
+            match report {
+                Some(ConnectionReport::Found(true)) => return Some(true),
+                Some(_) => (),
+                None => is_complete &= member.unreachable,
+            }
+        }
+        is_complete.then_some(false)
+    }
+
+    /// Returns the client IDs that several processes use on any reachable node, sorted by consumer
+    /// group and ID. `group` restricts the result to one consumer group.
+    pub(crate) async fn shared_client_ids(&self, group: Option<&str>) -> Vec<SharedClientId> {
+        let query = ConnectionQuery::SharedIds(group.map(str::to_owned));
+        let mut members = self.raft.members();
+        members.retain(|member| !member.unreachable);
+        let reports =
+            members.iter().map(|member| self.query_connections(member, &query, QUERY_TIMEOUT));
+        let mut merged = BTreeMap::new();
+        for report in join_all(reports).await {
+            let Some(ConnectionReport::SharedIds(ids)) = report else { continue };
+            merged.extend(ids.into_iter().map(|id| ((id.group.clone(), id.client_id.clone()), id)));
+        }
+        merged.into_values().collect()
+    }
+}

@@ -1,0 +1,59 @@
+//! Reserves capacity for remoting sends to a topic that has a send rate limit.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::node::Node;
+use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources};
+
+/// The maximum time for which a send waits. Remoting clients time out after 3 s.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The time before the deadline by which the wait must end, so that the send can still be stored.
+const STORE_TIME: Duration = Duration::from_millis(400);
+
+/// A request to charge sends to the rate limit of their topic. The node that received the sends
+/// holds each of them for the returned time, and then stores it with
+/// [`SendMessages`](super::SendMessages). A retry of this request charges the sends again.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReserveSends {
+    /// The topic of all sends.
+    pub topic: String,
+    /// The number of messages in each send, in arrival order.
+    pub counts: Vec<usize>,
+}
+
+impl BrokerRequest for ReserveSends {
+    const NAME: &'static str = "reserve-sends";
+    /// For each send, the time to wait, or an error if it would have to wait too long.
+    type Response = Vec<Result<Duration, RequestError>>;
+
+    fn is_multiplexed(&self) -> bool {
+        true
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
+    }
+
+    fn target_topic(&self) -> Option<&str> {
+        Some(&self.topic)
+    }
+
+    async fn handle(
+        &self,
+        node: &Node,
+        context: &RequestContext,
+    ) -> Result<Self::Response, HandleError> {
+        let topic = node.state.read().topic(&self.topic).map(|topic| topic.record.clone());
+        let topic = topic.ok_or_else(|| RequestError::TopicNotFound(self.topic.clone()))?;
+        let wait_max = WAIT_MAX.min(context.remaining().saturating_sub(STORE_TIME));
+        let max = topic.send_rate_max;
+        let reserve = |count: &usize| {
+            let wait = node.rate_limiter.reserve_send(topic.id(), max, *count, wait_max);
+            let limit = || Limit::SendRate { topic: self.topic.clone(), max };
+            wait.ok_or_else(|| RequestError::over_limit(limit()))
+        };
+        Ok(self.counts.iter().map(reserve).collect())
+    }
+}

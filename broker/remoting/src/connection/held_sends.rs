@@ -1,0 +1,218 @@
+//! Holds the sends to a rate-limited topic until the limit admits them.
+//!
+//! Remoting clients retry a rejected send without a backoff, so a rejection would use up their
+//! attempts at once. Each connection therefore has one task per rate-limited topic. The task asks
+//! the leader how long each new send must wait, and stores the sends in arrival order when they are
+//! due. A send that would wait too long is rejected immediately, which leaves the client time to
+//! retry.
+//!
+//! Held sends do not count as in-flight sends of the connection, so they never delay the sends to
+//! other topics. They are limited by their size instead.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use raftmq_core::admission::memory::RequestPermit;
+use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
+use raftmq_core::produce::ReserveSends;
+use raftmq_core::request::{Limit, RequestError};
+use raftmq_env::sync::Mutex;
+use raftmq_proto::remoting::Frame;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
+use tokio::time::Instant;
+
+use super::{PendingResponse, RequestPermits, SENDS_MAX, forwarded_bytes};
+use crate::codes::RemotingError;
+use crate::ordering::Ticket;
+use crate::produce;
+use crate::session::{REQUEST_TIMEOUT, Session};
+
+/// The maximum size in bytes of the held sends of one connection, which is half of its request
+/// memory budget.
+const CONNECTION_BYTES_MAX: usize = 32 << 20;
+
+/// One permit for each byte that the connections of this process may still hold. The total is half
+/// of the node's request memory budget.
+static NODE_BYTES: Semaphore = Semaphore::const_new(128 << 20);
+
+/// The held sends of one connection.
+pub(crate) struct HeldSends {
+    /// The channel to the task of each topic that has held sends. `bytes` bounds its content.
+    topics: Mutex<HashMap<String, mpsc::UnboundedSender<HeldSend>>>,
+    /// One permit for each byte that the connection may still hold.
+    bytes: Arc<Semaphore>,
+}
+
+impl Default for HeldSends {
+    fn default() -> Self {
+        Self { topics: Mutex::default(), bytes: Arc::new(Semaphore::new(CONNECTION_BYTES_MAX)) }
+    }
+}
+
+/// The memory reservations of a held send.
+type Reservations = (RequestPermit, OwnedSemaphorePermit, SemaphorePermit<'static>);
+
+struct HeldSend {
+    request: Frame,
+    deadline: Instant,
+    reservations: Reservations,
+}
+
+/// Passes sends to the task of their topic, whose limit is `rate_max` messages per second. Rejects
+/// those that exceed the memory limits.
+pub(super) fn hold(
+    session: &Arc<Session>,
+    topic: String,
+    rate_max: u32,
+    sends: impl Iterator<Item = (Frame, RequestPermits)>,
+    responses: &mpsc::Sender<PendingResponse>,
+) {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let mut topics = session.held_sends.topics.lock();
+    let channel = topics.entry(topic.clone()).or_insert_with(|| {
+        let (channel, arrivals) = mpsc::unbounded_channel();
+        let (session, responses) = (session.clone(), responses.clone());
+        let task =
+            TopicTask { session, topic: topic.clone(), responses, scheduled: VecDeque::new() };
+        tokio::spawn(task.run(arrivals));
+        channel
+    });
+    for (request, (in_flight, memory)) in sends {
+        let bytes = forwarded_bytes(&request) + produce::overhead_bytes(&request);
+        // A single send of any size is accepted if the connection holds no other.
+        let bytes = bytes.min(CONNECTION_BYTES_MAX) as u32;
+        let connection_bytes = session.held_sends.bytes.clone().try_acquire_many_owned(bytes);
+        if let (Ok(connection), Ok(node)) = (connection_bytes, NODE_BYTES.try_acquire_many(bytes)) {
+            let reservations = (memory, connection, node);
+            // This cannot fail, because the task removes its channel from `topics` before it ends.
+            let _ = channel.send(HeldSend { request, deadline, reservations });
+            continue;
+        }
+        let error =
+            RequestError::over_limit(Limit::SendRate { topic: topic.clone(), max: rate_max });
+        let (session, responses) = (session.clone(), responses.clone());
+        tokio::spawn(async move {
+            reject(&session, &request, error.into(), &responses).await;
+            drop((in_flight, memory));
+        });
+    }
+}
+
+async fn reject(
+    session: &Session,
+    request: &Frame,
+    error: RemotingError,
+    responses: &mpsc::Sender<PendingResponse>,
+) {
+    let permit = session.context(Instant::now()).response_permit;
+    if let Some(response) = session.respond(request, Err(error), permit, std::time::Instant::now())
+    {
+        // The send fails only if the client has disconnected.
+        let _ = responses.send(response).await;
+    }
+}
+
+/// The task that handles the sends of one connection to one rate-limited topic.
+struct TopicTask {
+    session: Arc<Session>,
+    topic: String,
+    responses: mpsc::Sender<PendingResponse>,
+    /// The sends that the rate limit has admitted, in arrival order, each with its due time.
+    scheduled: VecDeque<(Instant, HeldSend)>,
+}
+
+impl TopicTask {
+    /// Handles sends until none is left.
+    async fn run(mut self, mut arrivals: mpsc::UnboundedReceiver<HeldSend>) {
+        loop {
+            let next_due = self.scheduled.front().map(|(due, _)| *due);
+            if next_due.is_none() {
+                let mut topics = self.session.held_sends.topics.lock();
+                if arrivals.is_empty() {
+                    topics.remove(&self.topic);
+                    return;
+                }
+            }
+            let mut arrived = Vec::new();
+            let receiving = arrivals.recv_many(&mut arrived, SENDS_MAX);
+            // A timeout means that the next send is due.
+            let _ = tokio::time::timeout_at(next_due.unwrap_or_else(Instant::now), receiving).await;
+            self.schedule(arrived).await;
+            self.store_due().await;
+        }
+    }
+
+    /// Charges new sends to the rate limit, and schedules or rejects each of them.
+    async fn schedule(&mut self, arrived: Vec<HeldSend>) {
+        let (mut authorized, mut caller) = (Vec::new(), None);
+        for send in arrived {
+            // An unauthorized send must not use up the topic's capacity.
+            let mut context = self.session.context(send.deadline);
+            match self.session.admit(&mut context, &send.request).await {
+                Ok(()) => {
+                    caller.get_or_insert(context);
+                    authorized.push(send);
+                }
+                Err(error) => reject(&self.session, &send.request, error, &self.responses).await,
+            }
+        }
+        let Some(caller) = caller else { return };
+        let counts = authorized.iter().map(|send| produce::message_count(&send.request)).collect();
+        let reserve = ReserveSends { topic: self.topic.clone(), counts };
+        let waits = self.session.service.call(&caller, &reserve).await;
+        let waits = waits.unwrap_or_else(|error| vec![Err(error); authorized.len()]);
+        let now = Instant::now();
+        for (send, wait) in authorized.into_iter().zip(waits) {
+            match wait {
+                Ok(wait) => self.scheduled.push_back((now + wait, send)),
+                Err(error) => {
+                    reject(&self.session, &send.request, error.into(), &self.responses).await;
+                }
+            }
+        }
+    }
+
+    /// Stores the first send if it is due, together with the following due sends that can be merged
+    /// with it.
+    async fn store_due(&mut self) {
+        let (mut requests, mut reservations) = (Vec::<Frame>::new(), Vec::new());
+        let (now, mut bytes, mut deadline) = (Instant::now(), 0, None);
+        while let Some((due, next)) = self.scheduled.front() {
+            bytes += forwarded_bytes(&next.request);
+            let is_mergeable = |first: &Frame| {
+                bytes <= STREAMED_BYTES_MAX
+                    && produce::is_single(first)
+                    && produce::is_single(&next.request)
+                    && produce::has_same_user_and_topic(first, &next.request)
+            };
+            if *due > now || !requests.first().is_none_or(is_mergeable) {
+                break;
+            }
+            let Some((_, send)) = self.scheduled.pop_front() else { break };
+            deadline.get_or_insert(send.deadline);
+            requests.push(send.request);
+            reservations.push(send.reservations);
+        }
+        let Some(deadline) = deadline else { return };
+        if requests.len() > 1
+            && produce::can_merge(&self.session, &requests[0])
+            && let Some(merged) = self.session.handle_merged(&requests, deadline).await
+        {
+            for response in merged {
+                self.respond(response).await;
+            }
+            return;
+        }
+        for request in requests {
+            let response = self.session.handle(request, Ticket::default(), deadline).await;
+            self.respond(response).await;
+        }
+    }
+
+    async fn respond(&self, response: Option<PendingResponse>) {
+        if let Some(response) = response {
+            // The send fails only if the client has disconnected.
+            let _ = self.responses.send(response).await;
+        }
+    }
+}
