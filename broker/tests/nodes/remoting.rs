@@ -1082,6 +1082,8 @@ async fn two_processes_with_one_client_id_get_one_lock_and_are_reported() {
     let clients = admin.describe_group(describe).await.unwrap().into_inner().clients;
     let addresses = [&holder, &second].map(|client| client.0.local_addr().unwrap().to_string());
     assert_eq!(clients[0].process_addresses, addresses);
+    let listed = admin.list_groups(wire::ListGroupsRequest::default()).await.unwrap().into_inner();
+    assert_eq!(listed.shared_client_ids[0].process_addresses, addresses);
 
     // The holder may only have lost its connection, and still be consuming.
     holder.close().await;

@@ -14,7 +14,7 @@ use raftmq_proto::raftmq::{
     ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, FilterConflict,
     ListGroupsRequest, ListMissingTopicsRequest, ListRoutesResponse, ListSettingsRequest,
     ListTopicsRequest, ListTransactionsRequest, ListUsersRequest, MemberStatus, MissingTopic,
-    RouteMember, TopicPermission, Transaction,
+    RouteMember, SharedClientId, TopicPermission, Transaction,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -61,7 +61,8 @@ impl Collector {
         };
         let restart_problems = restart_problems(&self.admin, &broker_groups).await;
         let oldest_transactions = oldest_transactions(&self.admin, &broker_groups).await;
-        let filter_conflicts = filter_conflicts(&self.admin, &broker_groups).await;
+        let (filter_conflicts, shared_client_ids) =
+            member_conflicts(&self.admin, &broker_groups).await;
         let missing_topics = missing_topics(&self.admin, &broker_groups).await;
         let topology = Topology { endpoints, broker_groups };
         let mut targets = advertised(&topology);
@@ -86,6 +87,7 @@ impl Collector {
             restart_problems,
             oldest_transactions,
             filter_conflicts,
+            shared_client_ids,
             missing_topics,
             servers,
             requested_ms,
@@ -388,22 +390,25 @@ async fn oldest_transactions(
     join_all(oldest).await.into_iter().flatten().collect()
 }
 
-/// Returns the filter conflicts that the leaders report, each once. Failures are ignored, because
-/// not every user may list consumer groups.
-async fn filter_conflicts(
+/// Returns the filter conflicts and shared client IDs that the leaders report, each once. Failures
+/// are ignored, because not every user may list consumer groups.
+async fn member_conflicts(
     admin: &Admin,
     broker_groups: &[ClusterStatusResponse],
-) -> Vec<FilterConflict> {
+) -> (Vec<FilterConflict>, Vec<SharedClientId>) {
     let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
     let listed = with_leader.map(async |broker_group| {
         let admin = admin.for_broker_group(broker_group.group.as_str());
         let listed = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
-        listed.map(|listed| listed.filter_conflicts).unwrap_or_default()
+        listed.map(|listed| (listed.filter_conflicts, listed.shared_client_ids)).unwrap_or_default()
     });
-    let mut conflicts: Vec<_> = join_all(listed).await.into_iter().flatten().collect();
+    let (conflicts, shared): (Vec<_>, Vec<_>) = join_all(listed).await.into_iter().unzip();
+    let (mut conflicts, mut shared) = (conflicts.concat(), shared.concat());
     let mut seen = BTreeSet::new();
     conflicts.retain(|conflict| seen.insert((conflict.group.clone(), conflict.topic.clone())));
-    conflicts
+    seen.clear();
+    shared.retain(|id| seen.insert((id.group.clone(), id.client_id.clone())));
+    (conflicts, shared)
 }
 
 /// Returns every address that brokers advertise to clients.

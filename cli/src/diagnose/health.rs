@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, FilterConflict, MemberStatus, MissingTopic, NodeStatusResponse,
-    RouteTopic, Transaction,
+    RouteTopic, SharedClientId, Transaction,
 };
 use raftmq_proto::route::{broker_group_of, is_ordered};
 use raftmq_transport::is_loopback;
@@ -38,6 +38,8 @@ pub struct Observations {
     pub oldest_transactions: Vec<Transaction>,
     /// The topics for which the remoting members of a consumer group have different filters.
     pub filter_conflicts: Vec<FilterConflict>,
+    /// The client IDs that several processes of a consumer group use.
+    pub shared_client_ids: Vec<SharedClientId>,
     /// The missing topics that clients recently requested from brokers, each with the broker name.
     pub missing_topics: Vec<(String, MissingTopic)>,
     /// Data read from the client ports of servers for which no admin port reported a status.
@@ -100,6 +102,7 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
         .extend(restarts.map(|problem| Finding::new(problem, "fix this before the node restarts")));
     findings.extend(observations.oldest_transactions.iter().filter_map(check_transaction));
     findings.extend(observations.filter_conflicts.iter().map(filter_conflict_finding));
+    findings.extend(observations.shared_client_ids.iter().map(shared_client_id_finding));
     findings.extend(check_clocks(observations));
     findings.extend(check_endpoints(&observations.topology));
     findings.extend(check_ordered_topics(&observations.topology));
@@ -140,6 +143,19 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn shared_client_id_finding(shared: &SharedClientId) -> Finding {
+    let SharedClientId { group, client_id, process_addresses } = shared;
+    Finding::new(
+        format!(
+            "{} processes of consumer group {group} use the client id {client_id} ({}); they claim \
+             the same queues, and only one of them gets each queue lock",
+            process_addresses.len(),
+            process_addresses.join(", ")
+        ),
+        "give each process its own instance name (`setInstanceName` in Java, `WithInstance` in Go)",
+    )
 }
 
 fn filter_conflict_finding(conflict: &FilterConflict) -> Finding {
@@ -688,6 +704,17 @@ mod tests {
             observations.filter_conflicts = vec![FilterConflict { group, topic, expressions }];
         });
         assert!(problems[0].contains(r#"for topic orders: "a", "a||b""#), "{problems:?}");
+    }
+
+    #[test]
+    fn shared_client_id_is_reported() {
+        let problems = problems_after(|observations| {
+            let (group, client_id) = ("readers".to_owned(), "172.17.0.2@1".to_owned());
+            let process_addresses = vec!["a:1".to_owned(), "b:1".to_owned()];
+            observations.shared_client_ids =
+                vec![SharedClientId { group, client_id, process_addresses }];
+        });
+        assert!(problems[0].contains("client id 172.17.0.2@1 (a:1, b:1)"), "{problems:?}");
     }
 
     #[test]

@@ -1017,7 +1017,7 @@ async fn log_replay_after_a_crash_does_not_keep_entries_in_memory() {
 }
 
 /// Sends a remoting request and returns the response.
-fn remoting_request(mut client: &TcpStream, request: &Frame) -> Frame {
+pub(crate) fn remoting_request(mut client: &TcpStream, request: &Frame) -> Frame {
     client.set_read_timeout(Some(cluster::TEST_TIMEOUT)).unwrap();
     client.write_all(&request.encode()).unwrap();
     let mut length = [0; 4];

@@ -2,9 +2,12 @@
 //! group can be drained (emptied for removal).
 
 use std::collections::BTreeSet;
+use std::net::TcpStream;
 
+use raftmq_proto::remoting::{Frame, codes};
 use serde_json::Value;
 
+use crate::binary::remoting_request;
 use crate::cluster::{Cluster, OutputExt, client, command, eventually};
 
 /// A name server and two single-node broker groups that register with it. Initially only group `a`
@@ -421,4 +424,26 @@ fn a_reset_fails_if_it_could_miss_a_broker_group() {
     let rejected = broker_groups.a.cli(reset);
     assert!(rejected.err().contains("could miss a broker group"), "{}", rejected.err());
     broker_groups.a.ok(&format!("{reset} --broker-group a"));
+}
+
+#[test]
+fn reply_reaches_a_requester_that_is_connected_to_another_broker_group() {
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.run_b();
+    let [requester, responder] = [&broker_groups.a, &broker_groups.b]
+        .map(|group| TcpStream::connect(group.nodes[0].client()).unwrap());
+    let heartbeat = Frame::request(codes::HEART_BEAT).with_body(r#"{"clientID":"requester"}"#);
+    assert_eq!(remoting_request(&requester, &heartbeat).code, codes::SUCCESS);
+    let reply = Frame::request(codes::SEND_REPLY_MESSAGE)
+        .with("topic", "DefaultCluster_REPLY_TOPIC")
+        .with("properties", "REPLY_TO_CLIENT\u{1}requester\u{2}")
+        .with_body("answer");
+    let sent = remoting_request(&responder, &reply);
+    assert_eq!(sent.code, codes::SUCCESS, "{}", sent.remark);
+    // A one-way request has no response, so the next frame is the reply.
+    let pushed = remoting_request(&requester, &heartbeat.one_way());
+    assert_eq!(
+        (pushed.code, &pushed.body[..]),
+        (codes::PUSH_REPLY_MESSAGE_TO_CLIENT, &b"answer"[..])
+    );
 }

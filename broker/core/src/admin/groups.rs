@@ -144,12 +144,19 @@ pub async fn list(
     node: &Node,
     _: wire::ListGroupsRequest,
 ) -> Result<wire::ListGroupsResponse, Status> {
-    run_blocking(node, |node| {
+    let shared = node.shared_client_ids(None).await.into_iter().map(|id| wire::SharedClientId {
+        group: id.group,
+        client_id: id.client_id,
+        process_addresses: id.addresses,
+    });
+    let shared_client_ids: Vec<_> = shared.collect();
+    run_blocking(node, move |node| {
         let mut groups = node.state.map_groups(to_wire);
         groups.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(wire::ListGroupsResponse {
             groups,
             filter_conflicts: crate::consume::filter_conflicts(node),
+            shared_client_ids,
         })
     })
     .await
