@@ -4,7 +4,7 @@
 //! addresses, physical offsets, the order of sets, and the values that a request template declares
 //! opaque. Remarks are not compared, because they are prose for people.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -22,6 +22,9 @@ pub const NAME_PREFIX: &str = "sequence";
 const TIME_RANGE_MS: u64 = 86_400_000;
 /// The number of characters of a value that a difference shows.
 const SHOWN_CHARS_MAX: usize = 200;
+/// The places in an array item that can hold its name. The empty pointer selects the item itself.
+const NAME_POINTERS: [&str; 5] =
+    ["", "/brokerName", "/messageQueue/brokerName", "/clientId", "/resource"];
 
 /// A normalized response.
 pub struct Response {
@@ -237,24 +240,30 @@ fn compare(path: &str, expected: &Value, actual: &Value, lines: &mut Vec<String>
                 compare(&join(path, key), &expected[key], &actual[key], lines);
             }
         }
-        (Value::Array(left), Value::Array(right))
-            if left.iter().chain(right).all(Value::is_string) =>
-        {
-            let count = |items: &[Value], name: &str| {
-                json!(items.iter().filter(|item| item.as_str() == Some(name)).count())
-            };
-            let names = left.iter().chain(right).filter_map(Value::as_str);
-            for name in names.collect::<BTreeSet<_>>() {
-                compare(&format!("{path}[{name}]"), &count(left, name), &count(right, name), lines);
-            }
-        }
         (Value::Array(left), Value::Array(right)) => {
-            for index in 0..left.len().max(right.len()) {
-                compare(&join(path, &index.to_string()), &expected[index], &actual[index], lines);
+            let (left, right) = (by_name(left), by_name(right));
+            for name in left.keys().chain(right.keys()).collect::<BTreeSet<_>>() {
+                let [left, right] =
+                    [&left, &right].map(|items| items.get(name).copied().unwrap_or(&Value::Null));
+                compare(&format!("{path}[{name}]"), left, right, lines);
             }
         }
         _ => lines.push(format!("{path} | {} -> {}", show(expected), show(actual))),
     }
+}
+
+/// Names the items of an array, so that an additional item does not shift the others. An item that
+/// has no name, or the name of an earlier item, is named by its index.
+fn by_name(items: &[Value]) -> BTreeMap<String, &Value> {
+    let mut named = BTreeMap::<String, &Value>::new();
+    for (index, item) in items.iter().enumerate() {
+        let field = NAME_POINTERS.iter().find_map(|pointer| item.pointer(pointer)?.as_str());
+        let map = item.as_object().filter(|map| map.len() == 1);
+        let name = field.or_else(|| map?.keys().next().map(String::as_str));
+        let name = name.filter(|name| !named.contains_key(*name));
+        named.insert(name.map_or_else(|| index.to_string(), str::to_owned), item);
+    }
+    named
 }
 
 fn show(value: &Value) -> String {
@@ -276,7 +285,7 @@ fn differences_name_each_value_of_a_fastjson_body() {
     assert_eq!(
         differences(&expected, &actual),
         [
-            "body.names[a] | 1 -> 0",
+            r#"body.names[a] | "a" -> absent"#,
             "body.table.(id:0).max | 2 -> 3",
             "body.table.(id:0).min | 0 -> absent",
         ]
