@@ -149,8 +149,8 @@ pub async fn copy_topic(
 }
 
 /// Returns a topic's queues according to its brokers, or no queues if it does not exist. Routes are
-/// not used, because name servers also return routes for topics that would be auto-created. Fails
-/// for compacted topics and topics of type lite, which cannot be mirrored.
+/// not used, because name servers learn of changes slightly later. Fails for compacted topics and
+/// topics of type lite, which cannot be mirrored.
 pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, RemotingError> {
     let mut queues = Vec::new();
     for broker in cluster.brokers().await? {
@@ -322,7 +322,7 @@ fn queues_per_broker_group(count: usize, brokers: usize, is_fifo: bool) -> usize
 }
 
 /// Returns a topic's queues, or `None` if any broker in its route lacks the topic. The route alone
-/// is not proof, because name servers also return routes for topics that would be auto-created.
+/// is not proof, because name servers learn of a deletion slightly later.
 async fn existing_queues(
     cluster: &Cluster,
     topic: &str,
