@@ -91,6 +91,10 @@ run_shard() {
         scripts/setup.sh java
         cargo_workspace test --test differential -- --ignored --nocapture
         ;;
+    ecosystem) ## Spring Cloud Stream, Camel, and the client calls of RocketMQ Connect
+        scripts/setup.sh java
+        cargo_workspace test --test ecosystem -- --test-threads 1
+        ;;
     object-store) ## backups and tiered storage against MinIO
         scripts/setup.sh python minio
         object_store
