@@ -435,6 +435,9 @@ pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, Remotin
 
 /// Handles `GET_MIN_OFFSET`, `GET_MAX_OFFSET` and `SEARCH_OFFSET_BY_TIMESTAMP`
 /// (`GetMinOffsetRequestHeader`, `GetMaxOffsetRequestHeader` and `SearchOffsetRequestHeader`).
+///
+/// As in RocketMQ, a queue that does not exist counts as empty. Producers' routes contain such
+/// queues, because every broker name accepts sends.
 pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let time_ms = request.unsigned_field("timestamp").unwrap_or(0);
     let query = QueryOffset {
@@ -449,7 +452,10 @@ pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, R
             _ => Position::Time(time_ms),
         },
     };
-    let offset = request.call(&query).await?;
+    let offset = match request.call(&query).await {
+        Err(RequestError::TopicNotFound(_) | RequestError::NoQueue { .. }) => QueueOffset(0),
+        offset => offset?,
+    };
     // A lagging follower may lack a new topic. A pull then counts as not preceded by this query.
     if let Ok(topic_id) = request.node().topic_id(&query.topic) {
         request.session.readers.record_query(&query.topic, request.queue()?.queue_id(), topic_id);

@@ -186,7 +186,8 @@ fn take_transaction(
 }
 
 /// Removes all delay properties and returns the name and value of the one that applies. `applied`
-/// is the name and value in `ALREADY_APPLIED`.
+/// is the name and value in `ALREADY_APPLIED`. A value that is not an integer stays, so that
+/// [`invalid_delay`] finds it.
 fn take_delay(
     properties: &mut BTreeMap<String, String>,
     applied: (&str, &str),
@@ -194,7 +195,13 @@ fn take_delay(
     let (mut new, mut inherited_level) = (None, None);
     for name in DELAY_PROPERTIES {
         let Some(text) = properties.remove(name) else { continue };
-        let Ok(number) = text.parse::<u64>() else { continue };
+        let Ok(number) = text.parse::<u64>() else {
+            // A negative delay means no delay.
+            if text.parse::<i64>().is_err() {
+                properties.insert(name.to_owned(), text);
+            }
+            continue;
+        };
         let max = if name == DELAY_LEVEL { DELAY_LEVEL_SECS.len() as u64 } else { u64::MAX };
         let delay = (number > 0).then_some((name, number.min(max)));
         if applied != (name, text.as_str()) {
@@ -206,6 +213,14 @@ fn take_delay(
         }
     }
     new.or(inherited_level)
+}
+
+/// Returns the name and value of a delay property of a sent message that is not an integer.
+pub(super) fn invalid_delay(message: &wire::Message) -> Option<(&'static str, &str)> {
+    DELAY_PROPERTIES.into_iter().find_map(|name| {
+        let text = message.properties.get(name)?;
+        text.parse::<u64>().is_err().then_some((name, text.as_str()))
+    })
 }
 
 /// Converts a result of [`take_delay`].
@@ -325,7 +340,9 @@ fn encode_properties(queued: &QueuedMessage, location: &ClientLocation<'_>) -> S
     if queued.is_dead_letter {
         all.insert("DLQ_ORIGIN_TOPIC", &message.topic);
         all.insert("DLQ_ORIGIN_MESSAGE_ID", &message.message_id);
-    } else if message.topic != location.topic {
+    }
+    // Applications and the Dashboard read the origin of both retries and dead letters from these.
+    if message.topic != location.topic {
         all.insert("RETRY_TOPIC", &message.topic);
         all.insert("ORIGIN_MESSAGE_ID", &message.message_id);
     }

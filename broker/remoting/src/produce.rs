@@ -71,10 +71,10 @@ impl<'a> SendHeader<'a> {
         self.field(name, v2_name).parse().unwrap_or(0)
     }
 
-    /// Returns the queue ID, or 0 if the field is absent.
+    /// Returns the queue ID, or 0 if the producer leaves the choice to the broker.
     fn queue_id(&self) -> Result<u32, RemotingError> {
         match self.field("queueId", "e") {
-            "" => Ok(0),
+            "" | "-1" => Ok(0),
             text => crate::request::parse_queue_id(text),
         }
     }
@@ -243,7 +243,7 @@ fn decode_batch(request: &Frame) -> Result<Vec<BatchMessage>, RemotingError> {
     messages.ok_or_else(|| bad_request("the body is not a valid batch of messages"))
 }
 
-/// Validates compressed bodies and authorizes each message's original topic.
+/// Validates delays and compressed bodies, and authorizes each message's original topic.
 ///
 /// A message sent to a retry topic names its original topic. If it becomes a dead letter, an
 /// operator can move it back to that topic, so the sender must have read permission for it.
@@ -251,13 +251,18 @@ async fn validate(
     session: &Session,
     caller: &RequestContext,
     send: &SendMessages,
-) -> Result<(), RequestError> {
+) -> Result<(), RemotingError> {
+    if let Some((name, value)) = send.messages.iter().find_map(|sent| message::invalid_delay(sent))
+    {
+        let text = format!("the property {name} must be an integer, not {value:?}");
+        return Err(RemotingError::new(codes::MESSAGE_ILLEGAL, text));
+    }
     for message in send.messages.iter().filter(|message| message.topic != send.topic) {
         let request = request_name(codes::PULL_MESSAGE);
         let access = AuthContext { request, ..caller.access.clone() };
         session.service.node.authorize(&access, Resources::topic(&message.topic))?;
     }
-    compression::check(&send.messages, caller.deadline).await
+    Ok(compression::check(&send.messages, caller.deadline).await?)
 }
 
 /// Takes the next chunk of a batch, limited to the messages and keys that fit in one log entry.
@@ -375,10 +380,13 @@ fn send_response(
         // Go producers write message traces only if this field is set.
         .with("TRACE_ON", true)
         .with(message::REGION, message::DEFAULT_REGION);
-    if let Some(half) = message.filter(|message| message.message_type() == MessageType::Transaction)
-    {
+    // RocketMQ returns the message ID in this field, also for a message outside a transaction.
+    let has_transaction_id = |message: &&Record| {
+        message.message_type() == MessageType::Transaction || !SendHeader::new(request).is_batch()
+    };
+    if let Some(message) = message.filter(has_transaction_id) {
         let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());
-        frame = frame.with("transactionId", new_id.unwrap_or(&half.message_id));
+        frame = frame.with("transactionId", new_id.unwrap_or(&message.message_id));
     }
     if let (Some(first), Some(message)) =
         (first.filter(|stored| !stored.recall_handle.is_empty()), message)
@@ -487,6 +495,7 @@ mod tests {
         let request = Frame::request(codes::SEND_MESSAGE);
         assert_eq!(queue_id(request.clone()), Some(0));
         assert_eq!(queue_id(request.clone().with("queueId", 7)), Some(7));
+        assert_eq!(queue_id(request.clone().with("queueId", -1)), Some(0));
         assert_eq!(queue_id(request.with("queueId", "x")), None);
     }
 

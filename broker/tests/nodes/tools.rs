@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftmq_proto::remoting::record::{BatchMessage, Record, encode_batch};
-use raftmq_proto::remoting::{Frame, codes, read_frame};
+use raftmq_proto::remoting::{Frame, codes, properties, read_frame};
 use raftmq_proto::v2::receive_message_response::Content;
 use raftmq_proto::{raftmq as wire, v2};
 use serde_json::{Value, json};
@@ -352,6 +352,58 @@ async fn the_upper_boundary_of_a_time_is_the_last_message_until_then() {
         let found = tool.ok(search.with("boundaryType", boundary)).await;
         assert_eq!(found.int_field("offset"), Some(expected), "{boundary} {time_ms}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_topics_queues_and_groups_get_the_responses_of_rocketmq() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    for (topic, queue_id) in [("t", 0), ("t", 3), ("missing", 0)] {
+        let query = |code| on_queue(code).with("topic", topic).with("queueId", queue_id);
+        for code in
+            [codes::GET_MIN_OFFSET, codes::GET_MAX_OFFSET, codes::SEARCH_OFFSET_BY_TIMESTAMP]
+        {
+            assert_eq!(tool.ok(query(code)).await.field("offset"), "0");
+        }
+        let earliest = tool.ok(query(codes::GET_EARLIEST_MSG_STORETIME)).await;
+        assert_eq!(earliest.field("timestamp"), "-1");
+    }
+    let topics = Frame::request(codes::QUERY_TOPICS_BY_CONSUMER).with("group", "missing");
+    assert_eq!(tool.json(topics).await, json!({ "topicList": [] }));
+    let reset = on_queue(codes::INVOKE_BROKER_TO_RESET_OFFSET).with("timestamp", 0);
+    let find = on_queue(codes::QUERY_MESSAGE).with("key", "k");
+    for (request, code) in [
+        (reset.clone().with("topic", "missing").with("group", "g"), codes::TOPIC_NOT_EXIST),
+        (reset.with("group", "missing"), codes::SUBSCRIPTION_GROUP_NOT_EXIST),
+        (find.with("topic", "missing"), codes::QUERY_NOT_FOUND),
+    ] {
+        assert_eq!(tool.invoke(request).await.code, code);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delay_that_is_not_an_integer_is_rejected() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    let delayed =
+        |text| send(0).with("properties", format!("UNIQ_KEY\u{1}a\u{2}TIMER_DELAY_SEC\u{1}{text}"));
+    assert_eq!(tool.invoke(delayed("1.5")).await.code, codes::MESSAGE_ILLEGAL);
+    let sent = tool.ok(delayed("-1")).await;
+    assert_eq!((sent.field("queueOffset"), sent.field("transactionId")), ("0", "a"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_names_its_topic_as_in_rocketmq() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    tool.ok(send(7)).await;
+    let failed = Record::decode_all(tool.ok(pull(0, 0)).await.body).unwrap().remove(0);
+    let send_back = Frame::request(codes::CONSUMER_SEND_MSG_BACK).with("group", "g");
+    let send_back = send_back.with("originTopic", "t").with("offset", failed.physical_offset);
+    tool.ok(send_back.with("delayLevel", -1)).await;
+    let pulled = tool.ok(pull(0, 10_000).with("topic", "%DLQ%g")).await;
+    let found = properties::parse(&Record::decode_all(pulled.body).unwrap()[0].properties);
+    assert_eq!((&*found["RETRY_TOPIC"], &*found["ORIGIN_MESSAGE_ID"]), ("t", "7"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

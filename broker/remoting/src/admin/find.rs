@@ -9,16 +9,14 @@ use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::{names, raftmq as wire};
-use tonic::Request;
+use tonic::{Code, Request};
 
 use super::{RemotingError, TargetBroker, admin_service};
-use crate::codes::bad_request;
 use crate::request::ClientRequest;
 use crate::{codes, consume};
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::request::RequestError;
 use raftmq_state::key_index;
 
 const MESSAGES_MAX: i64 = 100;
@@ -44,7 +42,10 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
     let by = Some(if is_id { By::MessageId(key.clone()) } else { By::Key(key.clone()) });
     let find =
         wire::FindMessagesRequest { topic: topic.to_owned(), by, count, ..Default::default() };
-    let found = admin_service(request).find_messages(Request::new(find)).await?.into_inner();
+    let found = match admin_service(request).find_messages(Request::new(find)).await {
+        Err(status) if status.code() == Code::NotFound => wire::FindMessagesResponse::default(),
+        found => found?.into_inner(),
+    };
     let found = found.messages.iter().filter(|message| times.contains(&message.since_ms));
     // Skip messages that are not currently in a queue.
     let mut positions: Vec<_> = found
@@ -126,25 +127,21 @@ async fn find_pending(node: &Node, topic: &str, id: &str) -> Option<(TopicId, Qu
     node.spawn_blocking(read).await?
 }
 
-/// Handles `GET_EARLIEST_MSG_STORETIME` (`GetEarliestMsgStoretimeRequestHeader`). For an empty
-/// queue, it returns the current time.
+/// Handles `GET_EARLIEST_MSG_STORETIME` (`GetEarliestMsgStoretimeRequestHeader`). For a queue that
+/// is empty or does not exist, it returns -1, as RocketMQ does.
 pub(crate) async fn earliest_store_time(
     request: &ClientRequest<'_>,
 ) -> Result<Frame, RemotingError> {
     let (node, name) = (request.node(), request.field("topic"));
     let queue_id = request.queue()?.queue_id();
-    let (topic_id, queue) = {
-        let state = node.state.read();
-        let topic =
-            state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
-        let queue = topic.queues.get(queue_id.index()).copied();
-        (topic.id(), queue.ok_or_else(|| bad_request(format!("topic {name} has no such queue")))?)
+    let found = node.state.read().topic(name).and_then(|topic| {
+        let queue = topic.queues.get(queue_id.index()).filter(|queue| queue.min < queue.max)?;
+        Some((topic.id(), queue.min))
+    });
+    let entry = match found {
+        Some((topic_id, first)) => node.index_entry(topic_id, queue_id, first).await,
+        None => None,
     };
-    let stored_ms = if queue.min < queue.max {
-        let entry = node.index_entry(topic_id, queue_id, queue.min).await;
-        entry.map_or(0, |entry| entry.stored_ms)
-    } else {
-        clock::now_ms()
-    };
+    let stored_ms = entry.map_or(-1, |entry| entry.stored_ms as i64);
     Ok(request.response(codes::SUCCESS).with("timestamp", stored_ms))
 }

@@ -9,6 +9,7 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
 use raftmq_proto::signature::without_credentials;
 use raftmq_proto::{names, raftmq as wire};
@@ -454,7 +455,8 @@ fn queue_progress(
 /// Handles `QUERY_TOPICS_BY_CONSUMER` and returns the topics that a group consumes as a
 /// `TopicList`.
 pub(super) fn topics(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let topics = consumed_topic_names(request.node(), request.field("group"))?;
+    // As in RocketMQ, a group that does not exist consumes no topics.
+    let topics = consumed_topic_names(request.node(), request.field("group")).unwrap_or_default();
     Ok(json!({ "topicList": topics }).to_string())
 }
 
@@ -499,6 +501,9 @@ pub(super) async fn reset(
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
     let topic = request.field("topic").to_owned();
+    // The admin service reports both with one status, but RocketMQ has a response code for each.
+    request.node().topic_id(&topic)?;
+    request.node().group_id(request.field("group"))?;
     // `queueId` selects a single queue, and `offset` a position in it. Both are -1 or absent if
     // they are not used.
     let queue_id = request.unsigned_field("queueId").map(|_| request.queue()).transpose()?;
@@ -613,7 +618,15 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
     let digits = id.len().checked_sub(16).and_then(|begin| id.get(begin..));
     let offset = digits.and_then(|digits| i64::from_str_radix(digits, 16).ok());
     let result = match read_by_physical_offset(request, offset).await {
-        Ok(message) => forward_to_client(request, message).await,
+        Ok(message) => {
+            // The client passes this broker name to its listener, as part of the message's queue.
+            let name = broker_name(
+                &request.node().config.broker_group,
+                request.broker_index().unwrap_or(0),
+            );
+            let frame = &request.frame.clone().with("brokerName", name);
+            forward_to_client(&ClientRequest { frame, ..*request }, message).await
+        }
         Err(error) => Err(error),
     };
     let description = format!("{:?}", without_credentials(&request.fields));
@@ -698,7 +711,7 @@ fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
         let tags = tags.split("||").map(str::trim).filter(|tag| !tag.is_empty());
         let subscription = json!({
             "classFilterMode": false,
-            "codeSet": [],
+            "codeSet": tags.clone().map(java_hash_code).collect::<Vec<_>>(),
             "expressionType": if filter.is_sql { "SQL92" } else { "TAG" },
             "subString": filter.expression,
             "subVersion": filter.version,
@@ -707,6 +720,11 @@ fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
         });
         (topic.clone(), subscription)
     })
+}
+
+/// Returns Java's `String.hashCode`, by which RocketMQ identifies a tag.
+fn java_hash_code(text: &str) -> i32 {
+    text.encode_utf16().fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(unit.into()))
 }
 
 /// Handles `GET_PRODUCER_CONNECTION_LIST` and returns a group's producers as a
