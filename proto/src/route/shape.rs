@@ -66,7 +66,7 @@ pub enum Shape {
 
 impl Shape {
     /// Returns the layout for the client that sent a request with these headers at the time `now`.
-    /// `is_encrypted` tells whether the request arrived over TLS.
+    /// `is_encrypted` is true if the request arrived over TLS.
     pub fn for_client(metadata: &MetadataMap, is_encrypted: bool, now: SystemTime) -> Self {
         match header(metadata, "x-mq-language") {
             "JAVA" => {

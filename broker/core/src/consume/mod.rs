@@ -41,6 +41,7 @@ pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::ReportPull;
 pub use self::pull::{Pull, Pulled};
 pub use self::reader::{Epoch, Progress, Reader};
+pub(crate) use self::receive::record_forwarded_deliveries;
 #[cfg(test)]
 pub(crate) use self::receive::tests::{fill, recreate_topic};
 pub use self::receive::{Delivered, Receive, confirm_deliveries};

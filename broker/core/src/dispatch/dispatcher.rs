@@ -32,6 +32,15 @@ use raftmq_state::{CommandReply, SharedState};
 /// small because receive requests need the lock on that map.
 const CLEANUP_BATCH_SIZE: usize = 1024;
 
+/// How far the response with a delivery is known to have travelled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DeliveryProgress {
+    /// The leader passed it to a follower, which may have failed before sending it on.
+    Forwarded,
+    /// The node that the client is connected to sent it to the client.
+    Confirmed,
+}
+
 /// The leader's dispatch state for one consumer group in one topic.
 ///
 /// A topic uses only one of the two selectors. Both exist because a dispatcher is also created
@@ -44,10 +53,10 @@ pub(crate) struct Dispatcher {
     /// again. The permit also serializes the requests that store a pull consumer group's initial
     /// offsets, and those that pop from a group's retry topic.
     pub(crate) index_read_permit: Semaphore,
-    /// The nonces (unique receipt numbers) of the deliveries that were sent to their client in this
+    /// The nonce (unique receipt number) and progress of each delivery that left this node in this
     /// term, by (queue id, offset). The leader auto-renews a delivery's invisible time only if it
-    /// knows that the delivery was sent.
-    confirmed: Mutex<BTreeMap<(QueueId, QueueOffset), u64>>,
+    /// knows that the delivery was sent to its client.
+    confirmed: Mutex<BTreeMap<(QueueId, QueueOffset), (u64, DeliveryProgress)>>,
     /// A single permit for evaluating SQL92 filters, so that a consumer group with many requests
     /// cannot take all the CPU time available for filtering.
     pub(crate) filter_permit: Arc<Semaphore>,
@@ -78,11 +87,21 @@ impl Dispatcher {
     }
 
     pub(crate) fn confirm(&self, receipt: &wire::Receipt) {
-        self.confirmed.lock().insert((receipt.queue_id(), receipt.offset()), receipt.nonce);
+        self.record_progress(receipt, DeliveryProgress::Confirmed);
     }
 
-    pub(crate) fn is_confirmed(&self, receipt: &wire::Receipt) -> bool {
-        self.confirmed.lock().get(&(receipt.queue_id(), receipt.offset())) == Some(&receipt.nonce)
+    /// Records the progress of a delivery. A repeated response does not undo a confirmation.
+    pub(crate) fn record_progress(&self, receipt: &wire::Receipt, progress: DeliveryProgress) {
+        let (mut confirmed, new) = (self.confirmed.lock(), (receipt.nonce, progress));
+        let known = confirmed.entry((receipt.queue_id(), receipt.offset())).or_insert(new);
+        *known = if known.0 == receipt.nonce { new.max(*known) } else { new };
+    }
+
+    /// Returns the progress of a delivery, or `None` if it has not left this node in this term.
+    pub(crate) fn progress(&self, receipt: &wire::Receipt) -> Option<DeliveryProgress> {
+        let (nonce, progress) =
+            *self.confirmed.lock().get(&(receipt.queue_id(), receipt.offset()))?;
+        (nonce == receipt.nonce).then_some(progress)
     }
 
     /// Frees memory: the nonces of deliveries that are no longer in flight, the filters of removed
@@ -94,7 +113,7 @@ impl Dispatcher {
         loop {
             let confirmed = self.confirmed.lock();
             let next = confirmed.range(from..).take(CLEANUP_BATCH_SIZE);
-            let batch = next.map(|(position, nonce)| (*position, *nonce)).collect::<Vec<_>>();
+            let batch = next.map(|(position, (nonce, _))| (*position, *nonce)).collect::<Vec<_>>();
             drop(confirmed);
             let completed = state.flat_map_in_steps(&batch, |state, (position, nonce)| {
                 let consumer = state.consumer_states.get(&ids);
@@ -105,7 +124,7 @@ impl Dispatcher {
             let mut confirmed = self.confirmed.lock();
             for (position, nonce) in completed {
                 // A newer delivery may have been confirmed while the lock was released.
-                if confirmed.get(&position) == Some(&nonce) {
+                if confirmed.get(&position).is_some_and(|(known, _)| *known == nonce) {
                     confirmed.remove(&position);
                 }
             }

@@ -27,7 +27,7 @@ mod queues;
 mod registry;
 mod selection;
 
-pub(crate) use self::dispatcher::{Dispatcher, Selector};
+pub(crate) use self::dispatcher::{DeliveryProgress, Dispatcher, Selector};
 pub(crate) use self::filter_eval::{FilterResults, PendingFilter, evaluate_all, is_quick};
 pub(crate) use self::index_cache::IndexCache;
 #[cfg(test)]

@@ -19,7 +19,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::create::AutoCreate;
 use super::members::{
-    ClientListComplete, GetGroupFilter, ListGroupClients, ListMembers, RegisterClient,
+    ClientListComplete, ConfirmDeliveries, GetGroupFilter, ListGroupClients, ListMembers,
+    RegisterClient,
 };
 use super::read_index::GetReadIndex;
 use super::throughput::{GetConsumed, GetSendLatency, GetThroughput};
@@ -320,8 +321,7 @@ async fn serve_stream(
     }
 }
 
-/// An encoded response, with the receipt handles of the messages that it delivers. Once it is sent,
-/// these deliveries are confirmed, which allows the broker to keep extending their invisible time.
+/// An encoded response, with the receipt handles of the messages that it delivers.
 struct EncodedResponse {
     bytes: Bytes,
     receipt_handles: Vec<String>,
@@ -336,8 +336,9 @@ impl EncodedResponse {
         let Self { mut bytes, receipt_handles, permit } = self;
         futures::stream::iter(std::iter::from_fn(move || {
             if bytes.is_empty() {
-                // The whole response has been passed to the transport.
-                consume::confirm_deliveries(&node, &receipt_handles);
+                // The whole response has been passed to the transport. That does not confirm the
+                // deliveries, because the follower may be frozen or about to crash.
+                consume::record_forwarded_deliveries(&node, &receipt_handles);
                 permit.resize(0);
                 return None;
             }
@@ -406,6 +407,7 @@ forwarded_requests! {
     Receive, Ack, ChangeInvisible, ForwardToDeadLetter, SubscribeLite, ClientTermination,
     Pull, ReportPull, GetOffset, CommitOffset, QueryOffset, SendBack, LockQueues,
     RegisterClient, ClientListComplete, ListMembers, GetGroupFilter, ListGroupClients,
+    ConfirmDeliveries,
     GetQueueAge, GetSubscriptionTime,
     GetConsumed, GetThroughput, GetSendLatency, GetReadIndex,
     ReserveSends, ReleaseLocks,

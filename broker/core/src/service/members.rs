@@ -7,8 +7,9 @@
 //! releases all its queues.
 //!
 //! The leader renews (extends) the invisible time of a delivery only if it knows that the delivery
-//! reached its client. Nodes therefore also report such recent deliveries to a new leader, because
-//! the previous leader may have crashed before renewing them.
+//! reached its client. Followers therefore report the deliveries that they have sent and that stay
+//! in flight. Nodes also report recent deliveries to a new leader, because the previous leader may
+//! have crashed before renewing them.
 //!
 //! The `clients` module holds the registry of clients and their profiles.
 
@@ -37,8 +38,13 @@ const REGISTRATION_CONCURRENCY: usize = 32;
 /// The maximum age of the deliveries reported to a new leader. It is long enough that the previous
 /// leader has renewed any older delivery, even if the election was slow.
 const RECENT_DELIVERY_WINDOW: Duration = Duration::from_secs(5);
-/// The maximum number of deliveries reported to a new leader in one request.
+/// The maximum number of deliveries reported to the leader in one request.
 const DELIVERY_BATCH_MAX: usize = 1024;
+/// The age at which a follower reports a delivery that is still in flight. Most messages are
+/// acknowledged sooner, and need no report.
+const DELIVERY_REPORT_AGE: Duration = Duration::from_secs(1);
+/// The interval between a follower's checks for deliveries to report.
+const DELIVERY_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// The minimum interval between change notifications, which coalesces the joins and departures of
 /// many clients.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
@@ -201,7 +207,33 @@ pub async fn run(service: Service, stop: CancellationToken) {
         () = stopped => (),
         () = notify_changes(&service.node) => (),
         () = send_client_lists(&service, &stop) => (),
+        () = report_deliveries(&service) => (),
     }
+}
+
+/// Reports the deliveries that this node has sent to its clients, whenever it is a follower.
+async fn report_deliveries(service: &Service) {
+    loop {
+        tokio::time::sleep(DELIVERY_REPORT_INTERVAL).await;
+        if service.node.leading_term().is_none() {
+            Box::pin(report_unrenewed(service, DELIVERY_REPORT_AGE)).await;
+        }
+    }
+}
+
+/// Reports a batch of the deliveries that this node sent at least `age` ago, and that are still in
+/// flight without a renewal. If the report is lost, a later call finds the deliveries again.
+async fn report_unrenewed(service: &Service, age: Duration) {
+    let node = &service.node;
+    let unrenewed = node.dispatchers.take_unrenewed(&node.state, age, DELIVERY_BATCH_MAX);
+    if unrenewed.is_empty() {
+        return;
+    }
+    let issuer = node.raft.broker_group_id();
+    let arrived = unrenewed.iter().map(|receipt| handle::encode(receipt, issuer)).collect();
+    let context =
+        RequestContext { deadline: Instant::now() + REPORT_TIMEOUT, ..node_context(node) };
+    let _ = service.execute_with_retry(&context, &ConfirmDeliveries { arrived }).await;
 }
 
 /// The number of notifications that remain to be repeated, by consumer group.
@@ -394,6 +426,27 @@ impl BrokerRequest for ClientListComplete {
     }
 }
 
+/// A request that reports the deliveries that a follower has sent to its clients.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ConfirmDeliveries {
+    /// The receipt handles of the deliveries.
+    arrived: Vec<String>,
+}
+
+impl BrokerRequest for ConfirmDeliveries {
+    const NAME: &'static str = "confirm-deliveries";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+        consume::confirm_deliveries(node, &self.arrived);
+        Ok(())
+    }
+}
+
 /// A request for the sorted IDs of the clients that share the queues of a consumer group.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListMembers {
@@ -579,6 +632,30 @@ mod tests {
         let complete = node.clients.wait_for_client_lists(2, &own, CLIENT_LIST_TIMEOUT);
         assert!(complete.now_or_never().is_none());
         drop(sending);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn forwarded_delivery_is_confirmed_only_by_the_report_of_its_follower() {
+        use crate::dispatch::DeliveryProgress::{Confirmed, Forwarded};
+        use crate::tasks::redelivery::tests::{create, deliver};
+
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = create(&node, 2).await;
+        let receipt = deliver(&node, 0..1, "lives", 1).await;
+        let service = Service::new(node.clone());
+        let progress = || node.dispatchers.get_or_create(term, receipt.ids()).progress(&receipt);
+        let forward =
+            || consume::record_forwarded_deliveries(&node, &[handle::encode(&receipt, 0)]);
+        forward();
+        report_unrenewed(&service, Duration::ZERO).await;
+        assert_eq!(progress(), Some(Forwarded));
+        // A node that is not the leader only queues its confirmations.
+        node.dispatchers.confirm(None, receipt);
+        report_unrenewed(&service, Duration::ZERO).await;
+        assert_eq!(progress(), Some(Confirmed));
+        forward();
+        assert_eq!(progress(), Some(Confirmed));
         raft.shutdown().await;
     }
 

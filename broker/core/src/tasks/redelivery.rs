@@ -3,8 +3,8 @@
 //! The leader renews a delivery whose owner (the client that received it with automatic renewal) is
 //! alive, dead-letters a message that has no attempts left, and wakes long polls for the rest. It
 //! renews only confirmed deliveries, which are known to have reached their client. An unconfirmed
-//! delivery of an earlier leader may have reached its client too, so it stays reserved for a live
-//! owner for a limited time.
+//! delivery may have reached its client too if an earlier leader made it or a follower was given
+//! it, so it stays reserved for a live owner for a limited time.
 //!
 //! This task also commits the offsets reported by pulls, cleans up stale clients and subscriptions,
 //! and purges deleted topics after their grace period.
@@ -21,7 +21,7 @@ use raftmq_proto::raftmq as wire;
 use tokio_util::sync::CancellationToken;
 
 use crate::consume::{ack, flush_buffered_commits, lite_topics};
-use crate::dispatch::long_filter_bytes;
+use crate::dispatch::{DeliveryProgress, long_filter_bytes};
 use crate::log::clock;
 use crate::node::Node;
 use raftmq_state::command::Command;
@@ -65,9 +65,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 const SUBSCRIPTION_TTL: Duration = Duration::from_secs(120);
 /// The maximum time for which a delivery is renewed for its owner.
 const RENEWAL_LIMIT_MS: u64 = 3 * 3_600_000;
-/// The maximum time for which an unconfirmed delivery of an earlier leader stays reserved for its
-/// owner. If that leader failed before it sent the response, the message and the rest of its
-/// message group are delayed for this long.
+/// The maximum time for which an unconfirmed delivery stays reserved for its owner, if an earlier
+/// leader or a follower may have sent it. If that node failed before it sent the response, the
+/// message and the rest of its message group are delayed for this long.
 const UNCONFIRMED_LIMIT_MS: u64 = 120_000;
 /// The time for which long polls are woken for a message that has become visible again. After that,
 /// no waiting poll wants it; each also rechecks on its own every second.
@@ -428,12 +428,13 @@ fn for_each_owned(
                 let is_alive = *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner));
                 let age_ms = now_ms.saturating_sub(record.delivered_ms);
                 let is_inherited = record.delivered_ms <= term.inherited_until_ms;
+                let progress = dispatcher.progress(&receipt);
                 let action = if !is_alive || age_ms >= RENEWAL_LIMIT_MS {
                     OwnedAction::Abandon
-                } else if record.is_renewed() || dispatcher.is_confirmed(&receipt) {
+                } else if record.is_renewed() || progress == Some(DeliveryProgress::Confirmed) {
                     // An earlier renewal proves that a previous leader confirmed the delivery.
                     OwnedAction::Renew
-                } else if is_inherited && age_ms < UNCONFIRMED_LIMIT_MS {
+                } else if (is_inherited || progress.is_some()) && age_ms < UNCONFIRMED_LIMIT_MS {
                     OwnedAction::Keep
                 } else {
                     OwnedAction::Abandon
@@ -491,7 +492,7 @@ pub(crate) mod tests {
     }
 
     /// Creates topic 1 and consumer group 1. Returns the leader's term.
-    async fn create(node: &Node, max_attempts: u32) -> u64 {
+    pub(crate) async fn create(node: &Node, max_attempts: u32) -> u64 {
         let term = node.wait_for_leadership().await;
         let (topic, group) = ("t".to_owned(), "g".to_owned());
         let topic = Command::CreateTopic(wire::CreateTopic { name: topic, ..Default::default() });
@@ -642,7 +643,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn unconfirmed_delivery_of_an_earlier_leader_stays_with_a_live_owner_for_a_while() {
+    async fn delivery_that_may_have_been_sent_stays_with_a_live_owner_for_a_while() {
         let (node, raft, _directory) = single_node_fixture().await;
         let number = create(&node, 2).await;
         let inherited = deliver(&node, 0..1, "lives", 1).await;
@@ -664,6 +665,12 @@ pub(crate) mod tests {
         }
         let unsent = deliver(&node, 1..2, "lives", 1).await;
         assert_eq!(abandoned_after(2 * RENEWAL_MS), [unsent]);
+
+        // A follower that was given the response may have sent it before failing.
+        let dispatcher = node.dispatchers.get_or_create(number, unsent.ids());
+        dispatcher.record_progress(&unsent, DeliveryProgress::Forwarded);
+        assert_eq!(abandoned_after(2 * RENEWAL_MS), []);
+        assert_eq!(abandoned_after(2 * UNCONFIRMED_LIMIT_MS), [inherited, unsent]);
 
         // A remoting client without a connection stands in for an owner that has died.
         let profile = test_profile(ClientKind::Classic, &[]);

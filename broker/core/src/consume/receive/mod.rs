@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::ClientKind;
-use crate::dispatch::{Dispatcher, FilterResults, Selector, long_filter_bytes};
+use crate::dispatch::{DeliveryProgress, Dispatcher, FilterResults, Selector, long_filter_bytes};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 use raftmq_filter::Filter;
@@ -383,6 +383,16 @@ pub fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
     let term = node.leading_term();
     for receipt in receipt_handles.iter().filter_map(|text| handle::decode(text)) {
         node.dispatchers.confirm(term, receipt);
+    }
+}
+
+/// Records that the leader passed these deliveries to a follower, which confirms them once it has
+/// sent them to their client. Until then, they stay reserved for that client for a limited time.
+pub(crate) fn record_forwarded_deliveries(node: &Node, receipt_handles: &[String]) {
+    let Some(term) = node.leading_term() else { return };
+    for receipt in receipt_handles.iter().filter_map(|text| handle::decode(text)) {
+        let dispatcher = node.dispatchers.get_or_create(term, receipt.ids());
+        dispatcher.record_progress(&receipt, DeliveryProgress::Forwarded);
     }
 }
 
