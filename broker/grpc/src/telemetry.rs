@@ -145,7 +145,7 @@ impl Session {
     /// or if the client may no longer send to the transaction's topic.
     fn to_client(&self, notification: Notification) -> Option<v2::TelemetryCommand> {
         let command = match notification {
-            Notification::CheckTransaction { transaction_id, message } => {
+            Notification::CheckTransaction { transaction_id, message, .. } => {
                 let topic = Resources::topic(&message.topic);
                 if !self.service.node.is_authorized(&self.caller.access, topic) {
                     return None;

@@ -820,10 +820,11 @@ mod tests {
             ("one-2".to_owned(), Box::new(raftmq_core::log::Record::new(half)));
         let check = members::notification(
             &session(&node),
-            Notification::CheckTransaction { transaction_id, message },
+            Notification::CheckTransaction { transaction_id, message, number: 3 },
         );
         let half = Record::decode_all(check.unwrap().body).unwrap();
         assert_eq!(properties::parse(&half[0].properties)["__transactionId__"], "one-2");
+        assert_eq!(properties::parse(&half[0].properties)["TRANSACTION_CHECK_TIMES"], "3");
         raft.shutdown().await;
     }
 

@@ -414,9 +414,9 @@ pub(super) async fn list(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
 /// equivalent or the client is not authorized to see it.
 pub(super) fn notification(session: &Session, notification: Notification) -> Option<Frame> {
     match notification {
-        Notification::CheckTransaction { transaction_id, message } => session
+        Notification::CheckTransaction { transaction_id, message, number } => session
             .authorize_check(&message.topic)
-            .then(|| check_transaction(session, &transaction_id, *message)),
+            .then(|| check_transaction(session, &transaction_id, *message, number)),
         Notification::MembersChanged(group) => {
             let request = Frame::request(codes::NOTIFY_CONSUMER_IDS_CHANGED);
             Some(request.with("consumerGroup", group).one_way())
@@ -450,7 +450,12 @@ fn unqueued(message: Record, stored_ms: u64) -> QueuedMessage {
 
 /// Builds a `CHECK_TRANSACTION_STATE` request (`CheckTransactionStateRequestHeader`) with the half
 /// message as its body.
-fn check_transaction(session: &Session, transaction_id: &str, message: Record) -> Frame {
+fn check_transaction(
+    session: &Session,
+    transaction_id: &str,
+    message: Record,
+    number: u32,
+) -> Frame {
     let topic = message.topic.clone();
     // The producer echoes the physical offset (RocketMQ's commit log offset) in its answer. RaftMQ
     // packs a topic ID and a queue position into that number, and needs only the topic ID here.
@@ -467,6 +472,8 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
         // ID.
         crate::message::add_property(&mut half.properties, "__transactionId__", transaction_id);
     }
+    // Transaction listeners read this property to give up after some checks.
+    message::add_property(&mut half.properties, "TRANSACTION_CHECK_TIMES", &number.to_string());
     half.encode(&mut body);
     let request = Frame::request(codes::CHECK_TRANSACTION_STATE)
         .with("topic", &topic)

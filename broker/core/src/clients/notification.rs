@@ -16,6 +16,8 @@ pub enum Notification {
         transaction_id: String,
         /// The half message, which is not visible to consumers yet.
         message: Box<Record>,
+        /// The number of this check among those that have reached a producer, from 1.
+        number: u32,
     },
     /// Another client has taken over the recipient's subscription to the named lite topic (a named
     /// queue within a parent topic), so the recipient must not subscribe to it again.

@@ -174,7 +174,8 @@ mod tests {
         let (mut unauthorized, mut authorized) = (connect("other"), connect("app"));
         let message = wire::Message { topic: "t".to_owned(), ..Default::default() };
         let message = Box::new(Record::new(message));
-        let check = Notification::CheckTransaction { transaction_id: "1".to_owned(), message };
+        let check =
+            Notification::CheckTransaction { transaction_id: "1".to_owned(), message, number: 1 };
         let producer = Recipient::ProducerIn("g".to_owned());
         // Notify twice, because round-robin selection would otherwise pick each producer once.
         for _ in 0..2 {

@@ -235,8 +235,12 @@ async fn notify(
         Some(group) => Recipient::ProducerIn(group.clone()),
         None => Recipient::ProducerOf(topic),
     };
+    let (topic_id, id) = (producers.topic_id, transaction_id.to_vec());
+    let find = move |store: &StateStore| key_index::half_message(store, topic_id, &id);
+    let number = node.raft.query_state(find).await.map_or(0, |half| half.checks).saturating_add(1);
     let transaction_id = String::from_utf8_lossy(transaction_id).into_owned();
-    let check = Notification::CheckTransaction { transaction_id, message: Box::new(message) };
+    let check =
+        Notification::CheckTransaction { transaction_id, message: Box::new(message), number };
     node.notify(&recipient, &check).await
 }
 
