@@ -102,6 +102,7 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("group", RESERVED_TOPIC_LEN_MAX, Code::IllegalConsumerGroup),
     ("group.name", RESERVED_TOPIC_LEN_MAX, Code::IllegalConsumerGroup),
     ("group.resource_namespace", RESERVED_TOPIC_LEN_MAX, Code::IllegalConsumerGroup),
+    ("source_group", RESERVED_TOPIC_LEN_MAX, Code::IllegalConsumerGroup),
     ("addresses.host", LABEL_BYTES_MAX, Code::IllegalAccessPoint),
     ("client_properties.key", 64, Code::InvalidClientProperties),
     ("client_properties.value", 256, Code::InvalidClientProperties),
