@@ -330,7 +330,7 @@ async fn add(
 async fn remove(admin: &Admin, output: OutputArgs, node_id: u64) -> Result<(), Failure> {
     // Without an explicit broker group, the request could reach the wrong one during an election,
     // or when the first node in `--admin` is down.
-    if admin.broker_group().is_none() && !admin.broker_groups().await.is_empty() {
+    if admin.by_broker_group().await?.len() > 1 {
         return Err(Failure::usage(format!(
             "several broker groups may have a node {node_id}; select one with --broker-group"
         )));

@@ -121,7 +121,7 @@ pub struct UpdateArgs {
     /// such as 24h; 0s deletes it as soon as it is empty
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     lite_expiration: Option<Duration>,
-    /// What clients may do: read-write, read-only (sends are rejected), write-only (receives are
+    /// Permission of clients: read-write, read-only (sends are rejected), write-only (receives are
     /// rejected) or none
     #[arg(long, value_parser = parse_permission, value_name = "PERMISSION")]
     permission: Option<TopicPermission>,

@@ -423,6 +423,8 @@ fn a_reset_fails_if_it_could_miss_a_broker_group() {
     broker_groups.name_servers.nodes[0].kill();
     let rejected = broker_groups.a.cli(reset);
     assert!(rejected.err().contains("could miss a broker group"), "{}", rejected.err());
+    let rejected = broker_groups.a.cli("cluster remove-node 1");
+    assert!(rejected.err().contains("could miss a broker group"), "{}", rejected.err());
     broker_groups.a.ok(&format!("{reset} --broker-group a"));
 }
 
@@ -446,4 +448,24 @@ fn reply_reaches_a_requester_that_is_connected_to_another_broker_group() {
         (pushed.code, &pushed.body[..]),
         (codes::PUSH_REPLY_MESSAGE_TO_CLIENT, &b"answer"[..])
     );
+}
+
+/// A FIFO topic exists in one broker group, but `mqadmin` may send its changes to any group.
+#[test]
+fn remoting_changes_of_a_fifo_topic_reach_the_group_that_has_it() {
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.a.ok("topic create ordered --type fifo --queues 3");
+    broker_groups.run_b();
+    let invoke_b = |request: Frame| {
+        let connection = TcpStream::connect(broker_groups.b.nodes[0].client()).unwrap();
+        let response = remoting_request(&connection, &request.with("topic", "ordered"));
+        assert_eq!(response.code, codes::SUCCESS, "{}", response.remark);
+    };
+    invoke_b(
+        Frame::request(codes::UPDATE_AND_CREATE_TOPIC).with("writeQueueNums", 1).with("perm", 4),
+    );
+    let topic = broker_groups.a.ok("topic describe ordered --this-node");
+    assert_eq!((&topic["permission"], &topic["queue_count"]), (&"read-only".into(), &3.into()));
+    invoke_b(Frame::request(codes::DELETE_TOPIC_IN_BROKER));
+    assert!(!topics(&broker_groups.a).contains("ordered"));
 }
