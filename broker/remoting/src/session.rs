@@ -79,7 +79,7 @@ pub(super) struct Session {
     /// Whether [`Self::schedule_rebalance`] has a notification pending.
     is_rebalance_scheduled: Arc<AtomicBool>,
     notifications: mpsc::Sender<QueuedNotification>,
-    /// What the client's route requests reveal about it, if it uses this node as its name server.
+    /// The history of the client's route requests, if it uses this node as its name server.
     pub(super) route_requester: Mutex<RouteRequester>,
     /// Whether the client's requests report the language `JAVA`.
     pub(super) is_java: AtomicBool,

@@ -21,11 +21,14 @@ use crate::names;
 const SERIES_GAP: Duration = Duration::from_secs(5);
 /// The age from which a connection is assumed not to belong to an `mqadmin` command.
 const LONG_LIVED: Duration = Duration::from_secs(10);
+/// The number of request IDs that one exchange uses in the Java client, which also allocates an ID
+/// when it decodes a response (`RemotingCommand.opaque` in RocketMQ).
+const IDS_PER_EXCHANGE: i32 = 2;
 /// The header field that lite pull consumers and pull consumers of the Java client add to every
 /// request (`StreamTypeRPCHook` in RocketMQ).
 const STREAM_FIELD: &str = "ReqT";
 
-/// What the requests on one connection reveal about the client.
+/// The history of one connection's requests, from which the kind of client is inferred.
 #[derive(Debug, Default)]
 pub struct RouteRequester {
     first_lookup: Option<Instant>,
@@ -42,7 +45,7 @@ pub struct RouteRequester {
 #[derive(Debug)]
 struct Lookup {
     at: Instant,
-    /// The request ID. A client process numbers its requests to all servers consecutively.
+    /// The request ID. A client process takes the IDs for all servers from one counter.
     opaque: i32,
     starts_series: bool,
     /// The topic, if it is a retry topic.
@@ -60,11 +63,14 @@ impl RouteRequester {
         }
         let topic = request.field("topic");
         let last = self.last_lookup.as_mut();
-        let adjacent = last.filter(|last| last.opaque.wrapping_add(1) == request.opaque);
+        // Two lookups are adjacent if no other exchange fits between them.
+        let adjacent = last.filter(|last| {
+            (1..2 * IDS_PER_EXCHANGE).contains(&request.opaque.wrapping_sub(last.opaque))
+        });
         if topic == names::TEMPLATE_TOPIC {
             // Java clients before 5.1.1 poll this route in the background, even in admin tools.
             if let Some(last) = adjacent {
-                last.opaque = request.opaque;
+                last.opaque = last.opaque.wrapping_add(IDS_PER_EXCHANGE);
             }
             return plain;
         }
@@ -129,16 +135,19 @@ mod tests {
     /// Two threads of a starting push consumer each look up all its topics.
     #[test]
     fn push_consumer_is_recognized_in_any_order_of_its_lookups() {
-        assert_eq!(refreshing(&[(RETRY, 0), ("t", 1), (RETRY, 6), ("t", 7)]), [6]);
-        assert_eq!(refreshing(&[(RETRY, 0), (RETRY, 1), ("t", 2), ("t", 3)]), [1]);
-        assert_eq!(refreshing(&[("t", 0), ("TBW102", 1), (RETRY, 2)]), [2]);
+        assert_eq!(refreshing(&[("t", 0), ("t", 2), (RETRY, 4), (RETRY, 7)]), [4, 7]);
+        assert_eq!(refreshing(&[(RETRY, 0), ("t", 2), (RETRY, 10), ("t", 12)]), [10]);
+        assert_eq!(refreshing(&[(RETRY, 0), (RETRY, 2), ("t", 4), ("t", 6)]), [2]);
+        assert_eq!(refreshing(&[("t", 0), ("TBW102", 2), (RETRY, 4)]), [4]);
     }
 
     #[test]
     fn admin_tools_get_no_refresh_entries() {
         // `consumerProgress -s` queries three brokers between its first two lookups.
-        assert!(refreshing(&[(RETRY, 0), ("t", 4), (RETRY, 5), (RETRY, 6)]).is_empty());
-        assert!(refreshing(&[("TBW102", 0), (RETRY, 1)]).is_empty());
+        assert!(refreshing(&[(RETRY, 0), ("t", 8), (RETRY, 10), (RETRY, 12)]).is_empty());
+        // Message tracking asks one broker for the topic's groups.
+        assert!(refreshing(&[("t", 0), (RETRY, 4)]).is_empty());
+        assert!(refreshing(&[("TBW102", 0), (RETRY, 2)]).is_empty());
         assert!(refreshing(&[(RETRY, 0), ("%RETRY%other", 1)]).is_empty());
         let (mut dashboard, now) = (RouteRequester::default(), Instant::now());
         dashboard.observe(&Frame::request(codes::GET_BROKER_CLUSTER_INFO), now);
@@ -154,7 +163,7 @@ mod tests {
             requester.observe(&lookup(RETRY, opaques[1]), now).has_refresh_entries
         };
         assert!(!poll([0, 9], now));
-        assert!(poll([50, 51], now + Duration::from_secs(30)));
+        assert!(poll([50, 52], now + Duration::from_secs(30)));
     }
 
     #[test]

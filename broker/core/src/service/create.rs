@@ -172,7 +172,7 @@ pub(super) async fn ensure_topic(
         ..Default::default()
     });
     create(node, "topic", name, command).await?;
-    // A remoting consumer that started first has no route yet, and asks for one when it rebalances.
+    // A remoting consumer that started first has no route yet, and requests one when it rebalances.
     node.clients.mark_changed(node.clients.groups_of_topic(name));
     Ok(())
 }
