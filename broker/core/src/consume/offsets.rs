@@ -216,7 +216,9 @@ impl BrokerRequest for CommitOffset {
         }
         let offset = check_offset(self.offset, found.queue)?;
         node.pull_commits.discard(GroupTopic::new(group_id, found.topic_id), found.queue_id);
-        let Some(command) = commit_command(node, &position, &found, offset) else { return Ok(()) };
+        let group_pulls = || self.has_joined && node.clients.uses_client_rebalance(&self.group);
+        let command = commit_command(node, &position, &found, offset, group_pulls);
+        let Some(command) = command else { return Ok(()) };
         match node.proposer.propose(&command).await? {
             CommandReply::Rejected(rejection) => Err(rejection.into()),
             _ => Ok(()),
@@ -248,23 +250,31 @@ impl CommitOffset {
 
 /// Builds the command that sets a group's offset. Returns `None` if the offset is unchanged, which
 /// is common because most consumers commit the same offset repeatedly.
+///
+/// `group_pulls` returns whether the caller is a member of a group that has only pull consumers.
+/// The command then discards the deliveries of earlier pop consumers. Until their invisible time
+/// ended, they would hold the offset back, although the caller consumes their messages.
 fn commit_command(
     node: &Node,
     position: &GroupPosition,
     found: &ResolvedQueue,
     offset: QueueOffset,
+    group_pulls: impl FnOnce() -> bool,
 ) -> Option<Command> {
     let (ids, queue_id) = (position.ids, found.queue_id);
-    let rewinds = {
+    let (rewinds, has_deliveries) = {
         let state = node.state.read();
         let cursor = state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(queue_id));
         if cursor.is_some_and(|cursor| cursor.next_offset == offset && cursor.inflight.is_empty()) {
             return None;
         }
-        cursor.is_some_and(|cursor| offset < cursor.next_offset)
+        cursor.map_or((false, false), |cursor| {
+            (offset < cursor.next_offset, !cursor.inflight.is_empty())
+        })
     };
+    let discards = has_deliveries && position.pending_reset().is_none() && group_pulls();
     let queues = vec![wire::QueueOffset::new(queue_id, offset)];
-    if !rewinds {
+    if !rewinds && !discards {
         return Some(advance_command(ids, queues, position.pending_reset()));
     }
     let (group_id, topic_id) = (ids.group.get(), ids.topic.get());

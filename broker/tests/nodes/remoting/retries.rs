@@ -163,4 +163,8 @@ async fn a_group_that_changes_back_to_pulling_resumes_at_its_unacknowledged_mess
     for topic in ["t", "%RETRY%g"] {
         assert_eq!(resume_offset(&mut client, topic).await, 1, "{topic}");
     }
+    // The commit counts although the last message is still invisible.
+    client.heartbeat("puller", "*", 1).await;
+    assert_eq!(client.pull("t", 1, FLAG_SUBSCRIPTION).await.1.len(), 1);
+    assert_eq!(client.commit(2).await, "2");
 }
