@@ -18,10 +18,10 @@ use crate::sequence::{Exchange, Sequence, Server, Step};
 
 /// Generous, because a JVM starts slowly on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// The timeout of a step, including its repetitions.
+/// The timeout of a step, including its retries.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause before each step, which gives every message a store time of its own.
+/// The pause before each step, which gives every message a distinct store time.
 const STEP_INTERVAL: Duration = Duration::from_millis(3);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -283,7 +283,7 @@ impl Connection {
         }
     }
 
-    /// Reads one frame, and returns it if it is a response. A request is answered and kept.
+    /// Reads one frame, and returns it if it is a response. A request gets a response and is kept.
     async fn read(&mut self) -> anyhow::Result<Option<Frame>> {
         let read = tokio::time::timeout(STEP_TIMEOUT, read_frame(&mut self.stream, |_| true));
         let frame = read.await.context("timeout")??.context("the server closed the connection")?;

@@ -22,7 +22,7 @@ pub const NAME_PREFIX: &str = "sequence";
 const TIME_RANGE_MS: u64 = 86_400_000;
 /// The number of characters of a value that a difference shows.
 const SHOWN_CHARS_MAX: usize = 200;
-/// The places in an array item that can hold its name. The empty pointer selects the item itself.
+/// The JSON pointers to an array item's name. The empty pointer selects the item itself.
 const NAME_POINTERS: [&str; 5] =
     ["", "/brokerName", "/messageQueue/brokerName", "/clientId", "/resource"];
 

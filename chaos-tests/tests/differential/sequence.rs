@@ -16,7 +16,7 @@ pub enum Server {
     NameServer,
 }
 
-/// Which side sends a request, and whether the other side responds.
+/// The direction of a request, and whether it gets a response.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 pub enum Exchange {
