@@ -380,13 +380,13 @@ fn send_response(
         // Go producers write message traces only if this field is set.
         .with("TRACE_ON", true)
         .with(message::REGION, message::DEFAULT_REGION);
-    // RocketMQ returns the message ID in this field, also for a message outside a transaction.
-    let has_transaction_id = |message: &&Record| {
-        message.message_type() == MessageType::Transaction || !SendHeader::new(request).is_batch()
-    };
-    if let Some(message) = message.filter(has_transaction_id) {
+    if let Some(half) = message.filter(|message| message.message_type() == MessageType::Transaction)
+    {
         let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());
-        frame = frame.with("transactionId", new_id.unwrap_or(&message.message_id));
+        frame = frame.with("transactionId", new_id.unwrap_or(&half.message_id));
+    } else if let Some(message) = message.filter(|_| !SendHeader::new(request).is_batch()) {
+        // RocketMQ returns the message ID in this field even outside a transaction.
+        frame = frame.with("transactionId", &message.message_id);
     }
     if let (Some(first), Some(message)) =
         (first.filter(|stored| !stored.recall_handle.is_empty()), message)
