@@ -201,7 +201,7 @@ struct LeaderTerm {
     inherited_until_ms: u64,
 }
 
-/// What the leader does with an owned delivery whose invisible time is ending.
+/// The action that the leader takes on an owned delivery whose invisible time is ending.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OwnedAction {
     Renew,
@@ -659,7 +659,7 @@ pub(crate) mod tests {
         assert_eq!(abandoned_after(2 * RENEWAL_MS), []);
         assert_eq!(abandoned_after(UNCONFIRMED_LIMIT_MS), [inherited]);
 
-        // This leader knows that it did not send the response of its own unconfirmed delivery.
+        // An unconfirmed delivery of the current term is known not to have been sent.
         while clock::now_ms() <= term.inherited_until_ms {
             tokio::task::yield_now().await;
         }
