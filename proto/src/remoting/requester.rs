@@ -9,8 +9,16 @@
 //!
 //! The admin tools also pick a random broker, and would fail at a refresh entry
 //! (`DefaultMQAdminExtImpl.examineConsumerConnectionInfo`). In doubt, a client therefore gets the
-//! plain route.
+//! plain route. A Java push consumer is recognized by either of two patterns, on a connection that
+//! has carried nothing but lookups:
+//!
+//! - It starts a series of lookups with two that have no other request between them. A tool uses each
+//!   route at once for a request to a broker. Requests of other clients in the same process can
+//!   hide this pattern.
+//! - Its first lookups are two passes over its topics and its retry topic. Two threads make a pass
+//!   at startup, and after a reconnect the passes are two polls.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::route::RouteFormat;
@@ -19,6 +27,8 @@ use crate::names;
 
 /// The time without a lookup after which the next lookup starts a new series.
 const SERIES_GAP: Duration = Duration::from_secs(5);
+/// The time between two polls of a client with the default settings, with some tolerance.
+const POLL_INTERVAL: Range<Duration> = Duration::from_secs(29)..Duration::from_secs(31);
 /// The age from which a connection is assumed not to belong to an `mqadmin` command.
 const LONG_LIVED: Duration = Duration::from_secs(10);
 /// The number of request IDs that one exchange uses in the Java client, which also allocates an ID
@@ -33,10 +43,13 @@ const STREAM_FIELD: &str = "ReqT";
 pub struct RouteRequester {
     first_lookup: Option<Instant>,
     last_lookup: Option<Lookup>,
-    /// Whether the client has started a series with two lookups and no request in between. It thus
-    /// caches routes, whereas a tool uses each route at once for a request to a broker.
-    caches_routes: bool,
-    has_retry_topic: bool,
+    /// The lookups of the first topic that is not a retry topic.
+    topic: Option<Tally>,
+    /// The lookups of the first retry topic.
+    retry_topic: Option<Tally>,
+    has_other_retry_topic: bool,
+    /// Whether the lookups have matched a pattern of a push consumer.
+    is_push_consumer: bool,
     /// Whether the client has sent any request other than a lookup. Only admin tools do.
     is_tool: bool,
 }
@@ -48,8 +61,35 @@ struct Lookup {
     /// The request ID. A client process takes the IDs for all servers from one counter.
     opaque: i32,
     starts_series: bool,
-    /// The topic, if it is a retry topic.
-    retry_topic: Option<String>,
+}
+
+/// The lookups of one topic.
+#[derive(Debug)]
+struct Tally {
+    topic: String,
+    first_at: Instant,
+    count: u32,
+    /// The time from the first lookup to the last.
+    span: Duration,
+}
+
+impl Tally {
+    /// Counts a lookup in `slot`. Returns `false` if the slot belongs to another topic.
+    fn count(slot: &mut Option<Self>, topic: &str, now: Instant) -> bool {
+        let topic = &topic[..topic.floor_char_boundary(names::RESERVED_TOPIC_LEN_MAX)];
+        let new =
+            || Self { topic: topic.to_owned(), first_at: now, count: 0, span: Duration::ZERO };
+        let tally = slot.get_or_insert_with(new);
+        if tally.topic == topic {
+            tally.count = tally.count.saturating_add(1);
+            tally.span = now.saturating_duration_since(tally.first_at);
+        }
+        tally.topic == topic
+    }
+
+    fn has_two_passes(&self) -> bool {
+        self.count == 2 && (self.span < SERIES_GAP || POLL_INTERVAL.contains(&self.span))
+    }
 }
 
 impl RouteRequester {
@@ -75,18 +115,18 @@ impl RouteRequester {
             return plain;
         }
         let is_retry = topic.starts_with(names::RETRY_PREFIX);
-        // A tool may look up several consumer groups in parallel.
-        let is_other_group =
-            |last: &Lookup| is_retry && last.retry_topic.as_ref().is_some_and(|last| last != topic);
-        self.caches_routes |=
-            adjacent.is_some_and(|last| last.starts_series && !is_other_group(last));
-        self.has_retry_topic |= is_retry;
+        let follows_first = adjacent.is_some_and(|last| last.starts_series);
+        let slot = if is_retry { &mut self.retry_topic } else { &mut self.topic };
+        let is_first_topic = Tally::count(slot, topic, now);
+        // A tool may look up several consumer groups, even in parallel.
+        self.has_other_retry_topic |= is_retry && !is_first_topic;
+        let has_two_passes =
+            |slot: &Option<Tally>| slot.as_ref().is_some_and(Tally::has_two_passes);
+        self.is_push_consumer |= !self.has_other_retry_topic
+            && (follows_first || has_two_passes(&self.topic) && has_two_passes(&self.retry_topic));
         let starts_series =
             self.last_lookup.as_ref().is_none_or(|last| now >= last.at + SERIES_GAP);
-        let retry_topic =
-            (is_retry && topic.len() <= names::RESERVED_TOPIC_LEN_MAX).then(|| topic.to_owned());
-        self.last_lookup =
-            Some(Lookup { at: now, opaque: request.opaque, starts_series, retry_topic });
+        self.last_lookup = Some(Lookup { at: now, opaque: request.opaque, starts_series });
         let is_long_lived = now >= *self.first_lookup.get_or_insert(now) + LONG_LIVED;
         match request.language.as_str() {
             // The Go client has no tool that picks a broker from the route of a retry topic.
@@ -99,10 +139,10 @@ impl RouteRequester {
             "JAVA" if !self.is_tool => {
                 // A lite pull consumer subscribes to no retry topic, so its own topics serve instead.
                 let is_pull_consumer =
-                    !self.has_retry_topic && !request.field(STREAM_FIELD).is_empty();
-                let is_consumer = self.has_retry_topic || is_pull_consumer;
+                    self.retry_topic.is_none() && !request.field(STREAM_FIELD).is_empty();
+                let is_consumer = self.retry_topic.is_some() || is_pull_consumer;
                 RouteFormat {
-                    has_refresh_entries: is_pull_consumer || (is_retry && self.caches_routes),
+                    has_refresh_entries: is_pull_consumer || (is_retry && self.is_push_consumer),
                     has_unreachable_brokers: is_long_lived && !is_consumer,
                     ..plain
                 }
@@ -156,14 +196,20 @@ mod tests {
     }
 
     #[test]
-    fn consumer_in_a_busy_process_is_recognized_at_a_later_poll() {
-        let (mut requester, now) = (RouteRequester::default(), Instant::now());
-        let mut poll = |opaques: [i32; 2], now| {
-            requester.observe(&lookup("t", opaques[0]), now);
-            requester.observe(&lookup(RETRY, opaques[1]), now).has_refresh_entries
-        };
-        assert!(!poll([0, 9], now));
-        assert!(poll([50, 52], now + Duration::from_secs(30)));
+    fn consumer_in_a_busy_process_is_recognized_by_its_two_passes() {
+        assert_eq!(refreshing(&[("t", 0), ("t", 9), (RETRY, 20), (RETRY, 30)]), [30]);
+        // If the retry topic comes first, its next lookup gets the entries.
+        let lookups = [(RETRY, 0), ("t", 9), (RETRY, 20), ("t", 30), (RETRY, 40)];
+        assert_eq!(refreshing(&lookups), [40]);
+        for (interval_s, is_consumer) in [(30, true), (15, false), (60, false)] {
+            let (mut requester, now) = (RouteRequester::default(), Instant::now());
+            let mut poll = |opaque, now| {
+                requester.observe(&lookup("t", opaque), now);
+                requester.observe(&lookup(RETRY, opaque + 9), now).has_refresh_entries
+            };
+            assert!(!poll(0, now));
+            assert_eq!(poll(50, now + Duration::from_secs(interval_s)), is_consumer);
+        }
     }
 
     #[test]
