@@ -34,6 +34,7 @@ use crate::session::{REQUEST_TIMEOUT, Session};
 use crate::{admin, codes, consume, members, pop, produce, route};
 use raftmq_core::admission::memory::{RequestPermit, ResponsePermit, response_budget_exceeded};
 use raftmq_core::clients::QueuedNotification;
+use raftmq_core::clients::sends::TrackedSend;
 use raftmq_core::config::Config;
 use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
 use raftmq_core::request::{AuthContext, RequestContext, RequestError, Resources};
@@ -50,6 +51,8 @@ const SENDS_MAX: usize = 512;
 const MESSAGE_OVERHEAD_BYTES: usize = 224;
 /// The maximum number of responses queued for writing.
 const RESPONSES_MAX: usize = 1024;
+/// The number of send responses after which the write buffer is flushed even if more are queued.
+const UNFLUSHED_SENDS_MAX: usize = 64;
 /// The maximum number of queued notifications. Further ones are dropped, because clients also poll
 /// periodically.
 const NOTIFICATIONS_MAX: usize = 256;
@@ -95,6 +98,8 @@ static HASHING: Semaphore = Semaphore::const_new(1);
 struct PendingResponse {
     frame: Frame,
     permit: Arc<ResponsePermit>,
+    /// The successful send that is complete once this response is written.
+    send: Option<TrackedSend>,
 }
 
 /// The resources that a request holds until it completes: a concurrency permit of its connection
@@ -399,10 +404,14 @@ impl Session {
         mut notifications: mpsc::Receiver<QueuedNotification>,
     ) -> io::Result<()> {
         let mut writer = BufWriter::new(writer);
+        let mut unflushed_sends = Vec::new();
         loop {
             let (frame, permit) = tokio::select! {
                 response = responses.recv() => match response {
-                    Some(PendingResponse { frame, permit }) => (frame, permit),
+                    Some(PendingResponse { frame, permit, send }) => {
+                        unflushed_sends.extend(send);
+                        (frame, permit)
+                    }
                     None => break,
                 },
                 Some((notification, permit)) = notifications.recv() => match members::notification(self, notification) {
@@ -422,8 +431,10 @@ impl Session {
                 let written = tokio::time::timeout(WRITE_TIMEOUT, writer.write(rest)).await??;
                 rest = &rest[written..];
             }
-            if responses.is_empty() && notifications.is_empty() {
+            let is_idle = responses.is_empty() && notifications.is_empty();
+            if is_idle || unflushed_sends.len() >= UNFLUSHED_SENDS_MAX {
                 tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await??;
+                unflushed_sends.drain(..).for_each(|send| self.complete_send(send));
             }
         }
         if !self.service.node.stop.is_cancelled() {
@@ -444,7 +455,17 @@ impl Session {
         let started = std::time::Instant::now();
         let mut caller = self.context(deadline);
         ticket.wait().await;
+        let mut tracked = None;
         let mut result = match self.admit(&mut caller, &request).await {
+            Ok(()) if produce::stores_messages(&request) => {
+                let send =
+                    tracked.insert(self.begin_send(&request, produce::message_count(&request)));
+                produce::send(
+                    &ClientRequest { session: self, caller: &caller, frame: &request },
+                    send,
+                )
+                .await
+            }
             Ok(()) => self.dispatch(&caller, &request).await,
             Err(error) => Err(error),
         };
@@ -458,7 +479,20 @@ impl Session {
             result = Err(response_budget_exceeded().into());
         }
         ticket.complete();
-        self.respond(&request, result, caller.response_permit, started)
+        let tracked = tracked.filter(|_| result.is_ok());
+        let mut response = self.respond(&request, result, caller.response_permit, started);
+        self.complete_after(response.as_mut(), tracked);
+        response
+    }
+
+    /// Completes a successful send once `response` is written, or now if it has no response. A node
+    /// that freezes in between must not assume that the producer has the response.
+    fn complete_after(&self, response: Option<&mut PendingResponse>, send: Option<TrackedSend>) {
+        match (response, send) {
+            (Some(response), send) => response.send = send,
+            (None, Some(send)) => self.complete_send(send),
+            (None, None) => (),
+        }
     }
 
     /// Handles mergeable single-message sends with one request to the leader. Returns `None` if
@@ -473,11 +507,15 @@ impl Session {
         for request in requests {
             self.admit(&mut caller, request).await.ok()?;
         }
-        let results = produce::send_merged(self, &caller, requests).await?;
+        let tracked = self.begin_send(requests.first()?, requests.len());
+        let results = produce::send_merged(self, &caller, requests, &tracked).await?;
+        let tracked = results.iter().all(Result::is_ok).then_some(tracked);
         let responses = requests.iter().zip(results).map(|(request, result)| {
             self.respond(request, result, caller.response_permit.clone(), started)
         });
-        Some(responses.collect())
+        let mut responses: Vec<_> = responses.collect();
+        self.complete_after(responses.iter_mut().flatten().next_back(), tracked);
+        Some(responses)
     }
 
     /// Records the outcome of a request in the metrics and builds its response. Returns `None` if
@@ -509,7 +547,11 @@ impl Session {
         let would_lose = request.code == codes::CONSUMER_SEND_MSG_BACK
             && request.language == "GO"
             && frame.code != codes::SUCCESS;
-        (!request.is_one_way() && !would_lose).then_some(PendingResponse { frame, permit })
+        (!request.is_one_way() && !would_lose).then_some(PendingResponse {
+            frame,
+            permit,
+            send: None,
+        })
     }
 
     /// Validates, authenticates and authorizes a request. If the response may be large, also waits
@@ -574,20 +616,15 @@ impl Session {
         subjects.into_iter().try_for_each(|subject| self.service.node.authorize(access, subject))
     }
 
+    /// Executes any request that stores no messages.
     async fn dispatch(
         &self,
         caller: &RequestContext,
         request: &Frame,
     ) -> Result<Frame, RemotingError> {
         let request = &ClientRequest { session: self, caller, frame: request };
-        match request.code {
-            codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2 | codes::SEND_BATCH_MESSAGE => {
-                produce::send(request).await
-            }
-            // Without boxing, the future of every send would be as large as the largest handler's
-            // future.
-            _ => Box::pin(dispatch_other(request)).await,
-        }
+        // Without boxing, the future of every send would be as large as the largest handler's future.
+        Box::pin(dispatch_other(request)).await
     }
 
     /// Runs a long poll and cancels it if the client disconnects.
@@ -851,6 +888,23 @@ mod tests {
         let signed = send("t", "a").with("AccessKey", "other");
         for other in [signed, send("limited", "a")] {
             assert!(!produce::has_same_user_and_topic(&send("t", "a"), &other));
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn send_whose_response_is_never_written_is_stored_once() {
+        let (node, raft, _directory) =
+            single_node_fixture_with(|config| config.auto_create_topics = true).await;
+        node.wait_for_leadership().await;
+        let session = session(&node);
+        let send = Frame::request(codes::SEND_MESSAGE_V2).with("b", "t").with_body("x");
+        let send = send.with("i", properties::encode([("UNIQ_KEY", "one")]));
+        for _ in 0..2 {
+            let deadline = Instant::now() + 10 * REQUEST_TIMEOUT;
+            let unwritten =
+                session.handle(send.clone(), Ticket::default(), deadline).await.unwrap();
+            assert_eq!(unwritten.frame.int_field("queueOffset"), Some(0));
         }
         raft.shutdown().await;
     }

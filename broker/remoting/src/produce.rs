@@ -26,6 +26,7 @@ use crate::session::Session;
 use crate::{codes, members, message};
 use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exceeded};
 use raftmq_core::clients::notification::{Notification, Recipient};
+use raftmq_core::clients::sends::TrackedSend;
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::{EndTransaction, Recall, SendMessages, Stored};
 use raftmq_core::request::{
@@ -93,6 +94,16 @@ impl<'a> SendHeader<'a> {
     }
 }
 
+/// Returns the start of a send by the producer's clock, as Unix time in milliseconds, or 0.
+pub(super) fn born_ms(request: &Frame) -> i64 {
+    SendHeader::new(request).int_field("bornTimestamp", "g")
+}
+
+/// Returns whether the request sends messages to a topic, as opposed to a reply to a client.
+pub(super) fn stores_messages(request: &Frame) -> bool {
+    matches!(request.code, codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2 | codes::SEND_BATCH_MESSAGE)
+}
+
 /// Returns the number of messages in a send.
 pub(super) fn message_count(request: &Frame) -> usize {
     if SendHeader::new(request).is_batch() { record::count_batch(&request.body) } else { 1 }
@@ -107,7 +118,10 @@ pub(super) fn overhead_bytes(request: &Frame) -> usize {
 }
 
 /// Handles `SEND_MESSAGE`, `SEND_MESSAGE_V2` and `SEND_BATCH_MESSAGE`.
-pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+pub(super) async fn send(
+    request: &ClientRequest<'_>,
+    tracked: &TrackedSend,
+) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
     let sent = if header.is_batch() { decode_batch(request)? } else { vec![header.message()] };
     // The response holds one ID per message, so a large batch would add much to the memory that
@@ -117,7 +131,6 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     }
     let topic = destination_topic(request.session, &header);
     let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);
-    let tracked = request.session.begin_send(sent.len());
     let mut messages = sent
         .into_iter()
         .enumerate()
@@ -147,7 +160,6 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         validate(request.session, request.caller, &send).await?;
         stored.extend(request.call(&send).await?);
     }
-    request.session.complete_send(tracked);
     Ok(send_response(request.session, request, first.messages.first(), queue, &stored))
 }
 
@@ -177,8 +189,7 @@ pub(super) fn can_merge(session: &Session, request: &Frame) -> bool {
 /// Returns the topic of a send and its limit in messages per second, if it has a send rate limit.
 /// Returns `None` for any other request.
 pub(super) fn rate_limit<'a>(session: &Session, request: &'a Frame) -> Option<(&'a str, u32)> {
-    let send_codes = [codes::SEND_MESSAGE, codes::SEND_MESSAGE_V2, codes::SEND_BATCH_MESSAGE];
-    if !send_codes.contains(&request.code) {
+    if !stores_messages(request) {
         return None;
     }
     let name = SendHeader::new(request).field("topic", "b");
@@ -195,9 +206,9 @@ pub(super) async fn send_merged(
     session: &Session,
     caller: &RequestContext,
     requests: &[Frame],
+    tracked: &TrackedSend,
 ) -> Option<Vec<Result<Frame, RemotingError>>> {
     let (mut messages, mut queues) = (Vec::<Record>::new(), Vec::new());
-    let tracked = session.begin_send(requests.len());
     for (index, header) in requests.iter().map(SendHeader::new).enumerate() {
         let message =
             from_client(session, &header, header.message(), tracked.send_id(index), false);
@@ -219,7 +230,6 @@ pub(super) async fn send_merged(
     validate(session, caller, &send).await.ok()?;
     match session.service.call(caller, &send).await {
         Ok(stored) => {
-            session.complete_send(tracked);
             let each = requests.iter().zip(&send.messages).zip(queues).zip(stored.chunks(1));
             let responses = each.map(|(((request, message), queue), stored)| {
                 Ok(send_response(session, request, Some(message), queue, stored))
@@ -289,7 +299,7 @@ fn from_client(
     send_id: u64,
     is_dead_letter: bool,
 ) -> Record {
-    let born_ms = header.int_field("bornTimestamp", "g");
+    let born_ms = born_ms(header.request);
     let node_id = session.service.node.config.node_id;
     let [client, node] = &session.address_strings;
     message::from_client(message::IncomingMessage {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftmq_core::clients::connections::ConnectionId;
 use raftmq_core::clients::notification::{ClientQueryResponse, Notification};
-use raftmq_core::clients::sends::TrackedSend;
+use raftmq_core::clients::sends::{DelayEstimator, TrackedSend};
 use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
@@ -92,6 +92,7 @@ pub(super) struct Session {
     /// Whether the client has sent a message since it last unregistered. A client that shuts down
     /// unregisters first, and then does not retry any send.
     pub(super) is_sending: AtomicBool,
+    send_delays: Mutex<DelayEstimator>,
     /// The sends that wait at a rate limit.
     pub(super) held_sends: HeldSends,
 }
@@ -139,6 +140,7 @@ impl Session {
             connection_id: service.node.connections.open(),
             locked_groups: Mutex::default(),
             is_sending: AtomicBool::default(),
+            send_delays: Mutex::default(),
             held_sends: HeldSends::default(),
             service,
             broker_index,
@@ -317,15 +319,16 @@ impl Session {
         self.detach_client(previous.filter(|previous| previous.id != caller.client_id));
     }
 
-    /// Starts tracking a send request with `count` messages.
-    pub(super) fn begin_send(&self, count: usize) -> TrackedSend<'_> {
+    /// Starts tracking the sends of `count` messages, of which `first` is the earliest request.
+    pub(super) fn begin_send(&self, first: &Frame, count: usize) -> TrackedSend {
         self.is_sending.store(true, Ordering::Relaxed);
-        self.service.node.sends.begin(count)
+        let delay = self.send_delays.lock().delay(crate::produce::born_ms(first));
+        self.service.node.sends.begin(count, delay)
     }
 
-    /// Records that the messages of a send request are stored. If the client has disconnected, the
-    /// response counts as missed.
-    pub(super) fn complete_send(&self, tracked: TrackedSend<'_>) {
+    /// Records that a successful send needs no further response to be written. If the client has
+    /// disconnected, the response counts as missed.
+    pub(super) fn complete_send(&self, tracked: TrackedSend) {
         if !self.disconnected.is_cancelled() {
             tracked.succeed();
         }

@@ -5,6 +5,7 @@
 //! asks that node whether the producer had a reason to retry (`produce::retries`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -52,8 +53,58 @@ pub(crate) enum ResponseState {
 struct Request {
     count: u64,
     started: Instant,
-    /// `None` while the request is in progress.
+    /// The time that had passed since the producer's call when the request was started.
+    delay: Duration,
+    /// `None` until the response is written or the request has failed.
     outcome: Option<ResponseState>,
+}
+
+impl Request {
+    fn is_late(&self) -> bool {
+        self.delay + self.started.elapsed() >= LATE
+    }
+}
+
+/// Estimates how long the sends of one connection have waited in the network and in socket buffers.
+///
+/// The producer's clock may be wrong, so the estimate compares each send with the fastest recent
+/// one. Older sends are ignored, because the clock may have been adjusted since.
+pub struct DelayEstimator {
+    created: Instant,
+    last_born_ms: i64,
+    /// The start of the current period, in milliseconds since `created`.
+    period_start_ms: i64,
+    /// The lowest difference between arrival and creation time in the previous and current period.
+    offsets_ms: [i64; 2],
+}
+
+impl Default for DelayEstimator {
+    fn default() -> Self {
+        let created = Instant::now();
+        Self { created, last_born_ms: 0, period_start_ms: 0, offsets_ms: [i64::MAX; 2] }
+    }
+}
+
+impl DelayEstimator {
+    const PERIOD_MS: i64 = 30_000;
+
+    /// Returns the delay of a send that the producer started at `born_ms` by its own clock.
+    pub fn delay(&mut self, born_ms: i64) -> Duration {
+        self.delay_at(self.created.elapsed().as_millis() as i64, born_ms)
+    }
+
+    fn delay_at(&mut self, now_ms: i64, born_ms: i64) -> Duration {
+        // A time that is missing or does not advance reveals nothing.
+        if born_ms <= 0 || std::mem::replace(&mut self.last_born_ms, born_ms) == born_ms {
+            return Duration::ZERO;
+        }
+        let offset_ms = now_ms - born_ms;
+        if now_ms - self.period_start_ms >= Self::PERIOD_MS {
+            (self.period_start_ms, self.offsets_ms) = (now_ms, [self.offsets_ms[1], offset_ms]);
+        }
+        self.offsets_ms[1] = self.offsets_ms[1].min(offset_ms);
+        Duration::from_millis(offset_ms.abs_diff(self.offsets_ms[0].min(self.offsets_ms[1])))
+    }
 }
 
 /// The sends of this node's remoting clients.
@@ -74,29 +125,29 @@ pub struct SendTracker {
 
 /// A request in progress. If it is dropped without [`Self::succeed`], its response counts as
 /// missed.
-pub struct TrackedSend<'a> {
-    tracker: &'a SendTracker,
+pub struct TrackedSend {
+    tracker: Arc<SendTracker>,
     first_id: u64,
     has_succeeded: bool,
 }
 
-impl TrackedSend<'_> {
+impl TrackedSend {
     /// Returns the send ID of the request's message with the given index.
     pub fn send_id(&self, index: usize) -> u64 {
         self.first_id + index as u64
     }
 
-    /// Records that the request gets a successful response on an open connection.
+    /// Records that a successful response was written to an open connection.
     pub fn succeed(mut self) {
         self.has_succeeded = true;
     }
 }
 
-impl Drop for TrackedSend<'_> {
+impl Drop for TrackedSend {
     fn drop(&mut self) {
         let mut requests = self.tracker.requests.lock();
         let Some(request) = requests.remove(&self.first_id) else { return };
-        let outcome = match (self.has_succeeded, request.started.elapsed() < LATE) {
+        let outcome = match (self.has_succeeded, !request.is_late()) {
             (true, true) => return,
             (true, false) => ResponseState::Uncertain,
             (false, _) => ResponseState::Missed,
@@ -121,16 +172,16 @@ impl Default for SendTracker {
 }
 
 impl SendTracker {
-    /// Starts tracking a request with `count` messages.
-    pub fn begin(&self, count: usize) -> TrackedSend<'_> {
+    /// Starts tracking a request with `count` messages, which the producer made `delay` ago.
+    pub fn begin(self: &Arc<Self>, count: usize, delay: Duration) -> TrackedSend {
         let count = count.max(1) as u64;
         let first_id = self.next_id.fetch_add(count, Ordering::Relaxed);
         let mut requests = self.requests.lock();
-        requests.insert(first_id, Request { count, started: Instant::now(), outcome: None });
+        requests.insert(first_id, Request { count, started: Instant::now(), delay, outcome: None });
         if requests.len() > ENTRIES_MAX {
             requests.pop_first();
         }
-        TrackedSend { tracker: self, first_id, has_succeeded: false }
+        TrackedSend { tracker: self.clone(), first_id, has_succeeded: false }
     }
 
     /// Records a new connection from `address`, which an earlier connection may have used.
@@ -162,7 +213,7 @@ impl SendTracker {
         match (request.map(|(_, request)| request), broken_for) {
             (Some(Request { outcome: Some(outcome), .. }), _) => *outcome,
             (Some(_), Some(_)) => ResponseState::Missed,
-            (Some(request), None) if request.started.elapsed() >= LATE => ResponseState::Uncertain,
+            (Some(request), None) if request.is_late() => ResponseState::Uncertain,
             (None, Some(broken_for)) if age < broken_for + CLOSE_WINDOW => ResponseState::Uncertain,
             _ => ResponseState::Delivered,
         }
@@ -198,20 +249,33 @@ mod tests {
     use super::*;
 
     #[test]
+    fn delay_is_independent_of_the_producers_clock_offset() {
+        let mut estimator = DelayEstimator::default();
+        let mut delay_ms = |now_ms, born_ms| estimator.delay_at(now_ms, born_ms).as_millis();
+        assert_eq!([delay_ms(0, 900_000), delay_ms(1_000, 901_000)], [0, 0]);
+        assert_eq!([delay_ms(5_000, 902_000), delay_ms(6_000, 906_000)], [3_000, 0]);
+        // The producer's clock is set back by ten minutes.
+        let delays = [40_000, 80_000].map(|now_ms| delay_ms(now_ms, 300_000 + now_ms));
+        assert_eq!(delays, [600_000, 0]);
+    }
+
+    #[test]
     fn response_is_missed_only_after_a_failure() {
-        let tracker = SendTracker::default();
+        let tracker = Arc::new(SendTracker::default());
         let state = |send_id, age_s| {
             let address = "a:1".to_owned();
             let attempt = SendAttempt { send_id, node_id: 1, address, born_ms: 0, handled_ms: 0 };
             tracker.response_state(&attempt, Duration::from_secs(age_s))
         };
-        let [failing, succeeding, pending] = [2, 1, 1].map(|count| tracker.begin(count));
+        let [failing, succeeding, pending] =
+            [2, 1, 1].map(|count| tracker.begin(count, Duration::ZERO));
         let (failed, succeeded) = (failing.send_id(1), succeeding.send_id(0));
         drop(failing);
         succeeding.succeed();
         assert_eq!(state(failed, 0), ResponseState::Missed);
         assert_eq!(state(succeeded, 0), ResponseState::Delivered);
         assert_eq!(state(pending.send_id(0), 0), ResponseState::Delivered);
+        assert_eq!(state(tracker.begin(1, LATE).send_id(0), 0), ResponseState::Uncertain);
 
         tracker.connection_broke("a:1");
         assert_eq!(state(pending.send_id(0), 0), ResponseState::Missed);

@@ -197,7 +197,7 @@ impl Candidate {
     }
 
     /// Returns whether the producer's own clock shows that the earlier attempt was late. This
-    /// reveals time spent in the network or in socket buffers, which no node can measure.
+    /// reveals time spent in socket buffers even if the connection had no earlier sends.
     fn is_late_for_producer(&self) -> bool {
         let [previous, current] = [&self.previous, &self.current];
         let [previous_host, current_host] = [previous, current]
@@ -319,7 +319,7 @@ mod tests {
     }
 
     /// Returns a message that this node has received in the request `tracked`.
-    fn received(id: &str, body: &'static str, tracked: &TrackedSend<'_>) -> wire::Message {
+    fn received(id: &str, body: &'static str, tracked: &TrackedSend) -> wire::Message {
         wire::Message { responder_node_id: 1, ..message(id, body, tracked.send_id(0)) }
     }
 
@@ -348,7 +348,7 @@ mod tests {
             ("on", true, 5),
         ];
         for (number, (body, is_delivered, offset)) in attempts.into_iter().enumerate() {
-            let tracked = node.sends.begin(1);
+            let tracked = node.sends.begin(1, Duration::ZERO);
             // The second round is the request that a node repeats on a new leader.
             for _ in 0..2 {
                 let offsets = send(&node, 0, vec![received("one", body, &tracked)]).await;
@@ -371,7 +371,7 @@ mod tests {
             [("a", [1, hour_ms], [0, 0]), ("b", [hour_ms, 1], [1, 1]), ("c", [2, 1], [2, 3])]
         {
             for (born_ms, offset) in born_ms.into_iter().zip(offsets) {
-                let tracked = node.sends.begin(1);
+                let tracked = node.sends.begin(1, Duration::ZERO);
                 let message =
                     wire::Message { born_ms: Some(born_ms), ..received(id, "x", &tracked) };
                 assert_eq!(send(&node, 0, vec![message]).await, [offset], "{id}");
