@@ -299,6 +299,7 @@ impl MessagingService for Messaging {
             async move { broker.telemetry(request.map(|()| commands)).await }
         };
         let response = self.forwarder.stream(&self.table.responses, brokers, request, call).await;
+        let response = response.map(|response| response.map(until_broker_fails));
         Ok(response.unwrap_or_else(|error| {
             let status = Some(status("telemetry", error));
             let rejection = TelemetryCommand { status, command: None };
@@ -416,6 +417,19 @@ impl Messaging {
     }
 }
 
+/// Ends a forwarded telemetry stream normally if the connection to the broker breaks, as a broker
+/// does when it stops. Rejections by the broker remain errors.
+///
+/// After an error status, the Rust client polls the stream in an endless loop that blocks a thread
+/// of the application's runtime (`Session::start`).
+fn until_broker_fails(commands: BoxStream<TelemetryCommand>) -> BoxStream<TelemetryCommand> {
+    use tonic::Code::{Cancelled, Internal, Unavailable, Unknown};
+    Box::pin(commands.take_while(|command| {
+        let code = command.as_ref().err().map(tonic::Status::code);
+        !matches!(code, Some(Cancelled | Internal | Unavailable | Unknown))
+    }))
+}
+
 /// Returns the layout of queues and broker addresses in a route that suits the client's SDK. The
 /// SDKs of different languages choose brokers and fail over differently.
 fn shape<T>(request: &Request<T>) -> Shape {
@@ -461,4 +475,20 @@ fn ok() -> Status {
 fn status(rpc: &'static str, (code, message): (Code, String)) -> Status {
     metrics::query(rpc, code);
     Status { code: code.into(), message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn telemetry_ends_normally_when_its_broker_dies() {
+        let outcomes = async |error: tonic::Status| {
+            let commands = tokio_stream::iter([Ok(TelemetryCommand::default()), Err(error)]);
+            let forwarded = until_broker_fails(Box::pin(commands));
+            forwarded.map(|command| command.is_ok()).collect::<Vec<_>>().await
+        };
+        assert_eq!(outcomes(tonic::Status::unknown("h2 protocol error")).await, [true]);
+        assert_eq!(outcomes(tonic::Status::invalid_argument("no such group")).await, [true, false]);
+    }
 }
