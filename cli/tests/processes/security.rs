@@ -221,7 +221,7 @@ fn repeated_remoting_changes_are_not_audited_as_failures() {
     for code in [codes::UPDATE_AND_CREATE_TOPIC, codes::DELETE_TOPIC_IN_BROKER] {
         for _broker_name in 0..3 {
             let mut connection = TcpStream::connect(cluster.nodes[0].client()).unwrap();
-            connection.write_all(&Frame::request(code).with("topic", "t").encode()).unwrap();
+            connection.write_all(&Frame::request(code).with("topic", "repeated").encode()).unwrap();
             connection.read_exact(&mut [0]).unwrap();
         }
     }
@@ -229,7 +229,10 @@ fn repeated_remoting_changes_are_not_audited_as_failures() {
     let log = eventually("the last change is in the audit log", || {
         Some(cluster.nodes[0].log()).filter(|log| log.contains("create_group"))
     });
-    let audited: Vec<_> = log.lines().filter(|line| line.contains("TopicRequest")).collect();
+    let audited: Vec<_> = log
+        .lines()
+        .filter(|line| line.contains("audit") && line.contains(r#"\"repeated\""#))
+        .collect();
     assert_eq!(audited.len(), 2, "{log}");
     assert!(audited.iter().all(|line| line.contains("done")), "{log}");
 }
