@@ -306,7 +306,7 @@ async fn a_broadcasting_consumer_reads_a_queue_whole_if_it_subscribed_before_the
     let broadcasting = Member { model: "BROADCASTING", ..MEMBER };
     let running = Client::join(&cluster, 0, broadcasting).await;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
-    // Leave room for the granularity of the timestamps.
+    // Timestamps are in milliseconds, and the first message must have a later one.
     tokio::time::sleep(Duration::from_millis(100)).await;
     Client::new(&cluster, 0).await.send("aaa").await;
     let reconnected = Member { id: "reconnected", version: now_ms - 10_000, ..broadcasting };

@@ -66,7 +66,7 @@ pub async fn reset(
     Ok(wire::ResetOffsetResponse { queues })
 }
 
-/// Notifies remoting consumers of the reset of those queues that nobody has pulled since.
+/// Notifies remoting consumers of the reset of those queues that no member has pulled since.
 ///
 /// A consumer normally learns of a reset from its next pull. A push consumer whose listener is
 /// stuck stops pulling when its buffer is full, and only the notification makes it discard that

@@ -26,7 +26,7 @@ pub enum FilterLookup {
     /// The only filter of the group that can be the client's. The client's latest heartbeat has not
     /// arrived, or its connection has not sent one yet.
     Inferred(TopicFilter),
-    /// The group subscribes to the topic, but only the client's next heartbeat can tell its filter.
+    /// The group subscribes to the topic, but only the client's next heartbeat can identify its filter.
     Undetermined,
     /// No member of the group subscribes to the topic.
     Missing,

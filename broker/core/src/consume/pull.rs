@@ -88,7 +88,7 @@ pub struct Pulled {
     pub min_offset: QueueOffset,
     /// The end offset of the queue (exclusive).
     pub max_offset: QueueOffset,
-    /// What this pull adds to the consumer's [`Reader`], or `None` if the queue was not read.
+    /// The progress to add to the consumer's [`Reader`], or `None` if the queue was not read.
     pub progress: Option<Progress>,
     /// Whether the consumer's offsets predate an offset reset or the topic's recreation. It must
     /// then discard the messages that it has buffered, and continue at `next_offset`.
@@ -281,7 +281,7 @@ async fn move_consumer(
     })
 }
 
-/// What a read needs to filter messages, besides the pull's own filter.
+/// The inputs that a read needs to filter messages, besides the pull's own filter.
 #[derive(Clone, Copy, Default)]
 struct Filtering<'a> {
     /// The filters of other members. The read stops before a message that only they match.

@@ -1,6 +1,6 @@
 //! Decides whether the offsets that a remoting consumer keeps in its own memory are still valid.
 //!
-//! A remoting consumer asks for its offset in a queue once. From then on it pulls and commits the
+//! A remoting consumer queries its offset in a queue once. From then on it pulls and commits the
 //! offsets that it has computed itself. These offsets belong to an [`Epoch`] of the queue, which
 //! ends when the topic is recreated or an operator resets the group's offset. A consumer of an
 //! earlier epoch is moved to the group's offset by its next pull, and its commits are ignored.
@@ -21,7 +21,7 @@ use crate::node::Node;
 
 /// The time after a topic was recreated in which a new connection of a broadcasting consumer counts
 /// as outdated. These consumers commit no offsets that would show their epoch, so the time also
-/// bounds the messages that one of them receives twice.
+/// bounds the messages that such a consumer receives twice.
 const RECREATION_WINDOW_MS: u64 = 600_000;
 
 /// A period in which the offsets that a consumer has computed for a queue stay valid.
@@ -38,7 +38,7 @@ pub struct Progress {
     epoch: Epoch,
     /// The lowest offset from which the consumer has pulled.
     first: QueueOffset,
-    /// The highest offset at which a response has told the consumer to continue.
+    /// The highest offset that a response has returned as the start of the next pull.
     end: QueueOffset,
 }
 
@@ -49,7 +49,7 @@ impl Progress {
     }
 }
 
-/// What the requests on one connection reveal about a consumer of one queue.
+/// The state of a consumer of one queue, derived from the requests on one connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reader {
     /// The result of the consumer's pulls, or `None` if none has completed.
