@@ -18,9 +18,11 @@ use crate::peers::request_with_timeout;
 
 /// The timeout of a query. It leaves time to complete a lock request, for which clients wait 1 s.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout of a query about responses. It is longer, because a node that does not respond is
-/// assumed to have lost them.
-const RESPONSES_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval at which a query about responses checks whether its node has become unreachable,
+/// and the delay before it is repeated.
+const RESPONSES_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout of one query about responses, which is about as long as a send may take.
+const RESPONSES_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of shared client IDs that a node examines or reports.
 const SHARED_IDS_MAX: usize = 1000;
 
@@ -117,7 +119,8 @@ impl Node {
     }
 
     /// Returns the state of the response to each attempt, or `None` if the node that received the
-    /// attempts does not respond.
+    /// attempts is unreachable. Waits for a node that is merely slow, because a guess could lose or
+    /// duplicate a message. The caller's deadline limits the wait.
     pub(crate) async fn response_states(
         &self,
         node_id: u64,
@@ -125,9 +128,24 @@ impl Node {
     ) -> Option<Vec<ResponseState>> {
         let (member, query) =
             (self.reachable_member(node_id)?, ConnectionQuery::Responses(attempts));
-        match self.query_connections(&member, &query, RESPONSES_QUERY_TIMEOUT).await? {
-            ConnectionReport::Responses(states) => Some(states),
-            _ => None,
+        let reported = async {
+            loop {
+                let report = self.query_connections(&member, &query, RESPONSES_QUERY_TIMEOUT).await;
+                if let Some(ConnectionReport::Responses(states)) = report {
+                    return states;
+                }
+                tokio::time::sleep(RESPONSES_POLL_INTERVAL).await;
+            }
+        };
+        let unreachable = async {
+            while self.reachable_member(node_id).is_some() {
+                tokio::time::sleep(RESPONSES_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            states = reported => Some(states),
+            () = unreachable => None,
         }
     }
 

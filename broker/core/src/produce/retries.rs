@@ -226,7 +226,7 @@ async fn response_states(node: &Node, candidates: &[Candidate]) -> Vec<ResponseS
     let queries = by_node.into_iter().map(|(node_id, indexes)| async move {
         let attempts = indexes.iter().map(|index| candidates[*index].earlier());
         let attempts: Vec<_> = attempts.map(|(attempt, age)| (attempt.clone(), age)).collect();
-        // If the node does not respond, the time of its last heartbeat shows which sends it outlived.
+        // If the node is unreachable, the time of its last heartbeat shows which sends it outlived.
         let silence = node.raft.silence(node_id);
         let assumed = attempts.iter().map(|(_, age)| match silence {
             Some(silence) if *age >= silence + OUTLIVED_MIN => ResponseState::Delivered,
