@@ -426,12 +426,12 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let (service, request) = (self.service.clone(), request.into_inner());
         let responses = async move {
             let started = std::time::Instant::now();
-            let mut handles = Vec::new();
+            let mut delivered = None;
             let received = async {
                 let caller = caller?;
                 let receive = receive::parse_receive(&service.node, &request, &caller).await?;
                 let messages = service.call(&caller, &receive).await?;
-                handles = receive.receipt_handles(&messages);
+                delivered = Some((receive.receipt_handles(&messages), caller.deadline));
                 Ok((messages, receive.invisible))
             };
             let received = received.await;
@@ -441,7 +441,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             // Once the stream is polled to its end, the connection has taken all messages. Confirm
             // that they were sent, so that the broker may keep extending their invisible time.
             let sent = std::iter::from_fn(move || {
-                consume::confirm_deliveries(&service.node, &std::mem::take(&mut handles));
+                let (handles, deadline) = delivered.take()?;
+                consume::confirm_response(&service.node, &handles, deadline);
                 None
             });
             futures::stream::iter(responses.map(Ok).chain(sent))

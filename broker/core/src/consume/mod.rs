@@ -41,10 +41,10 @@ pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::ReportPull;
 pub use self::pull::{Pull, Pulled};
 pub use self::reader::{Epoch, Progress, Reader};
-pub(crate) use self::receive::record_forwarded_deliveries;
 #[cfg(test)]
 pub(crate) use self::receive::tests::{fill, recreate_topic};
-pub use self::receive::{Delivered, Receive, confirm_deliveries};
+pub use self::receive::{Delivered, Receive, confirm_response};
+pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
 pub(crate) use self::send_back::ensure_internal_topic;
 pub use self::send_back::{DELAY_LEVEL_SECS, SendBack, delay_for_level};
 pub(crate) use self::shared_filters::{awaited_filters, filter_conflicts};

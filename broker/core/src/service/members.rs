@@ -648,6 +648,8 @@ mod tests {
         let forward =
             || consume::record_forwarded_deliveries(&node, &[handle::encode(&receipt, 0)]);
         forward();
+        // The client does not read a response that is sent after its deadline.
+        consume::confirm_response(&node, &[handle::encode(&receipt, 0)], Instant::now());
         report_unrenewed(&service, Duration::ZERO).await;
         assert_eq!(progress(), Some(Forwarded));
         // A node that is not the leader only queues its confirmations.

@@ -377,9 +377,18 @@ impl PopAttempt<'_> {
     }
 }
 
+/// Confirms the deliveries of a response that the client's connection has just taken, unless the
+/// request's `deadline` has passed. The client has then given up and discards the response, for
+/// example because this node was frozen.
+pub fn confirm_response(node: &Node, receipt_handles: &[String], deadline: Instant) {
+    if Instant::now() < deadline {
+        confirm_deliveries(node, receipt_handles);
+    }
+}
+
 /// Records that these deliveries were sent to their client, so that the broker renews them while
 /// the client is alive. The leader does not renew an unconfirmed delivery.
-pub fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
+pub(crate) fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
     let term = node.leading_term();
     for receipt in receipt_handles.iter().filter_map(|text| handle::decode(text)) {
         node.dispatchers.confirm(term, receipt);
