@@ -340,6 +340,8 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::node::test_util::single_node_fixture;
+    use crate::request::{RequestContext, RequestError};
+    use crate::service::Service;
     use crate::service::admin_api::{AdminOrigin, AdminService};
     use raftmq_state::command::Command;
 
@@ -395,6 +397,21 @@ mod tests {
         let node = Node { config, ..node };
         let request = wire::ListClusterRequest { ordered_topic: "t".into(), ..Default::default() };
         assert_eq!(node.other_broker_groups(request).await, Ok(vec![other]));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn ordered_topic_of_another_group_is_not_created_from_the_template() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let leaderless = wire::BrokerGroup { name: "broker-b".to_owned(), ..Default::default() };
+        let name_servers = vec![serve(vec![vec![leaderless]]).await];
+        let config = Config { name_servers, auto_create_topics: true, ..(*node.config).clone() };
+        let node = Node { config: Arc::new(config), ..node };
+        let (service, context) = (Service::new(node.clone()), RequestContext::for_test(&node));
+        let created = service.create_from_template(&context, "t", 4).await;
+        assert!(matches!(created, Err(RequestError::Unavailable(_))), "{created:?}");
+        assert!(node.state.read().topic("t").is_none());
+        raft.shutdown().await;
     }
 
     #[tokio::test]

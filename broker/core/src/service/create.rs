@@ -92,7 +92,8 @@ impl Service {
     /// topic has (`TopicConfigManager.createTopicInSendMessageMethod` in RocketMQ).
     ///
     /// # Errors
-    /// Fails if the client may not use the topic or the topic cannot be created.
+    /// Fails if the client may not use the topic, if another broker group has it as a FIFO or
+    /// compacted topic, or if the topic cannot be created.
     pub async fn create_from_template(
         &self,
         context: &RequestContext,
@@ -103,6 +104,15 @@ impl Service {
             return Ok(());
         }
         let Some(missing) = self.find_missing(Resources::topic(topic)) else { return Ok(()) };
+        self.node.authorize(&context.access, Resources::topic(topic))?;
+        // A producer also falls back to the template topic while the only broker group of an
+        // ordered topic is down. A second topic with that name would break the order.
+        if let Some(owner) = Box::pin(self.node.ordered_topic_owner(topic)).await {
+            return Err(RequestError::Unavailable(format!(
+                "topic {topic} exists only in broker group {owner}; retry when a name server has a \
+                 route to that group"
+            )));
+        }
         let queue_count =
             queues_per_broker.saturating_mul(route::BROKER_NAME_COUNT).min(route::TEMPLATE_QUEUES);
         self.call(context, &AutoCreate { queue_count: Some(queue_count), ..missing }).await
