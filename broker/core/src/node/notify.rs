@@ -22,19 +22,43 @@ impl Node {
     /// sequence if the recipient is not connected to this node.
     pub async fn notify(&self, recipient: &Recipient, notification: &Notification) -> bool {
         self.notify_local(recipient, notification)
-            || self.notify_through_peers(recipient, notification, NOTIFY_TIMEOUT).await.is_some()
+            || self.notify_peers(self.peer_members(), recipient, notification).await
     }
 
     /// Like [`Self::notify`], but also tries the other broker groups of the cluster, one after
-    /// another. A client is connected only to the broker groups that it has used.
+    /// another. A client is connected only to the broker groups that it has used. Unreachable peers
+    /// are tried last, because waiting for a frozen one uses up most of a remoting request's time.
     pub async fn notify_in_cluster(
         &self,
         recipient: &Recipient,
         notification: &Notification,
     ) -> bool {
-        if self.notify(recipient, notification).await {
+        if self.notify_local(recipient, notification) {
             return true;
         }
+        let mut reachable = self.peer_members();
+        let unreachable = reachable.split_off(reachable.partition_point(|peer| !peer.unreachable));
+        self.notify_peers(reachable, recipient, notification).await
+            || self.notify_other_broker_groups(recipient, notification).await
+            || self.notify_peers(unreachable, recipient, notification).await
+    }
+
+    /// Returns whether one of `peers` has passed the notification to its recipient.
+    async fn notify_peers(
+        &self,
+        peers: Vec<MemberInfo>,
+        recipient: &Recipient,
+        notification: &Notification,
+    ) -> bool {
+        self.notify_through_peers(peers, recipient, notification, NOTIFY_TIMEOUT).await.is_some()
+    }
+
+    /// Returns whether another broker group has passed the notification to its recipient.
+    async fn notify_other_broker_groups(
+        &self,
+        recipient: &Recipient,
+        notification: &Notification,
+    ) -> bool {
         let Ok(encoded) = rmp_serde::to_vec_named(&(recipient, notification)) else { return false };
         let forwarded = wire::ForwardedNotification { notice: encoded.into(), whole_group: true };
         for group in self.cached_broker_groups().await.unwrap_or_default().iter() {
@@ -56,6 +80,7 @@ impl Node {
     /// that the recipient is connected to.
     async fn notify_through_peers(
         &self,
+        peers: Vec<MemberInfo>,
         recipient: &Recipient,
         notification: &Notification,
         timeout: Duration,
@@ -63,7 +88,8 @@ impl Node {
         let encoded = rmp_serde::to_vec_named(&(recipient, notification)).ok()?;
         let notification =
             wire::ForwardedNotification { notice: encoded.into(), whole_group: false };
-        for (node_id, mut peer) in self.peer_clients() {
+        for MemberInfo { node_id, peer_address, .. } in peers {
+            let Some(mut peer) = self.peers.peer(&peer_address) else { continue };
             match peer.notify(request_with_timeout(timeout, notification.clone())).await {
                 Ok(response) if response.get_ref().told => return Some(response.into_inner()),
                 Ok(_) => (),
@@ -97,8 +123,14 @@ impl Node {
         }
         let recipient = Recipient::Client(client_id.to_owned());
         let notification = Notification::Question { number: 0, question: query.clone() };
-        let response =
-            self.notify_through_peers(&recipient, &notification, CLIENT_QUERY_TIMEOUT).await?;
+        let response = self
+            .notify_through_peers(
+                self.peer_members(),
+                &recipient,
+                &notification,
+                CLIENT_QUERY_TIMEOUT,
+            )
+            .await?;
         rmp_serde::from_slice(&response.answer).ok()
     }
 
@@ -117,9 +149,14 @@ impl Node {
         futures::future::join_all(requests).await;
     }
 
+    /// Returns the other nodes of the broker group, reachable nodes first.
+    fn peer_members(&self) -> Vec<MemberInfo> {
+        peers_by_reachability(self.config.node_id, self.raft.members())
+    }
+
     /// Returns clients for the other nodes of the broker group, reachable nodes first.
     fn peer_clients(&self) -> impl Iterator<Item = (u64, Peer)> {
-        let peers = peers_by_reachability(self.config.node_id, self.raft.members()).into_iter();
+        let peers = self.peer_members().into_iter();
         peers.filter_map(|peer| Some((peer.node_id, self.peers.peer(&peer.peer_address)?)))
     }
 }
