@@ -52,18 +52,26 @@ pub fn torn_write(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> 
     Ok(format!("appended {} bytes of garbage to {}", bytes.len(), file.display()))
 }
 
-/// Truncates the newest segment by 1 to 4096 bytes, leaving its header intact.
+/// Truncates the newest segment 1 to 4096 bytes before the end of its flushed frames, leaving its
+/// header intact. Later frames were never acknowledged, so losing only those is a torn write.
 ///
 /// # Errors
-/// Fails on an I/O error, or if the segment contains no frame.
+/// Fails on an I/O error, or if the segment contains no flushed frame.
 pub fn truncate_tail(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
     let file = newest_segment(data)?;
-    let length = std::fs::metadata(&file)?.len();
-    ensure!(length > SEGMENT_HEADER_BYTES, "segment {} contains no frame", file.display());
+    let length = flushed_bytes(data)?.min(std::fs::metadata(&file)?.len());
+    ensure!(length > SEGMENT_HEADER_BYTES, "segment {} has no flushed frame", file.display());
     let max_bytes = TAIL_CUT_BYTES_MAX.min(length - SEGMENT_HEADER_BYTES);
     let cut_bytes = random.random_range(1..=max_bytes);
     File::options().write(true).open(&file)?.set_len(length - cut_bytes)?;
-    Ok(format!("truncated {cut_bytes} of {length} bytes from {}", file.display()))
+    Ok(format!("truncated {cut_bytes} of {length} flushed bytes from {}", file.display()))
+}
+
+/// Reads the flushed length of the active segment from the flush checkpoint (`docs/formats.md`).
+fn flushed_bytes(data: &Path) -> anyhow::Result<u64> {
+    let mut offset = [0_u8; 8];
+    File::open(data.join("log/synced"))?.read_exact_at(&mut offset, 8)?;
+    Ok(u64::from_le_bytes(offset))
 }
 
 /// Flips one random bit of `file`, which must not be empty.
