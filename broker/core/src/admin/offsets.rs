@@ -53,6 +53,7 @@ pub async fn reset(
             topic_id: ids.topic.get(),
             queues: queues.iter().map(target).collect(),
             is_reset: true,
+            reset_index: None,
         };
         // Record the queues first, because waiting pulls notice the reset as soon as it is applied.
         node.unnoticed_resets.add(ids, queues.iter().map(wire::ResetQueue::queue_id));

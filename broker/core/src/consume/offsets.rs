@@ -278,7 +278,8 @@ fn commit_command(
         return Some(advance_command(ids, queues, position.pending_reset()));
     }
     let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
-    let set = wire::SetOffsets { group_id, topic_id, queues, is_reset: false };
+    let reset_index = Some(position.reset_index().get());
+    let set = wire::SetOffsets { group_id, topic_id, queues, is_reset: false, reset_index };
     Some(Command::SetOffsets(set))
 }
 

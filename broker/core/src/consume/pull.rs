@@ -742,7 +742,13 @@ mod tests {
         assert!(matches!(get_offset("g", 0).handle(&node, &caller).await, Ok(QueueOffset(5))));
         commit(6).await;
         let queues = vec![wire::QueueOffset { queue_id: 0, offset: 2 }];
-        let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues, is_reset: true };
+        let reset = wire::SetOffsets {
+            group_id: 1,
+            topic_id: 1,
+            queues,
+            is_reset: true,
+            reset_index: None,
+        };
         node.proposer.propose(&Command::SetOffsets(reset)).await.unwrap();
         flush_buffered_commits(&node).await;
         assert_eq!(stored(), 2);

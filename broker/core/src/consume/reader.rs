@@ -108,6 +108,11 @@ impl GroupPosition {
         self.committed.unwrap_or_default().max(self.min)
     }
 
+    /// Returns the log index of the last reset, or 0 if there was none.
+    pub(super) fn reset_index(&self) -> LogIndex {
+        self.epoch.reset_index
+    }
+
     /// Returns the log index of the reset that no consumer has confirmed yet, if there is one.
     pub(super) fn pending_reset(&self) -> Option<LogIndex> {
         self.reset.filter(|reset| reset.is_pending).map(|reset| reset.index)

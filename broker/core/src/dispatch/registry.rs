@@ -20,7 +20,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::dispatcher::Dispatcher;
 use super::filter_eval::SLOW_EVALUATIONS_MAX;
 use crate::error::{Limit, RequestError};
+use crate::node::Node;
 use raftmq_filter::SHORT_BYTES_MAX;
+use raftmq_state::command::COMMANDS_MAX;
 use raftmq_state::{Delivery, Inflight, SharedState};
 
 /// The maximum number of queue index entries that all dispatchers together have read ahead for
@@ -166,17 +168,22 @@ impl Dispatchers {
 
     /// Returns about `count` deliveries that were confirmed at least `age` ago, are still in flight
     /// with automatic renewal and were never renewed. Scans at most `16 * count` deliveries, and
-    /// stops tracking the scanned ones that it does not return.
+    /// stops tracking the scanned ones that it does not return, unless `node` has not applied their
+    /// pop yet.
     ///
     /// The returned deliveries stay tracked until they are renewed, so that this node can report
     /// them to the next leader if it loses leadership first.
     pub(crate) fn take_unrenewed(
         &self,
-        state: &SharedState,
+        node: &Node,
         age: Duration,
         count: usize,
     ) -> Vec<wire::Receipt> {
-        let mut unrenewed = Vec::new();
+        // Read the position before the state, which then reflects at least this entry.
+        let applied = node.raft.applied().position.map_or(0, |position| position.index);
+        // A nonce is derived from the log index of the command that issued it.
+        let is_unapplied = |receipt: &&wire::Receipt| receipt.nonce / COMMANDS_MAX as u64 > applied;
+        let (mut unrenewed, mut tracked) = (Vec::new(), Vec::new());
         for _ in 0..16 {
             let next: Vec<_> = {
                 let mut awaiting_renewal = self.awaiting_renewal.lock();
@@ -184,7 +191,7 @@ impl Dispatchers {
                 let end = awaiting_renewal.iter().take(count).take_while(is_due).count();
                 awaiting_renewal.drain(..end).map(|(_, receipt)| receipt).collect()
             };
-            unrenewed.extend(state.flat_map_in_steps(&next, |state, receipt| {
+            let found = node.state.flat_map_in_steps(&next, |state, receipt| {
                 let record = state.delivery(receipt).and_then(Delivery::inflight);
                 let needs_renewal = |inflight: &&Inflight| {
                     inflight.nonce == receipt.nonce
@@ -192,13 +199,16 @@ impl Dispatchers {
                         && !inflight.is_renewed()
                 };
                 record.filter(needs_renewal).map(|_| *receipt)
-            }));
+            });
+            tracked.extend(next.iter().filter(is_unapplied).copied());
+            tracked.extend(found.iter().filter(|receipt| !is_unapplied(receipt)).copied());
+            unrenewed.extend(found);
             if unrenewed.len() >= count || next.len() < count {
                 break;
             }
         }
         let now = Instant::now();
-        self.awaiting_renewal.lock().extend(unrenewed.iter().map(|receipt| (now, *receipt)));
+        self.awaiting_renewal.lock().extend(tracked.into_iter().map(|receipt| (now, receipt)));
         unrenewed
     }
 
@@ -274,6 +284,19 @@ mod tests {
         assert!(check(1001).unwrap_err().to_string().contains("64 MiB"));
         dispatchers.filter_bytes.store(2 * FILTER_BYTES_MAX, Ordering::Relaxed);
         assert_eq!(check(SHORT_BYTES_MAX), Ok(()));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn confirmation_is_kept_until_its_pop_is_applied() {
+        let (node, raft, _directory) = crate::node::test_util::single_node_fixture().await;
+        let finished = wire::Receipt::default();
+        let unapplied = wire::Receipt { nonce: u64::MAX, ..finished };
+        for receipt in [finished, unapplied] {
+            node.dispatchers.confirm(None, receipt);
+        }
+        assert!(node.dispatchers.take_unrenewed(&node, Duration::ZERO, 16).is_empty());
+        assert_eq!(node.dispatchers.confirmed_within(Duration::MAX), [unapplied]);
+        raft.shutdown().await;
     }
 
     #[test]

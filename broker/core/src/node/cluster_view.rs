@@ -340,7 +340,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::node::test_util::single_node_fixture;
-    use crate::request::{RequestContext, RequestError};
+    use crate::request::{RequestContext, RequestError, Resources};
     use crate::service::Service;
     use crate::service::admin_api::{AdminOrigin, AdminService};
     use raftmq_state::command::Command;
@@ -400,14 +400,16 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn ordered_topic_of_another_group_is_not_created_from_the_template() {
+    async fn ordered_topic_of_another_group_is_not_created_automatically() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let leaderless = wire::BrokerGroup { name: "broker-b".to_owned(), ..Default::default() };
-        let name_servers = vec![serve(vec![vec![leaderless]]).await];
+        let name_servers = vec![serve(vec![vec![leaderless]; 2]).await];
         let config = Config { name_servers, auto_create_topics: true, ..(*node.config).clone() };
         let node = Node { config: Arc::new(config), ..node };
         let (service, context) = (Service::new(node.clone()), RequestContext::for_test(&node));
+        let created = service.ensure_exists(&context, Resources::topic("t")).await;
+        assert!(matches!(created, Err(RequestError::Unavailable(_))), "{created:?}");
         let created = service.create_from_template(&context, "t", 4).await;
         assert!(matches!(created, Err(RequestError::Unavailable(_))), "{created:?}");
         assert!(node.state.read().topic("t").is_none());

@@ -105,14 +105,6 @@ impl Service {
         }
         let Some(missing) = self.find_missing(Resources::topic(topic)) else { return Ok(()) };
         self.node.authorize(&context.access, Resources::topic(topic))?;
-        // A producer also falls back to the template topic while the only broker group of an
-        // ordered topic is down. A second topic with that name would break the order.
-        if let Some(owner) = Box::pin(self.node.ordered_topic_owner(topic)).await {
-            return Err(RequestError::Unavailable(format!(
-                "topic {topic} exists only in broker group {owner}; retry when a name server has a \
-                 route to that group"
-            )));
-        }
         let queue_count =
             queues_per_broker.saturating_mul(route::BROKER_NAME_COUNT).min(route::TEMPLATE_QUEUES);
         self.call(context, &AutoCreate { queue_count: Some(queue_count), ..missing }).await
@@ -174,6 +166,15 @@ pub(super) async fn ensure_topic(
         return Err(RequestError::TopicNotFound(name.to_owned()).into());
     }
     check_capacity(node)?;
+    // Clients reach this group with the template route or a synthesized route while the only broker
+    // group of an ordered topic is down. A second topic with that name would break the order.
+    if let Some(owner) = Box::pin(node.ordered_topic_owner(name)).await {
+        let text = format!(
+            "topic {name} exists only in broker group {owner}; retry when a name server has a \
+             route to that group"
+        );
+        return Err(RequestError::Unavailable(text).into());
+    }
     let topic = route::auto_created_topic(name);
     let command = Command::CreateTopic(wire::CreateTopic {
         name: topic.name,

@@ -593,6 +593,7 @@ async fn init_consumer_offsets(
             topic_id: topic_id.get(),
             queues: queues.clone(),
             is_reset: false,
+            reset_index: None,
         };
         new.map(set_offsets).map(Command::SetOffsets).collect::<Vec<_>>()
     };

@@ -11,10 +11,18 @@ use crate::CursorReset;
 impl ApplyContext<'_> {
     /// Resets the cursors of the listed queues. Their in-flight and deferred (skipped for now, to
     /// be delivered later) messages are discarded: receipts become invalid, and messages after the
-    /// new cursor are delivered as if for the first time.
+    /// new cursor are delivered as if for the first time. A consumer's commit skips a queue that an
+    /// operator has reset since the leader accepted the commit.
     pub(super) fn set_offsets(&mut self, command: &wire::SetOffsets) -> ApplyResult {
         let ids = command.ids();
         for (queue_id, offset) in clamp_offsets(self.state, ids, &command.queues)? {
+            let consumer_state = self.state.consumer_states.get(&ids);
+            let last_reset = consumer_state.and_then(|consumer| consumer.cursor(queue_id)?.reset);
+            if let Some((reset, known_index)) = last_reset.zip(command.reset_index)
+                && reset.index.get() > known_index
+            {
+                continue;
+            }
             if command.is_reset {
                 let reset = CursorReset { index: self.index, offset, is_pending: true };
                 let consumer_state = self.state.consumer_state(ids);

@@ -213,7 +213,8 @@ fn replica_after_reset() -> Replica {
         ..simple::pop(1_000_100, vec![part(0, MANY), part(1, 12)])
     };
     let queues = [1, 0].map(|queue_id| wire::QueueOffset { queue_id, offset: 0 }).to_vec();
-    let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues, is_reset: true };
+    let reset =
+        wire::SetOffsets { group_id: 1, topic_id: 1, queues, is_reset: true, reset_index: None };
     let commands = [
         simple::topic("name-0", 2),
         simple::group("name-0", 2),

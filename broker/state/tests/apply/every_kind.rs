@@ -169,6 +169,7 @@ impl Writer {
                 topic_id,
                 queues: queue_offsets(1),
                 is_reset: true,
+                reset_index: None,
             }),
         ] {
             self.write_one(command).await;

@@ -285,7 +285,13 @@ fn auto_renewed_pop(visible_at_ms: u64, part: wire::QueuePop) -> Command {
 fn pending_reset_ignores_commits_until_one_confirms_it() {
     let mut replica = replica_with_inflight(commands::fifo_group("g", 3));
     let queues = |offset| vec![wire::QueueOffset { queue_id: 0, offset }];
-    let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues: queues(1), is_reset: true };
+    let reset = wire::SetOffsets {
+        group_id: 1,
+        topic_id: 1,
+        queues: queues(1),
+        is_reset: true,
+        reset_index: None,
+    };
     let index = replica.next_index();
     setup::apply_one(&mut replica, 4, Command::SetOffsets(reset));
     for (offset, reset_index, expected) in [(4, 0, 1), (4, index - 1, 1), (0, index, 1), (3, 0, 3)]
@@ -301,4 +307,26 @@ fn pending_reset_ignores_commits_until_one_confirms_it() {
     let consumer_state = state.consumer_states.get(&GroupTopic::new(GroupId(1), TopicId(1)));
     let reset = consumer_state.unwrap().queues.values().next().unwrap().reset.unwrap();
     assert_eq!((reset.index.get(), reset.offset, reset.is_pending), (index, QueueOffset(1), false));
+}
+
+#[test]
+fn rewinding_commit_does_not_undo_a_later_reset() {
+    let mut replica = replica_with_inflight(commands::fifo_group("g", 3));
+    let set = |offset, reset_index: Option<u64>| {
+        let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
+        let is_reset = reset_index.is_none();
+        Command::SetOffsets(wire::SetOffsets {
+            group_id: 1,
+            topic_id: 1,
+            queues,
+            is_reset,
+            reset_index,
+        })
+    };
+    let index = replica.next_index();
+    setup::apply_one(&mut replica, 4, set(1, None));
+    for (offset, reset_index, expected) in [(3, 0, 1), (0, index - 1, 1), (0, index, 0)] {
+        setup::apply_one(&mut replica, 5, set(offset, Some(reset_index)));
+        assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(expected));
+    }
 }

@@ -202,7 +202,13 @@ pub fn trim(before_log_index: u64) -> Command {
 /// Resets the cursor of group 1 in queue 0 of topic 1.
 pub fn reset_offset(offset: u64) -> Command {
     let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
-    Command::SetOffsets(wire::SetOffsets { group_id: 1, topic_id: 1, queues, is_reset: false })
+    Command::SetOffsets(wire::SetOffsets {
+        group_id: 1,
+        topic_id: 1,
+        queues,
+        is_reset: false,
+        reset_index: None,
+    })
 }
 
 /// Commits a consumer offset for group 1 in queue 0 of topic 1.

@@ -388,7 +388,13 @@ fn reset(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
     Some(if rng.chance(50) {
         Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues, reset_index: 0 })
     } else {
-        Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues, is_reset: false })
+        Command::SetOffsets(wire::SetOffsets {
+            group_id,
+            topic_id,
+            queues,
+            is_reset: false,
+            reset_index: None,
+        })
     })
 }
 
