@@ -523,7 +523,7 @@ pub(super) fn record_anonymous_read(request: &ClientRequest<'_>) {
     {
         let (group, topic) = (request.field("consumerGroup"), request.field("topic"));
         let key = QueueKey::new(group, topic, queue.queue_id());
-        request.node().connections.record_anonymous_read(key);
+        request.node().connections.record_anonymous_read(request.session.connection_id, key);
     }
 }
 

@@ -18,8 +18,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// The time after which the queue locks of a process that has closed its connections are released.
 /// It exceeds `ANONYMOUS_READ_TTL`, so that the last requests of a dead process do not count.
 pub const LOCK_RELEASE_DELAY: Duration = Duration::from_millis(5_500);
-/// The time for which a request on a connection without a heartbeat counts as a sign of life.
-/// Consumers repeat a failed pull after 3 s, and commit their offsets every 5 s.
+/// The time for which a request on a connection without a heartbeat counts as a sign of life even if
+/// that connection has closed. Consumers repeat a failed pull after 3 s, and by default commit
+/// their offsets every 5 s.
 const ANONYMOUS_READ_TTL: Duration = Duration::from_millis(5_300);
 /// The maximum number of queues for which such a request is remembered.
 const ANONYMOUS_READS_MAX: usize = 100_000;
@@ -89,9 +90,9 @@ impl Open {
 pub struct ConnectionTable {
     next_id: AtomicU64,
     open: Mutex<Open>,
-    /// The time of the last pull or offset commit for each queue that arrived on a connection
+    /// The connection and time of the last pull or offset commit for each queue that arrived
     /// without a heartbeat.
-    anonymous_reads: Mutex<LruCache<QueueKey, Instant>>,
+    anonymous_reads: Mutex<LruCache<QueueKey, (ConnectionId, Instant)>>,
 }
 
 impl Default for ConnectionTable {
@@ -163,19 +164,25 @@ impl ConnectionTable {
     /// Records a pull or offset commit on a connection that has not sent a heartbeat. These
     /// requests contain no client ID, and a client that has reconnected may send its next heartbeat
     /// only 30 s later.
-    pub fn record_anonymous_read(&self, queue: QueueKey) {
+    pub fn record_anonymous_read(&self, id: ConnectionId, queue: QueueKey) {
         let mut reads = self.anonymous_reads.lock();
-        reads.put(queue, Instant::now());
+        reads.put(queue, (id, Instant::now()));
         if reads.len() > ANONYMOUS_READS_MAX {
             reads.pop_lru();
         }
     }
 
-    /// Returns whether an unidentified client has recently consumed from one of the queues.
+    /// Returns whether an unidentified client has consumed from one of the queues, either recently
+    /// or on a connection that is still open. Its next request may be a long poll away.
     pub(crate) fn has_anonymous_reader(&self, queues: &[QueueKey]) -> bool {
-        let reads = self.anonymous_reads.lock();
-        let mut times = queues.iter().filter_map(|queue| reads.peek(queue));
-        times.any(|read_at| read_at.elapsed() < ANONYMOUS_READ_TTL)
+        let reads: Vec<(ConnectionId, Instant)> = {
+            let reads = self.anonymous_reads.lock();
+            queues.iter().filter_map(|queue| reads.peek(queue).copied()).collect()
+        };
+        let open = self.open.lock();
+        reads.iter().any(|(id, read_at)| {
+            read_at.elapsed() < ANONYMOUS_READ_TTL || matches!(open.by_id.get(id), Some(None))
+        })
     }
 }
 

@@ -202,7 +202,7 @@ impl SendTracker {
     pub(crate) fn response_state(&self, attempt: &SendAttempt, age: Duration) -> ResponseState {
         let id = attempt.send_id;
         if !(self.first_id..self.next_id.load(Ordering::Relaxed)).contains(&id) {
-            // Either this node has restarted, or the send was forwarded by another broker group.
+            // Another process assigned the ID. Only a restart since then explains a lost response.
             let has_restarted = self.started.elapsed() < age;
             return if has_restarted { ResponseState::Uncertain } else { ResponseState::Delivered };
         }

@@ -54,7 +54,8 @@ impl LockConnection {
     /// a lock with the same client ID.
     ///
     /// A process replaces a closed connection, and connects to another node when its route changes.
-    /// It never has two open connections to one port, and its request numbers never decrease.
+    /// It never has two open connections to one port, and its request numbers never decrease. A
+    /// second process that breaks neither rule looks like the holder (see `docs/semantics.md`).
     async fn is_other_process(&self, node: &Node, held_on: wire::LockConnection) -> bool {
         let is_same_port =
             (self.node_id, self.broker_index) == (held_on.node_id, held_on.broker_index);
@@ -191,7 +192,7 @@ impl BrokerRequest for ReleaseLocks {
         }
         for (client_id, queues) in self.locks_by_client(node)? {
             let (queues, keys): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
-            // If a node does not respond, retry until it does or is considered unreachable.
+            // If a node does not respond, retry. If it stays silent, the locks expire as usual.
             let is_active = node.is_consumer_active(&client_id, keys).await;
             if is_active.ok_or(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))? {
                 continue;

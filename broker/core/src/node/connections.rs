@@ -158,7 +158,8 @@ impl Node {
     }
 
     /// Returns whether any node has a connection of the client or an unidentified consumer of one
-    /// of the queues. Returns `None` if a node that is considered reachable does not respond.
+    /// of the queues. Returns `None` if a node does not respond, because the client may have
+    /// reconnected to a node that only the leader cannot reach.
     pub(crate) async fn is_consumer_active(
         &self,
         client_id: &str,
@@ -166,15 +167,14 @@ impl Node {
     ) -> Option<bool> {
         let query = ConnectionQuery::IsActive { client_id: client_id.to_owned(), queues };
         let members = self.raft.members();
-        // Query unreachable members too, because a new leader may not have heard from them yet.
         let reports =
             members.iter().map(|member| self.query_connections(member, &query, QUERY_TIMEOUT));
         let mut is_complete = true;
-        for (member, report) in members.iter().zip(join_all(reports).await) {
+        for report in join_all(reports).await {
             match report {
                 Some(ConnectionReport::Found(true)) => return Some(true),
                 Some(_) => (),
-                None => is_complete &= member.unreachable,
+                None => is_complete = false,
             }
         }
         is_complete.then_some(false)

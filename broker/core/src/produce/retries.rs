@@ -394,6 +394,22 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn repetition_that_another_broker_group_forwards_is_stored() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        create_topic(&node).await;
+        // Node 9 belongs to the other group. The last request repeats the second on a new leader.
+        for (send_id, offset) in [(1, 0), (2, 1), (2, 1)] {
+            let message = wire::Message { responder_node_id: 9, ..message("one", "tick", send_id) };
+            let send =
+                SendMessages::new("t".to_owned(), vec![Record::new(message)], Some(QueueId(0)));
+            let forwarded = send.for_other_broker_group().unwrap();
+            let stored = forwarded.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
+            assert_eq!(stored[0].offset.get(), offset, "send {send_id}");
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn batches_that_share_ids_keep_their_order_and_are_stored_once() {
         let (node, raft, _directory) = single_node_fixture().await;
         create_topic(&node).await;

@@ -99,6 +99,20 @@ impl BrokerRequest for SendMessages {
         Some(&self.topic)
     }
 
+    /// Removes the responder from each message, because a node ID is valid only within its broker
+    /// group. The other group then stores a producer's retry again instead of guessing.
+    fn for_other_broker_group(&self) -> Option<Self> {
+        let messages = self.messages.iter().map(|record| {
+            Record::new(wire::Message { responder_node_id: 0, ..wire::Message::clone(record) })
+        });
+        Some(Self {
+            topic: self.topic.clone(),
+            messages: messages.collect(),
+            queue_id: self.queue_id,
+            queue_ids: self.queue_ids.clone(),
+        })
+    }
+
     fn validate(&self, node: &Node) -> Result<(), RequestError> {
         let now_ms = clock::not_before(node.state.read().time_ms);
         let keys =

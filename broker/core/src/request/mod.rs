@@ -47,6 +47,11 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
         None
     }
 
+    /// Returns the request to forward to another broker group, if it differs from this one.
+    fn for_other_broker_group(&self) -> Option<Self> {
+        None
+    }
+
     /// Performs all validation that needs no state. Runs once, on the node that received the
     /// request.
     ///

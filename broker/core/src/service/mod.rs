@@ -270,6 +270,8 @@ async fn handle_unconfirmed<C: BrokerRequest>(
     if let Some(topic) = request.target_topic()
         && let Some(broker_group_id) = node.moved_to(topic).await
     {
+        let adapted = request.for_other_broker_group().map(Box::new);
+        let request = adapted.as_deref().unwrap_or(request);
         return Box::pin(forward::forward_to_broker_group(node, broker_group_id, context, request))
             .await;
     }

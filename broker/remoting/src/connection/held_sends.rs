@@ -2,8 +2,8 @@
 //!
 //! Remoting clients retry a rejected send without a backoff, so a rejection would use up their
 //! attempts at once. Each connection therefore has one task per rate-limited topic. The task asks
-//! the leader how long each new send must wait, and stores the sends in arrival order when they are
-//! due. A send that would wait too long is rejected immediately, which leaves the client time to
+//! the leader how long each new send must wait, and releases the sends in arrival order when they
+//! are due. A send that would wait too long is rejected immediately, which leaves the client time to
 //! retry.
 //!
 //! Held sends do not count as in-flight sends of the connection, so they never delay the sends to
@@ -12,6 +12,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use futures::future::join_all;
 use raftmq_core::admission::memory::RequestPermit;
 use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
 use raftmq_core::produce::ReserveSends;
@@ -172,28 +173,39 @@ impl TopicTask {
         }
     }
 
-    /// Stores the first send if it is due, together with the following due sends that can be merged
-    /// with it.
+    /// Stores the sends that are due. Adjacent single sends are merged, and the resulting requests
+    /// run concurrently, as they do for a topic without a limit.
     async fn store_due(&mut self) {
-        let (mut requests, mut reservations) = (Vec::<Frame>::new(), Vec::new());
-        let (now, mut bytes, mut deadline) = (Instant::now(), 0, None);
-        while let Some((due, next)) = self.scheduled.front() {
-            bytes += forwarded_bytes(&next.request);
-            let is_mergeable = |first: &Frame| {
-                bytes <= STREAMED_BYTES_MAX
-                    && produce::is_single(first)
-                    && produce::is_single(&next.request)
-                    && produce::has_same_user_and_topic(first, &next.request)
-            };
-            if *due > now || !requests.first().is_none_or(is_mergeable) {
-                break;
+        let now = Instant::now();
+        let due = self.scheduled.iter().take(SENDS_MAX).take_while(|(due, _)| *due <= now).count();
+        let (mut runs, mut bytes) = (Vec::<Vec<HeldSend>>::new(), 0);
+        for (_, send) in self.scheduled.drain(..due) {
+            let send_bytes = forwarded_bytes(&send.request);
+            bytes += send_bytes;
+            match runs.last_mut() {
+                Some(run)
+                    if bytes <= STREAMED_BYTES_MAX
+                        && produce::is_single(&run[0].request)
+                        && produce::is_single(&send.request)
+                        && produce::has_same_user_and_topic(&run[0].request, &send.request) =>
+                {
+                    run.push(send);
+                }
+                _ => {
+                    bytes = send_bytes;
+                    runs.push(vec![send]);
+                }
             }
-            let Some((_, send)) = self.scheduled.pop_front() else { break };
-            deadline.get_or_insert(send.deadline);
-            requests.push(send.request);
-            reservations.push(send.reservations);
         }
-        let Some(deadline) = deadline else { return };
+        let task = &*self;
+        join_all(runs.into_iter().map(|run| task.store(run))).await;
+    }
+
+    /// Stores one send, or several single sends that can be merged.
+    async fn store(&self, sends: Vec<HeldSend>) {
+        let Some(deadline) = sends.first().map(|send| send.deadline) else { return };
+        let (requests, _reservations): (Vec<Frame>, Vec<Reservations>) =
+            sends.into_iter().map(|send| (send.request, send.reservations)).unzip();
         if requests.len() > 1
             && produce::can_merge(&self.session, &requests[0])
             && let Some(merged) = self.session.handle_merged(&requests, deadline).await
@@ -214,5 +226,46 @@ impl TopicTask {
             // The send fails only if the client has disconnected.
             let _ = self.responses.send(response).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use raftmq_core::node::test_util::single_node_fixture_with;
+    use raftmq_core::service::Service;
+    use raftmq_proto::remoting::record::{BatchMessage, encode_batch};
+
+    use super::*;
+    use crate::codes;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn batches_that_are_due_are_stored_in_one_round() {
+        let (node, raft, _directory) =
+            single_node_fixture_with(|config| config.auto_create_topics = true).await;
+        node.wait_for_leadership().await;
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let session =
+            Session::new(Service::new(node.clone()), Some(0), [address; 2], mpsc::channel(1).0);
+        let session = Arc::new(session);
+        let sent = BatchMessage { flag: 0, body: "x".into(), properties: String::new() };
+        let batch = Frame::request(codes::SEND_BATCH_MESSAGE).with("b", "t");
+        let batch = batch.with_body(encode_batch(&[sent]));
+        let held = |_| {
+            let bytes = session.held_sends.bytes.clone().try_acquire_owned().unwrap();
+            let memory = node.memory.request_permit(Some(session.peer_address));
+            let reservations = (memory, bytes, NODE_BYTES.try_acquire().unwrap());
+            let deadline = Instant::now() + 10 * REQUEST_TIMEOUT;
+            (Instant::now(), HeldSend { request: batch.clone(), deadline, reservations })
+        };
+        let scheduled = (0..3).map(held).collect();
+        let (responses, mut written) = mpsc::channel(3);
+        let mut task = TopicTask { session, topic: "t".to_owned(), responses, scheduled };
+        task.store_due().await;
+        for _ in 0..3 {
+            assert_eq!(written.try_recv().unwrap().frame.code, codes::SUCCESS);
+        }
+        raft.shutdown().await;
     }
 }
