@@ -50,7 +50,7 @@ impl QueueKey {
 /// the port that is shared with gRPC).
 type ClientPort = (String, Option<u32>);
 
-/// What the latest heartbeat on a connection reported.
+/// The identity in the latest heartbeat on a connection.
 struct Identity {
     client_port: ClientPort,
     address: String,

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const LATE: Duration = Duration::from_millis(2_500);
 /// The time after a response within which a closed connection suggests that the response was lost.
 /// It covers the default timeout, after which a Java client closes the connection.
-const CLOSE_WINDOW: Duration = Duration::from_millis(3_500);
+pub(crate) const CLOSE_WINDOW: Duration = Duration::from_millis(3_500);
 /// The maximum number of entries in each table. A send whose entry was evicted counts as delivered,
 /// so its retry is stored again.
 const ENTRIES_MAX: usize = 65_536;
@@ -38,7 +38,7 @@ pub(crate) struct SendAttempt {
     pub(crate) handled_ms: u64,
 }
 
-/// What is known about the response to a send.
+/// The state of the response to a send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ResponseState {
     /// The response was sent in time or is not due yet, so the producer has no reason to retry.

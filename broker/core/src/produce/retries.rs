@@ -1,4 +1,4 @@
-//! Tells the retries of remoting sends from new messages that reuse a message ID.
+//! Distinguishes the retries of remoting sends from new messages that reuse a message ID.
 //!
 //! A remoting client keeps the message ID in the message object, which the application may send any
 //! number of times, with or without changes. An equal ID and equal content therefore do not prove a
@@ -20,7 +20,7 @@ use raftmq_proto::ids::TopicId;
 use raftmq_raft_store::state::StateStore;
 
 use super::send::store;
-use crate::clients::sends::{LATE, ResponseState, SendAttempt};
+use crate::clients::sends::{CLOSE_WINDOW, LATE, ResponseState, SendAttempt};
 use crate::log::{Record, clock};
 use crate::node::Node;
 use crate::request::HandleError;
@@ -34,6 +34,8 @@ use raftmq_state::{IndexEntry, Sent, command, key_index};
 const UNCERTAIN_RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// The time for which a node must have outlived a send for its response to count as delivered.
 const OUTLIVED_MIN: Duration = Duration::from_secs(3);
+/// The time that a busy node may need to notice that a client has closed a connection.
+const CLOSE_DETECTION_DELAY: Duration = Duration::from_millis(200);
 
 /// The result of a message, and the replacement ID under which it is stored (empty if none).
 type Outcome = (Sent, String);
@@ -165,7 +167,12 @@ async fn examine(node: &Node, topic_id: TopicId, records: &[&Record]) -> Vec<Ver
             candidates.push(Candidate { index, stored, previous, current, age, is_repetitive });
         }
     }
-    let states = response_states(node, &candidates).await;
+    let mut states = response_states(node, &candidates).await;
+    if candidates.iter().zip(&states).any(|(candidate, state)| candidate.may_precede_close(*state))
+    {
+        tokio::time::sleep(CLOSE_DETECTION_DELAY).await;
+        states = response_states(node, &candidates).await;
+    }
     for (candidate, state) in candidates.into_iter().zip(states) {
         if !candidate.is_retry(state) {
             continue;
@@ -206,6 +213,15 @@ impl Candidate {
         previous_host == current_host
             && previous.born_ms.min(current.born_ms) != 0
             && interval >= self.earlier().1 + LATE
+    }
+
+    /// Returns whether the current attempt may be a retry that arrived before the other node noticed
+    /// the end of the earlier connection. A Java client closes a connection and retries at once.
+    fn may_precede_close(&self, state: ResponseState) -> bool {
+        !self.is_retry(state)
+            && !self.is_repetitive
+            && self.age < CLOSE_WINDOW
+            && self.previous.address != self.current.address
     }
 
     /// Returns whether one attempt is a retry of the other, given the state of the earlier one's
