@@ -649,7 +649,11 @@ mod tests {
             || consume::record_forwarded_deliveries(&node, &[handle::encode(&receipt, 0)]);
         forward();
         // The client does not read a response that is sent after its deadline.
-        consume::confirm_response(&node, &[handle::encode(&receipt, 0)], Instant::now());
+        consume::confirm_response(
+            &node,
+            &[handle::encode(&receipt, node.raft.broker_group_id())],
+            Instant::now(),
+        );
         report_unrenewed(&service, Duration::ZERO).await;
         assert_eq!(progress(), Some(Forwarded));
         // A node that is not the leader only queues its confirmations.
@@ -677,7 +681,7 @@ mod tests {
         assert!(service.pending_registrations.next(&context.client_id).is_none());
 
         let receipt = wire::Receipt { group_id: 1, topic_id: 2, queue_id: 3, offset: 4, nonce: 5 };
-        let arrived = vec![handle::encode(&receipt, 0)];
+        let arrived = vec![handle::encode(&receipt, node.raft.broker_group_id())];
         ClientListComplete { node_id: 2, arrived }.handle(&service.node, &context).await.unwrap();
         assert_eq!(service.node.dispatchers.confirmed_within(RECENT_DELIVERY_WINDOW), [receipt]);
         raft.shutdown().await;

@@ -390,7 +390,9 @@ pub fn confirm_response(node: &Node, receipt_handles: &[String], deadline: Insta
 /// the client is alive. The leader does not renew an unconfirmed delivery.
 pub(crate) fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
     let term = node.leading_term();
-    for receipt in receipt_handles.iter().filter_map(|text| handle::decode(text)) {
+    let receipts = receipt_handles.iter().filter_map(|text| handle::decode_with_issuer(text));
+    // The receipts of a topic that has moved refer to the log of another broker group.
+    for (receipt, _) in receipts.filter(|(_, issuer)| *issuer == node.raft.broker_group_id()) {
         node.dispatchers.confirm(term, receipt);
     }
 }
