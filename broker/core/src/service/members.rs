@@ -681,7 +681,7 @@ mod tests {
         assert!(service.pending_registrations.next(&context.client_id).is_none());
 
         let receipt = wire::Receipt { group_id: 1, topic_id: 2, queue_id: 3, offset: 4, nonce: 5 };
-        let arrived = vec![handle::encode(&receipt, node.raft.broker_group_id())];
+        let arrived = vec![handle::encode(&receipt, service.node.raft.broker_group_id())];
         ClientListComplete { node_id: 2, arrived }.handle(&service.node, &context).await.unwrap();
         assert_eq!(service.node.dispatchers.confirmed_within(RECENT_DELIVERY_WINDOW), [receipt]);
         raft.shutdown().await;
