@@ -74,6 +74,7 @@ mod types;
 pub use commit_log::FlushMode;
 pub use config::RaftConfig;
 pub use log_index::LogIndex;
+pub use network::is_refused;
 pub use node::{
     AddNodeProgress, ChangeError, FatalError, Leadership, Member, MemberInfo, ProposeError,
     RaftGroup, RaftHandle, RecordLocation, StartError,

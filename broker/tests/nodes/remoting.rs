@@ -1040,6 +1040,7 @@ async fn locks_are_released_early_only_if_their_holder_disconnects_and_stays_awa
         assert!(holder.gets_lock(group, id, queue_id).await);
         connections.push(holder);
     }
+    cluster.stop_node(stopped_node).await;
     // A pull contains no client ID, and the client's next request may be many seconds away.
     let mut reconnected = Client::connect(&cluster, leader).await;
     reconnected.pull("t", 0, FLAG_SUBSCRIPTION).await;
@@ -1054,18 +1055,6 @@ async fn locks_are_released_early_only_if_their_holder_disconnects_and_stays_awa
         assert!(!successor.gets_lock(group, "successor", *queue_id).await, "{id} of {group}");
     }
     assert!(since.elapsed() < CLIENT_LOCK_TTL, "the lock was not released before it expired");
-
-    // A holder that disconnects now may have reconnected to the node that does not respond.
-    cluster.stop_node(stopped_node).await;
-    successor.close().await;
-    let (mut third, closed) = (Client::connect(&cluster, leader).await, Instant::now());
-    while closed.elapsed() < Duration::from_secs(8) {
-        for queue_id in [1, 2] {
-            let is_granted = third.gets_lock("g", "third", queue_id).await;
-            assert!(!is_granted || since.elapsed() > CLIENT_LOCK_TTL, "queue {queue_id}");
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

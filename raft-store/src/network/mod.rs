@@ -539,7 +539,7 @@ fn append_result(response: wire::AppendResponse) -> RpcResult<StreamAppendResult
 }
 
 /// Returns whether a request failed because the peer's host refused the connection.
-fn is_refused(status: &tonic::Status) -> bool {
+pub fn is_refused(status: &tonic::Status) -> bool {
     let sources = std::iter::successors(std::error::Error::source(status), |&error| error.source());
     let mut io_errors = sources.filter_map(|error| error.downcast_ref::<std::io::Error>());
     io_errors.any(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)

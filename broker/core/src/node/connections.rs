@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::MemberInfo;
+use raftmq_raft_store::{MemberInfo, is_refused};
 use serde::{Deserialize, Serialize};
 
 use super::Node;
@@ -106,11 +106,18 @@ impl Node {
         if member.node_id == self.config.node_id {
             return Some(self.report_connections(query));
         }
+        let asks_for_activity = matches!(query, ConnectionQuery::IsActive { .. });
         let query = wire::ConnectionQuery { query: rmp_serde::to_vec_named(query).ok()?.into() };
         let mut peer = self.peers.peer(&member.peer_address)?;
         let response = Box::pin(peer.query_connections(request_with_timeout(timeout, query)));
-        let response = tokio::time::timeout(timeout, response).await.ok()?.ok()?;
-        rmp_serde::from_slice(&response.get_ref().report).ok()
+        match tokio::time::timeout(timeout, response).await.ok()? {
+            Ok(response) => rmp_serde::from_slice(&response.get_ref().report).ok(),
+            // A node whose port is closed is not running, so it has no clients.
+            Err(status) if asks_for_activity && is_refused(&status) => {
+                Some(ConnectionReport::Found(false))
+            }
+            Err(_) => None,
+        }
     }
 
     fn reachable_member(&self, node_id: u64) -> Option<MemberInfo> {
