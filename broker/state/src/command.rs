@@ -794,7 +794,7 @@ mod tests {
                 levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [(1..=39).collect::<Vec<_>>()]);
+        assert_eq!(levels, [(1..=40).collect::<Vec<_>>()]);
     }
 
     #[test]

@@ -309,7 +309,7 @@ async fn malformed_frames_are_rejected_or_close_the_connection() {
         (request(9999), codes::REQUEST_CODE_NOT_SUPPORTED),
         (request(codes::HEART_BEAT).with_body("no JSON"), codes::SYSTEM_ERROR),
         (request(codes::HEART_BEAT).with_body(r#"{"clientID":""}"#), codes::SYSTEM_ERROR),
-        (send(-1).with_body("b"), codes::SYSTEM_ERROR),
+        (send(-2).with_body("b"), codes::SYSTEM_ERROR),
         (send(0).with_body(vec![0; 5 << 20]), codes::MESSAGE_ILLEGAL),
         (
             send(0).with("i", format!("a\u{1}{}\u{2}", "x".repeat(70_000))).with_body("b"),

@@ -20,8 +20,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::dispatcher::Dispatcher;
 use super::filter_eval::SLOW_EVALUATIONS_MAX;
 use crate::error::{Limit, RequestError};
-use crate::node::Node;
 use raftmq_filter::SHORT_BYTES_MAX;
+use raftmq_raft_store::Member;
 use raftmq_state::command::COMMANDS_MAX;
 use raftmq_state::{Delivery, Inflight, SharedState};
 
@@ -168,19 +168,20 @@ impl Dispatchers {
 
     /// Returns about `count` deliveries that were confirmed at least `age` ago, are still in flight
     /// with automatic renewal and were never renewed. Scans at most `16 * count` deliveries, and
-    /// stops tracking the scanned ones that it does not return, unless `node` has not applied their
-    /// pop yet.
+    /// stops tracking the scanned ones that it does not return, unless this node has not applied
+    /// their pop yet.
     ///
     /// The returned deliveries stay tracked until they are renewed, so that this node can report
     /// them to the next leader if it loses leadership first.
     pub(crate) fn take_unrenewed(
         &self,
-        node: &Node,
+        raft: &Member,
+        state: &SharedState,
         age: Duration,
         count: usize,
     ) -> Vec<wire::Receipt> {
         // Read the position before the state, which then reflects at least this entry.
-        let applied = node.raft.applied().position.map_or(0, |position| position.index);
+        let applied = raft.applied().position.map_or(0, |position| position.index);
         // A nonce is derived from the log index of the command that issued it.
         let is_unapplied = |receipt: &&wire::Receipt| receipt.nonce / COMMANDS_MAX as u64 > applied;
         let (mut unrenewed, mut tracked) = (Vec::new(), Vec::new());
@@ -191,7 +192,7 @@ impl Dispatchers {
                 let end = awaiting_renewal.iter().take(count).take_while(is_due).count();
                 awaiting_renewal.drain(..end).map(|(_, receipt)| receipt).collect()
             };
-            let found = node.state.flat_map_in_steps(&next, |state, receipt| {
+            let found = state.flat_map_in_steps(&next, |state, receipt| {
                 let record = state.delivery(receipt).and_then(Delivery::inflight);
                 let needs_renewal = |inflight: &&Inflight| {
                     inflight.nonce == receipt.nonce
@@ -294,7 +295,9 @@ mod tests {
         for receipt in [finished, unapplied] {
             node.dispatchers.confirm(None, receipt);
         }
-        assert!(node.dispatchers.take_unrenewed(&node, Duration::ZERO, 16).is_empty());
+        assert!(
+            node.dispatchers.take_unrenewed(&node.raft, &node.state, Duration::ZERO, 16).is_empty()
+        );
         assert_eq!(node.dispatchers.confirmed_within(Duration::MAX), [unapplied]);
         raft.shutdown().await;
     }

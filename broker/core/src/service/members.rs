@@ -225,7 +225,8 @@ async fn report_deliveries(service: &Service) {
 /// flight without a renewal. If the report is lost, a later call finds the deliveries again.
 async fn report_unrenewed(service: &Service, age: Duration) {
     let node = &service.node;
-    let unrenewed = node.dispatchers.take_unrenewed(node, age, DELIVERY_BATCH_MAX);
+    let unrenewed =
+        node.dispatchers.take_unrenewed(&node.raft, &node.state, age, DELIVERY_BATCH_MAX);
     if unrenewed.is_empty() {
         return;
     }

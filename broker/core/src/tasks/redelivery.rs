@@ -104,7 +104,9 @@ async fn run_deliveries(node: &Node) {
 async fn renew_before_leader_transfers(node: &Node) {
     let mut transfers = node.raft.subscribe_to_transfers();
     while let Some(_transfer_guard) = transfers.recv().await {
-        let take = |node: &Node| node.dispatchers.take_unrenewed(node, Duration::ZERO, usize::MAX);
+        let take = |node: &Node| {
+            node.dispatchers.take_unrenewed(&node.raft, &node.state, Duration::ZERO, usize::MAX)
+        };
         let confirmed = node.spawn_blocking(take).await.unwrap_or_default();
         // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
         let visible_at_ms = clock::not_before(node.state.read().time_ms) + RENEWAL_MS + 1;
@@ -305,7 +307,12 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     }
     node.dispatchers.wake_lite(&node.state, &due.wake_lite);
     // A renewal in the log shows later leaders that the delivery was confirmed.
-    let confirmed = node.dispatchers.take_unrenewed(node, FIRST_RENEWAL_DELAY, FIRST_RENEWALS_MAX);
+    let confirmed = node.dispatchers.take_unrenewed(
+        &node.raft,
+        &node.state,
+        FIRST_RENEWAL_DELAY,
+        FIRST_RENEWALS_MAX,
+    );
     let has_more_confirmed = confirmed.len() >= FIRST_RENEWALS_MAX;
     due.renew.extend(confirmed);
     // If a renewal fails, a later scan finds the delivery again.
@@ -683,7 +690,8 @@ pub(crate) mod tests {
         let term = create(&node, 2).await;
         let receipt = deliver(&node, 0..1, "lives", clock::now_ms() + RENEWAL_MS).await;
         node.dispatchers.confirm(Some(term), receipt);
-        let take = || node.dispatchers.take_unrenewed(&node, Duration::ZERO, usize::MAX);
+        let take =
+            || node.dispatchers.take_unrenewed(&node.raft, &node.state, Duration::ZERO, usize::MAX);
         assert_eq!(take(), [receipt]);
         // The renewal was not committed, so this node reports the delivery to the next leader, or
         // renews it if it is elected again.
