@@ -87,8 +87,8 @@ impl Migration {
         let (dead_letters, names) =
             names.into_iter().partition(|name| metadata::is_dead_letter_topic(name));
         let mut new = prepare_all(from, to, names).await;
-        // Create groups after topics. In RaftMQ, a group that is older than a topic ignores its
-        // configured start position and reads the topic from the beginning.
+        // Create groups after topics. In RaftMQ, a group that is older than a topic can start at
+        // the beginning of that topic instead of at its configured start position.
         metadata::copy_groups(from, to, metadata::PausedGroups::StayPaused).await?;
         // A dead-letter topic can exist only after its group exists.
         new.extend(prepare_all(from, to, dead_letters).await);

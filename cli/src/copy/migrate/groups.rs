@@ -41,6 +41,16 @@ pub async fn copy(
     groups.sort_unstable();
     groups.dedup();
     groups.retain(|group| !metadata::is_system_group(group));
+    // RocketMQ keeps the offsets of a deleted group, and committing them would create the group in
+    // the target. Listing all groups is expensive, so it is done only for groups not seen before.
+    let is_known =
+        |group: &str| queues.iter().any(|queue| queue.offsets.lock().contains_key(group));
+    if !groups.iter().all(|group| is_known(group)) {
+        let listed = metadata::application_groups(from).await;
+        let exists = |group: &str| listed.as_ref().is_ok_and(|all| all.contains_key(group));
+        groups.retain(|group| is_known(group) || exists(group));
+        failure = failure.or(listed.err());
+    }
     let mut count = 0;
     for group in &groups {
         match copy_group(group, queues).await {
@@ -52,8 +62,7 @@ pub async fn copy(
     failure.map_or(Ok(count), Err)
 }
 
-/// Returns whether `error` means that the group was deleted at the source. RocketMQ keeps the
-/// offsets of deleted groups.
+/// Returns whether `error` means that the group was deleted during the migration.
 async fn was_deleted(from: &Cluster, group: &str, error: &RemotingError) -> bool {
     error.has_code(codes::SUBSCRIPTION_GROUP_NOT_EXIST)
         && metadata::application_groups(from).await.is_ok_and(|all| !all.contains_key(group))
