@@ -81,8 +81,8 @@ def base(metric):
 def check_sources(repository):
     text = "".join(
         path.read_text()
-        for crate in ("broker", "raft-store", "namesrv", "listener")
-        for path in sorted((repository / crate / "src").rglob("*.rs"))
+        for crate in ("broker", "raft-store", "namesrv", "transport")
+        for path in sorted((repository / crate).glob("**/src/**/*.rs"))
     )
     known = set(re.findall(r'"((?:raftmq|rocketmq)_[a-z0-9_]+)"', text))
     wrong = []
