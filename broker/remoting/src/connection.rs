@@ -25,7 +25,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::held_sends::HeldSends;
 use crate::codes::RemotingError;
 use crate::ordering::{RequestSequencer, Ticket};
 use crate::permissions::request_name;
@@ -458,8 +457,9 @@ impl Session {
         let mut tracked = None;
         let mut result = match self.admit(&mut caller, &request).await {
             Ok(()) if produce::stores_messages(&request) => {
-                let send =
-                    tracked.insert(self.begin_send(&request, produce::message_count(&request)));
+                let send = tracked.insert(
+                    self.begin_send(produce::born_ms(&request), produce::message_count(&request)),
+                );
                 produce::send(
                     &ClientRequest { session: self, caller: &caller, frame: &request },
                     send,
@@ -507,7 +507,7 @@ impl Session {
         for request in requests {
             self.admit(&mut caller, request).await.ok()?;
         }
-        let tracked = self.begin_send(requests.first()?, requests.len());
+        let tracked = self.begin_send(produce::born_ms(requests.first()?), requests.len());
         let results = produce::send_merged(self, &caller, requests, &tracked).await?;
         let tracked = results.iter().all(Result::is_ok).then_some(tracked);
         let responses = requests.iter().zip(results).map(|(request, result)| {

@@ -30,6 +30,7 @@ mod admin;
 mod codes;
 mod connection;
 mod consume;
+mod held;
 mod members;
 mod message;
 mod ordering;

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codes;
-use crate::connection::HeldSends;
+use crate::held::HeldSends;
 use crate::permissions::request_name;
 use crate::readers::Readers;
 
@@ -319,10 +319,11 @@ impl Session {
         self.detach_client(previous.filter(|previous| previous.id != caller.client_id));
     }
 
-    /// Starts tracking the sends of `count` messages, of which `first` is the earliest request.
-    pub(super) fn begin_send(&self, first: &Frame, count: usize) -> TrackedSend {
+    /// Starts tracking the sends of `count` messages, of which the earliest began at `born_ms` by
+    /// the producer's clock.
+    pub(super) fn begin_send(&self, born_ms: i64, count: usize) -> TrackedSend {
         self.is_sending.store(true, Ordering::Relaxed);
-        let delay = self.send_delays.lock().delay(crate::produce::born_ms(first));
+        let delay = self.send_delays.lock().delay(born_ms);
         self.service.node.sends.begin(count, delay)
     }
 

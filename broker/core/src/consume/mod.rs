@@ -20,6 +20,7 @@ pub mod lite_topics;
 mod locks;
 mod offsets;
 mod pull;
+mod queue;
 mod reader;
 mod receive;
 mod send_back;

@@ -1,13 +1,14 @@
 //! Offset requests of pull consumers: queue bounds, and reading and committing a group's offsets.
 
 use futures::future::join_all;
-use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{LogIndex, ProposeError};
 use serde::{Deserialize, Serialize};
 
 use super::find_consumer;
+use super::queue::{ResolvedQueue, find_queue};
 use super::reader::{GroupPosition, Reader};
 use super::start::starts_at_first;
 use crate::clients::ConsumeFrom;
@@ -18,28 +19,6 @@ use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, R
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, Queue};
-
-/// A queue that was resolved from its topic name and queue id.
-pub(super) struct ResolvedQueue {
-    pub(super) topic_id: TopicId,
-    pub(super) queue_id: QueueId,
-    pub(super) queue: Queue,
-}
-
-pub(super) fn find_queue(
-    node: &Node,
-    topic: &str,
-    queue_id: i64,
-) -> Result<ResolvedQueue, RequestError> {
-    let state = node.state.read();
-    let found = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.to_owned()))?;
-    let queue = usize::try_from(queue_id).ok().and_then(|id| found.queues.get(id)).copied();
-    let queue = queue.ok_or_else(|| {
-        let last = found.queues.len().saturating_sub(1);
-        RequestError::NoQueue { topic: topic.to_owned(), queue_id, last }
-    })?;
-    Ok(ResolvedQueue { topic_id: found.record.id(), queue_id: QueueId(queue_id as u32), queue })
-}
 
 /// Checks that `offset` is within the queue or at its end, and returns it.
 pub(super) fn check_offset(offset: i64, queue: Queue) -> Result<QueueOffset, RequestError> {

@@ -21,7 +21,7 @@ use raftmq_raft_store::{Leadership, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::offsets::ResolvedQueue;
+use super::queue::{ResolvedQueue, find_queue};
 use super::reader::{Epoch, GroupPosition, Progress, Reader};
 use super::receive::THROTTLE_PAUSE_MIN;
 use super::{
@@ -190,7 +190,7 @@ impl BrokerRequest for Pull {
             if node.state.read().topic(&self.topic).is_some_and(Topic::is_lite) {
                 return Err(RequestError::OnlyLiteConsumers(self.topic.clone()).into());
             }
-            let found = offsets::find_queue(node, &self.topic, self.queue_id)?;
+            let found = find_queue(node, &self.topic, self.queue_id)?;
             let waiters = node.pulls.register(TopicQueue::new(found.topic_id, found.queue_id));
             // Register before reading the queue, so that no wakeup is lost.
             let arrived = waiters.arrived.notified();
@@ -428,7 +428,7 @@ impl Pull {
     fn resolve_if_unlimited(&self, node: &Node) -> Option<(GroupId, ResolvedQueue)> {
         let group_id =
             node.state.read().group(&self.group).filter(|group| group.receive_rate_max == 0)?.id();
-        let found = offsets::find_queue(node, &self.topic, self.queue_id).ok()?;
+        let found = find_queue(node, &self.topic, self.queue_id).ok()?;
         check_unrestricted(&node.state.read(), GroupTopic::new(group_id, found.topic_id)).ok()?;
         Some((group_id, found))
     }
@@ -809,8 +809,7 @@ mod tests {
         let message = NewMessage { record: "\n\u{1}t".into(), ..NewMessage::default() };
         fill(&node, false, vec![message]).await;
         let pull = Pull::for_test(0, Duration::ZERO);
-        let (caller, found) =
-            (RequestContext::for_test(&node), offsets::find_queue(&node, "t", 0).unwrap());
+        let (caller, found) = (RequestContext::for_test(&node), find_queue(&node, "t", 0).unwrap());
         let read = async || {
             let read =
                 pull.read(&node, &caller.response_permit, Filtering::default(), &found, 0, 32);

@@ -15,7 +15,7 @@ use raftmq_raft_store::LogIndex;
 use raftmq_state::CursorReset;
 use serde::{Deserialize, Serialize};
 
-use super::offsets::ResolvedQueue;
+use super::queue::ResolvedQueue;
 use crate::log::clock;
 use crate::node::Node;
 

@@ -13,7 +13,7 @@ use raftmq_state as state;
 use raftmq_state::Queue;
 use serde::{Deserialize, Serialize};
 
-use super::offsets::{ResolvedQueue, find_queue};
+use super::queue::{ResolvedQueue, find_queue};
 use crate::clients::ConsumeFrom;
 use crate::log::clock;
 use crate::node::Node;

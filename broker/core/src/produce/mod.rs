@@ -15,6 +15,7 @@ mod recall;
 mod reserve;
 mod retries;
 mod send;
+mod store;
 pub(crate) mod transaction;
 
 pub use self::recall::Recall;

@@ -19,7 +19,7 @@ use futures::future::join_all;
 use raftmq_proto::ids::TopicId;
 use raftmq_raft_store::state::StateStore;
 
-use super::send::store;
+use super::store::store;
 use crate::clients::sends::{CLOSE_WINDOW, LATE, ResponseState, SendAttempt};
 use crate::log::{Record, clock};
 use crate::node::Node;

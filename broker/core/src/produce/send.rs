@@ -17,9 +17,9 @@ use raftmq_proto::limits::{
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::{names, raftmq as wire, route};
-use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 
+use super::store::store;
 use super::{message, retries};
 use crate::consume::lite_topics;
 use crate::log::{Record, clock};
@@ -30,8 +30,8 @@ use crate::request::{
     Resources, Restriction, handle, has_control_chars, validate_label,
 };
 use raftmq_state as state;
-use raftmq_state::command::{Command, IdRule, NewMessage, Visibility};
-use raftmq_state::{ApplyError, CommandReply, Sent, command};
+use raftmq_state::command;
+use raftmq_state::command::{IdRule, NewMessage, Visibility};
 
 /// The maximum delay before the first transaction check of a half message.
 const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);
@@ -187,33 +187,6 @@ impl SendMessages {
         if duplicates > 0 {
             metrics::counter!("raftmq_repeated_sends_total").increment(duplicates);
         }
-    }
-}
-
-/// Proposes the messages. Returns the results of those that the command covered, and the remaining
-/// messages, of which the first has violated [`IdRule::MustBeNew`].
-pub(super) async fn store(
-    node: &Node,
-    topic_id: TopicId,
-    messages: Vec<NewMessage>,
-) -> Result<(Vec<Sent>, Vec<NewMessage>), HandleError> {
-    let command = Command::Send(command::Send { topic_id, messages });
-    match (node.proposer.propose(&command).await?, command) {
-        (CommandReply::Sent(sent), Command::Send(mut send)) => {
-            let rest = send.messages.split_off(sent.len());
-            Ok((sent, rest))
-        }
-        // The lite topic (a named queue that is created on first use) expired, or the topic moved
-        // to another broker group. A retry recreates the lite topic or finds the new broker group.
-        (CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved), _) => {
-            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
-        }
-        // The retry is rejected by `check_topic`, whose error names the topic and the remedy.
-        (CommandReply::Rejected(ApplyError::TopicNotWritable), _) => {
-            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
-        }
-        (CommandReply::Rejected(rejection), _) => Err(rejection.into()),
-        (other, _) => panic!("unexpected reply to a send: {other:?}"),
     }
 }
 
@@ -552,7 +525,7 @@ mod tests {
             message_types: vec![MessageType::Fifo.into()],
             ..Default::default()
         };
-        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        node.proposer.propose(&command::Command::CreateTopic(topic)).await.unwrap();
         for queue_id in [0, 1].map(QueueId) {
             let mut message = wire::Message {
                 topic: "t".to_owned(),

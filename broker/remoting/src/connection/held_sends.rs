@@ -9,55 +9,27 @@
 //! Held sends do not count as in-flight sends of the connection, so they never delay the sends to
 //! other topics. They are limited by their size instead.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use raftmq_core::admission::memory::RequestPermit;
 use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
 use raftmq_core::produce::ReserveSends;
 use raftmq_core::request::{Limit, RequestError};
-use raftmq_env::sync::Mutex;
 use raftmq_proto::remoting::Frame;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::{PendingResponse, RequestPermits, SENDS_MAX, forwarded_bytes};
 use crate::codes::RemotingError;
+use crate::held::{CONNECTION_BYTES_MAX, HeldSend, Reservations};
 use crate::ordering::Ticket;
 use crate::produce;
 use crate::session::{REQUEST_TIMEOUT, Session};
 
-/// The maximum size in bytes of the held sends of one connection, which is half of its request
-/// memory budget.
-const CONNECTION_BYTES_MAX: usize = 32 << 20;
-
 /// One permit for each byte that the connections of this process may still hold. The total is half
 /// of the node's request memory budget.
 static NODE_BYTES: Semaphore = Semaphore::const_new(128 << 20);
-
-/// The held sends of one connection.
-pub(crate) struct HeldSends {
-    /// The channel to the task of each topic that has held sends. `bytes` bounds its content.
-    topics: Mutex<HashMap<String, mpsc::UnboundedSender<HeldSend>>>,
-    /// One permit for each byte that the connection may still hold.
-    bytes: Arc<Semaphore>,
-}
-
-impl Default for HeldSends {
-    fn default() -> Self {
-        Self { topics: Mutex::default(), bytes: Arc::new(Semaphore::new(CONNECTION_BYTES_MAX)) }
-    }
-}
-
-/// The memory reservations of a held send.
-type Reservations = (RequestPermit, OwnedSemaphorePermit, SemaphorePermit<'static>);
-
-struct HeldSend {
-    request: Frame,
-    deadline: Instant,
-    reservations: Reservations,
-}
 
 /// Passes sends to the task of their topic, whose limit is `rate_max` messages per second. Rejects
 /// those that exceed the memory limits.

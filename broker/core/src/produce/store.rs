@@ -1,0 +1,36 @@
+//! Proposes the command that stores validated messages.
+
+use raftmq_proto::ids::TopicId;
+use raftmq_raft_store::ProposeError;
+use raftmq_state::command::{self, Command, NewMessage};
+use raftmq_state::{ApplyError, CommandReply, Sent};
+
+use crate::node::Node;
+use crate::request::HandleError;
+
+/// Proposes the messages. Returns the results of those that the command covered, and the remaining
+/// messages, of which the first has violated [`command::IdRule::MustBeNew`].
+pub(super) async fn store(
+    node: &Node,
+    topic_id: TopicId,
+    messages: Vec<NewMessage>,
+) -> Result<(Vec<Sent>, Vec<NewMessage>), HandleError> {
+    let command = Command::Send(command::Send { topic_id, messages });
+    match (node.proposer.propose(&command).await?, command) {
+        (CommandReply::Sent(sent), Command::Send(mut send)) => {
+            let rest = send.messages.split_off(sent.len());
+            Ok((sent, rest))
+        }
+        // The lite topic (a named queue that is created on first use) expired, or the topic moved
+        // to another broker group. A retry recreates the lite topic or finds the new broker group.
+        (CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved), _) => {
+            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
+        }
+        // The retry is rejected by `check_topic`, whose error names the topic and the remedy.
+        (CommandReply::Rejected(ApplyError::TopicNotWritable), _) => {
+            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
+        }
+        (CommandReply::Rejected(rejection), _) => Err(rejection.into()),
+        (other, _) => panic!("unexpected reply to a send: {other:?}"),
+    }
+}
