@@ -197,8 +197,7 @@ fn main() -> anyhow::Result<()> {
     ];
     let remoting_scenarios = scenarios![remoting =>
         produce::request_reply_reaches_the_producer,
-        produce::send_produces_a_message_trace,
-        produce::consumption_produces_a_message_trace,
+        produce::producers_and_consumers_write_traces,
         produce::messages_are_sent_and_received_over_tls,
         order::orderly_consumers_keep_queue_order,
         order::failing_ordered_messages_are_dead_lettered,

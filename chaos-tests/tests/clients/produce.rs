@@ -242,23 +242,23 @@ pub async fn request_reply_reaches_the_producer(ctx: &TestContext<'_>) -> anyhow
     Ok(())
 }
 
-pub async fn send_produces_a_message_trace(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    wait_for_trace(ctx, &ctx.topic(3).await?, json!({ "trace": true })).await
-}
-
-pub async fn consumption_produces_a_message_trace(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+/// One scenario covers both kinds of trace. The trace producers of a Java process share a client
+/// instance, so one that starts while another shuts down can be left with a stopped instance.
+pub async fn producers_and_consumers_write_traces(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (topic, consumer) = (ctx.topic(3).await?, ctx.name("consumer"));
+    wait_for_trace(ctx, "traced", &topic, json!({ "trace": true })).await?;
     ctx.driver.consumer(&consumer, &ctx.name("group"), &topic, json!({ "trace": true })).await?;
-    wait_for_trace(ctx, &topic, json!({})).await
+    wait_for_trace(ctx, "untraced", &topic, json!({})).await
 }
 
 /// Sends messages with a producer that has these `options`, until one of the messages has a trace.
 async fn wait_for_trace(
     ctx: &TestContext<'_>,
+    producer: &str,
     topic: &str,
     options: serde_json::Value,
 ) -> anyhow::Result<()> {
-    let (driver, producer) = (ctx.driver, ctx.name("producer"));
+    let (driver, producer) = (ctx.driver, ctx.name(producer));
     driver.producer(&producer, topic, options).await?;
     let mut sent = Vec::new();
     eventually("a trace", EVENT_TIMEOUT, async || {
