@@ -15,7 +15,7 @@ use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::requester::RouteRequester;
+use raftmq_proto::remoting::requester::{RouteRequester, TOOL_PAUSE};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -75,6 +75,8 @@ pub(super) struct Session {
     joined_groups: Mutex<BTreeSet<u64>>,
     /// The time at which a request first waited for a heartbeat.
     first_heartbeat_wait: OnceLock<Instant>,
+    /// The time of the first admin request that examined a consumer group.
+    first_group_query: OnceLock<Instant>,
     pub(super) readers: Readers,
     /// Whether [`Self::schedule_rebalance`] has a notification pending.
     is_rebalance_scheduled: Arc<AtomicBool>,
@@ -151,6 +153,7 @@ impl Session {
             unidentified_producer: Mutex::default(),
             joined_groups,
             first_heartbeat_wait: OnceLock::new(),
+            first_group_query: OnceLock::new(),
             readers: Readers::default(),
             is_rebalance_scheduled: Arc::default(),
             notifications,
@@ -276,6 +279,13 @@ impl Session {
             }
             tokio::time::sleep(HEARTBEAT_POLL_INTERVAL).await;
         }
+    }
+
+    /// Delays the connection's first admin request about a consumer group by [`TOOL_PAUSE`], so
+    /// that a name server can tell the tool's route lookups from those of a starting consumer.
+    pub(super) async fn pause_tool(&self) {
+        tokio::time::sleep_until(*self.first_group_query.get_or_init(Instant::now) + TOOL_PAUSE)
+            .await;
     }
 
     /// Makes the client rebalance after `REBALANCE_DELAY`, unless that is already scheduled.

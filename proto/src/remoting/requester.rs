@@ -9,7 +9,7 @@
 //!
 //! The admin tools also pick a random broker, and would fail at a refresh entry
 //! (`DefaultMQAdminExtImpl.examineConsumerConnectionInfo`). In doubt, a client therefore gets the
-//! plain route. A Java push consumer is recognized by either of two patterns, on a connection that
+//! plain route. A Java push consumer is recognized by any of three patterns, on a connection that
 //! has carried nothing but lookups:
 //!
 //! - It starts a series of lookups with two that have no other request between them. A tool uses each
@@ -17,6 +17,8 @@
 //!   hide this pattern.
 //! - Its first lookups are two passes over its topics and its retry topic. Two threads make a pass
 //!   at startup, and after a reconnect the passes are two polls.
+//! - It looks up its retry topic first, and sends the next lookup within [`TOOL_PAUSE`]. With this
+//!   order of topics, the second pattern would match only after the retry topic's last lookup.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -25,6 +27,9 @@ use super::route::RouteFormat;
 use super::{Frame, codes};
 use crate::names;
 
+/// The minimum time between the first two lookups of an admin tool that examines a consumer group.
+/// The tool queries a broker between them, and brokers delay the first such query of a connection.
+pub const TOOL_PAUSE: Duration = Duration::from_millis(150);
 /// The time without a lookup after which the next lookup starts a new series.
 const SERIES_GAP: Duration = Duration::from_secs(5);
 /// The time between two polls of a client with the default settings, with some tolerance.
@@ -48,6 +53,8 @@ pub struct RouteRequester {
     /// The lookups of the first retry topic.
     retry_topic: Option<Tally>,
     has_other_retry_topic: bool,
+    /// Whether the first lookup was for a retry topic, and the second followed within `TOOL_PAUSE`.
+    starts_without_pause: bool,
     /// Whether the lookups have matched a pattern of a push consumer.
     is_push_consumer: bool,
     /// Whether the client has sent any request other than a lookup. Only admin tools do.
@@ -116,18 +123,26 @@ impl RouteRequester {
         }
         let is_retry = topic.starts_with(names::RETRY_PREFIX);
         let follows_first = adjacent.is_some_and(|last| last.starts_series);
+        let age = now.saturating_duration_since(*self.first_lookup.get_or_insert(now));
+        self.starts_without_pause |=
+            age < TOOL_PAUSE && self.retry_topic.is_some() && self.topic.is_none();
         let slot = if is_retry { &mut self.retry_topic } else { &mut self.topic };
         let is_first_topic = Tally::count(slot, topic, now);
         // A tool may look up several consumer groups, even in parallel.
         self.has_other_retry_topic |= is_retry && !is_first_topic;
         let has_two_passes =
             |slot: &Option<Tally>| slot.as_ref().is_some_and(Tally::has_two_passes);
-        self.is_push_consumer |= !self.has_other_retry_topic
-            && (follows_first || has_two_passes(&self.topic) && has_two_passes(&self.retry_topic));
+        // A tool that reconnects only to the name server makes no pause, so this pattern expires
+        // unless a second pass confirms it.
+        let is_starting_consumer =
+            self.starts_without_pause && age < SERIES_GAP && !self.has_other_retry_topic;
+        let has_all_passes = has_two_passes(&self.topic)
+            && (is_starting_consumer || has_two_passes(&self.retry_topic));
+        self.is_push_consumer |= !self.has_other_retry_topic && (follows_first || has_all_passes);
+        let is_push_consumer = self.is_push_consumer || is_starting_consumer;
         let starts_series =
             self.last_lookup.as_ref().is_none_or(|last| now >= last.at + SERIES_GAP);
         self.last_lookup = Some(Lookup { at: now, opaque: request.opaque, starts_series });
-        let is_long_lived = now >= *self.first_lookup.get_or_insert(now) + LONG_LIVED;
         match request.language.as_str() {
             // The Go client has no tool that picks a broker from the route of a retry topic.
             "GO" => RouteFormat {
@@ -142,8 +157,8 @@ impl RouteRequester {
                     self.retry_topic.is_none() && !request.field(STREAM_FIELD).is_empty();
                 let is_consumer = self.retry_topic.is_some() || is_pull_consumer;
                 RouteFormat {
-                    has_refresh_entries: is_pull_consumer || (is_retry && self.is_push_consumer),
-                    has_unreachable_brokers: is_long_lived && !is_consumer,
+                    has_refresh_entries: is_pull_consumer || (is_retry && is_push_consumer),
+                    has_unreachable_brokers: age >= LONG_LIVED && !is_consumer,
                     ..plain
                 }
             }
@@ -163,10 +178,12 @@ mod tests {
         Frame { opaque, language: "JAVA".to_owned(), ..request }
     }
 
-    /// Returns the request IDs of the lookups whose routes get refresh entries.
+    /// Returns the request IDs of the lookups whose routes get refresh entries. The lookups are
+    /// `TOOL_PAUSE` apart.
     fn refreshing(lookups: &[(&str, i32)]) -> Vec<i32> {
-        let (mut requester, now) = (RouteRequester::default(), Instant::now());
+        let (mut requester, mut now) = (RouteRequester::default(), Instant::now());
         let matching = lookups.iter().filter(|(topic, opaque)| {
+            now += TOOL_PAUSE;
             requester.observe(&lookup(topic, *opaque), now).has_refresh_entries
         });
         matching.map(|(_, opaque)| *opaque).collect()
@@ -210,6 +227,28 @@ mod tests {
             assert!(!poll(0, now));
             assert_eq!(poll(50, now + Duration::from_secs(interval_s)), is_consumer);
         }
+    }
+
+    /// The lookups at startup were recorded from Java clients next to a running producer.
+    #[test]
+    fn consumer_that_starts_with_its_retry_topic_gets_refresh_entries_at_startup() {
+        let gets_entries = |lookups: &[(&str, i32, u64)]| {
+            let (mut requester, start) = (RouteRequester::default(), Instant::now());
+            let matching = lookups.iter().filter(|(topic, opaque, ms)| {
+                let now = start + Duration::from_millis(*ms);
+                requester.observe(&lookup(topic, *opaque), now).has_refresh_entries
+            });
+            matching.map(|(_, opaque, _)| *opaque).collect::<Vec<_>>()
+        };
+        let later = (RETRY, 2000, 9000);
+        let in_turn = [(RETRY, 855, 0), ("t", 860, 15), (RETRY, 866, 35), ("t", 873, 49), later];
+        assert_eq!(gets_entries(&in_turn), [866, 2000]);
+        let in_pairs = [(RETRY, 799, 0), (RETRY, 815, 14), ("t", 825, 28), ("t", 827, 34), later];
+        assert_eq!(gets_entries(&in_pairs), [815, 2000]);
+        // A tool that has reconnected makes no second pass.
+        assert!(gets_entries(&[(RETRY, 100, 0), ("t", 108, 5), later]).is_empty());
+        // Message tracking starts with the topic, and then needs no pause.
+        assert!(gets_entries(&[("t", 0, 0), (RETRY, 4, 5), (RETRY, 8, 10)]).is_empty());
     }
 
     #[test]

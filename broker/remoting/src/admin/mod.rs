@@ -19,6 +19,7 @@ mod users;
 use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
+use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::{BROKER_GROUP_HEADER, BROKER_NAME_COUNT, RemotingQueue};
@@ -42,6 +43,9 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
 pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let target = || TargetBroker::from_request(request);
+    if follows_retry_lookup(request) {
+        request.session.pause_tool().await;
+    }
     if reads_state(request.code) {
         catch_up(request).await?;
     }
@@ -93,6 +97,16 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
         }
     };
     Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+/// Returns whether the tools find the broker for a request in the route of a retry topic.
+fn follows_retry_lookup(request: &Frame) -> bool {
+    matches!(
+        request.code,
+        codes::GET_CONSUME_STATS
+            | codes::GET_CONSUMER_CONNECTION_LIST
+            | codes::GET_CONSUMER_RUNNING_INFO
+    ) || request.field("topic").starts_with(names::RETRY_PREFIX)
 }
 
 /// Returns whether a request may depend on the replicated state. The other requests are served
