@@ -49,7 +49,7 @@ pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
 pub(crate) use self::send_back::ensure_internal_topic;
 pub use self::send_back::{DELAY_LEVEL_SECS, SendBack, delay_for_level};
 pub(crate) use self::shared_filters::{awaited_filters, filter_conflicts};
-pub(crate) use self::start::{GetQueueAge, GetSubscriptionTime};
+pub(crate) use self::start::{GetFirstStoreTime, GetSubscriptionTime};
 use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;

@@ -60,12 +60,12 @@ pub(super) async fn starts_at_first(
         return vec![false; queues.len()];
     }
     let look_up = move |store: &StateStore| -> Vec<bool> {
-        let is_young = |(queue_id, queue): (QueueId, Queue)| {
+        let is_young_or_unused = |(queue_id, queue): (QueueId, Queue)| {
             // A message could arrive in an empty queue before the client has asked for its end.
             is_newer_topic && queue.max == QueueOffset(0)
                 || young_since_ms(store, ids.topic, (queue_id, queue), now_ms).is_some()
         };
-        queues.into_iter().map(|queue| is_all_new || is_young(queue)).collect()
+        queues.into_iter().map(|queue| is_all_new || is_young_or_unused(queue)).collect()
     };
     node.raft.query_state(look_up).await
 }
@@ -73,13 +73,13 @@ pub(super) async fn starts_at_first(
 /// A request for the time at which the first message of a young queue was stored, as Unix time in
 /// milliseconds. The response is `None` if the queue is empty or not young.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct GetQueueAge {
+pub(crate) struct GetFirstStoreTime {
     pub(crate) topic: String,
     pub(crate) queue_id: i64,
 }
 
-impl BrokerRequest for GetQueueAge {
-    const NAME: &'static str = "queue-age";
+impl BrokerRequest for GetFirstStoreTime {
+    const NAME: &'static str = "first-store-time";
     type Response = Option<u64>;
 
     fn resources(&self) -> Resources<'_> {

@@ -29,8 +29,8 @@ use crate::admission::memory::{RequestPermit, ResponsePermit, response_budget_ex
 use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
 use crate::consume::{
-    Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
-    GetQueueAge, GetSubscriptionTime, LockQueues, Pull, QueryOffset, Receive, ReleaseLocks,
+    Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetFirstStoreTime,
+    GetOffset, GetSubscriptionTime, LockQueues, Pull, QueryOffset, Receive, ReleaseLocks,
     ReportPull, SendBack, SubscribeLite,
 };
 use crate::node::Node;
@@ -408,7 +408,7 @@ forwarded_requests! {
     Pull, ReportPull, GetOffset, CommitOffset, QueryOffset, SendBack, LockQueues,
     RegisterClient, ClientListComplete, ListMembers, GetGroupFilter, ListGroupClients,
     ConfirmDeliveries,
-    GetQueueAge, GetSubscriptionTime,
+    GetFirstStoreTime, GetSubscriptionTime,
     GetConsumed, GetThroughput, GetSendLatency, GetReadIndex,
     ReserveSends, ReleaseLocks,
 }

@@ -18,7 +18,7 @@ use raftmq_proto::ids::TopicId;
 use tokio::time::Instant;
 
 use super::{Service, forward};
-use crate::consume::{GetQueueAge, GetSubscriptionTime, Pull, Pulled, ReportPull};
+use crate::consume::{GetFirstStoreTime, GetSubscriptionTime, Pull, Pulled, ReportPull};
 use crate::request::{BrokerRequest, RequestContext, RequestError};
 
 /// The duration of a read lease. Checking with the leader on every pull would cost a catching-up
@@ -70,8 +70,8 @@ impl Service {
         pull: &Pull,
     ) -> Result<bool, RequestError> {
         let Pull { topic, group, queue_id, .. } = pull;
-        let age = GetQueueAge { topic: topic.clone(), queue_id: *queue_id };
-        let Some(first_ms) = self.call(context, &age).await? else { return Ok(false) };
+        let first = GetFirstStoreTime { topic: topic.clone(), queue_id: *queue_id };
+        let Some(first_ms) = self.call(context, &first).await? else { return Ok(false) };
         let is_earlier =
             |since_ms: Option<u64>| since_ms.is_some_and(|since_ms| since_ms < first_ms);
         let time = GetSubscriptionTime { topic: topic.clone(), group: group.clone() };
