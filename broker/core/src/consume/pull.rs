@@ -21,12 +21,13 @@ use raftmq_raft_store::{Leadership, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::queue::{ResolvedQueue, find_queue};
+use super::queue::{ResolvedQueue, find_queue, resolve_queue};
 use super::reader::{Epoch, GroupPosition, Progress, Reader};
 use super::receive::THROTTLE_PAUSE_MIN;
+use super::shared_filters::{OtherFilters, awaited_filters, live_subscriptions, store_filters};
 use super::{
     QueuedMessage, check_unrestricted, find_consumer, long_poll_timeout, map_read_error, offsets,
-    record_delivery_metrics, shared_filters,
+    record_delivery_metrics,
 };
 use crate::admission::memory::ResponsePermit;
 use crate::dispatch::{Dispatcher, evaluate_all, is_quick};
@@ -141,16 +142,22 @@ impl BrokerRequest for ReportPull {
     }
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<bool, HandleError> {
+        let Pull { group, topic, .. } = &self.pull;
+        let may_skip = self.is_filtered && self.pull.shares_offsets(node, caller);
+        if may_skip {
+            node.wait_for_client_lists().await?;
+        }
         let resolved = self.pull.resolve_if_unlimited(node);
         let resolved = resolved.filter(|(_, queue)| queue.topic_id == self.topic_id);
         let Some((group_id, found)) = resolved else { return Ok(false) };
         let position = GroupPosition::new(node, group_id, &found);
+        let live = live_subscriptions(node, group, topic);
         if self.pull.must_move(node, &position)
-            || self.is_filtered && !self.pull.other_filters(node, caller, None).await?.is_empty()
+            || may_skip && !(live.is_empty() && awaited_filters(node, group, topic).is_empty())
         {
             return Ok(false);
         }
-        self.pull.store_position(node, caller, &position, &found).await?;
+        self.pull.store_position(node, caller, &position, &found, &live).await?;
         record_delivery_metrics(node, position.ids, false, self.sizes.iter().copied());
         Ok(true)
     }
@@ -186,6 +193,11 @@ impl BrokerRequest for Pull {
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
         let poll_deadline = Instant::now() + long_poll_timeout(caller, self.wait);
         let (mut offset, mut first_position) = (self.offset, None::<GroupPosition>);
+        let may_skip = self.filter != Filter::All && self.shares_offsets(node, caller);
+        if may_skip {
+            node.wait_for_client_lists().await?;
+        }
+        let mut other_filters = OtherFilters::default();
         loop {
             if node.state.read().topic(&self.topic).is_some_and(Topic::is_lite) {
                 return Err(RequestError::OnlyLiteConsumers(self.topic.clone()).into());
@@ -197,12 +209,19 @@ impl BrokerRequest for Pull {
             let group_id = node.group_id(&self.group)?;
             let position = GroupPosition::new(node, group_id, &found);
             let (ids, epoch) = (position.ids, position.epoch);
+            // List the members after reading the end of the queue, so that the list has every member
+            // that joined before one of these messages was stored.
+            let live = if may_skip || first_position.is_none() {
+                live_subscriptions(node, &self.group, &self.topic)
+            } else {
+                Vec::new()
+            };
             match &first_position {
                 None if self.must_move(node, &position) => {
                     return move_consumer(node, &position, &found).await;
                 }
                 None => {
-                    Box::pin(self.store_position(node, caller, &position, &found)).await?;
+                    Box::pin(self.store_position(node, caller, &position, &found, &live)).await?;
                     first_position = Some(position);
                 }
                 // The topic was recreated or the offsets were reset while this pull was waiting.
@@ -215,7 +234,11 @@ impl BrokerRequest for Pull {
                 }
                 Some(_) => (),
             }
-            let others = self.other_filters(node, caller, Some(&self.filter)).await?;
+            if may_skip {
+                let awaited = awaited_filters(node, &self.group, &self.topic);
+                other_filters.update(&self.filter, live, awaited).await;
+            }
+            let others = other_filters.as_slice();
             let rate_max = {
                 let state = node.state.read();
                 check_unrestricted(&state, ids)?;
@@ -229,7 +252,7 @@ impl BrokerRequest for Pull {
             let count = *allowed.as_ref().unwrap_or(&0);
             let has_condition = others.iter().chain([&self.filter]).any(Filter::needs_properties);
             let dispatcher = has_condition.then(|| node.dispatchers.get_or_create(term, ids));
-            let filtering = Filtering { others: &others, dispatcher: dispatcher.as_deref() };
+            let filtering = Filtering { others, dispatcher: dispatcher.as_deref() };
             let pulled =
                 self.read(node, &caller.response_permit, filtering, &found, offset, count).await;
             let read_count = pulled.as_ref().map_or(0, |(pulled, _)| pulled.messages.len());
@@ -426,10 +449,10 @@ impl Pull {
     /// Returns the consumer group id and the queue if both exist, the group has no rate limit, and
     /// delivery is not restricted.
     fn resolve_if_unlimited(&self, node: &Node) -> Option<(GroupId, ResolvedQueue)> {
-        let group_id =
-            node.state.read().group(&self.group).filter(|group| group.receive_rate_max == 0)?.id();
-        let found = find_queue(node, &self.topic, self.queue_id).ok()?;
-        check_unrestricted(&node.state.read(), GroupTopic::new(group_id, found.topic_id)).ok()?;
+        let state = node.state.read();
+        let group_id = state.group(&self.group).filter(|group| group.receive_rate_max == 0)?.id();
+        let found = resolve_queue(&state, &self.topic, self.queue_id).ok()?;
+        check_unrestricted(&state, GroupTopic::new(group_id, found.topic_id)).ok()?;
         Some((group_id, found))
     }
 
@@ -447,28 +470,20 @@ impl Pull {
         Pulled { progress: Some(progress), ..pulled }
     }
 
-    /// Returns the filters, other than `own`, whose messages this pull must not skip.
-    async fn other_filters(
-        &self,
-        node: &Node,
-        caller: &RequestContext,
-        own: Option<&Filter>,
-    ) -> Result<Vec<Filter>, HandleError> {
-        if self.reader.is_none() {
-            return Ok(Vec::new());
-        }
-        let names = (&*caller.client_id, &*self.group, &*self.topic);
-        shared_filters::other_filters(node, names, own).await
+    /// Returns whether the messages that this pull skips are lost for the group's other members.
+    fn shares_offsets(&self, node: &Node, caller: &RequestContext) -> bool {
+        self.reader.is_some() && !node.clients.is_broadcasting(&caller.client_id, &self.group)
     }
 
     /// Stores what a pull with a valid offset reveals about its group: that it has followed a
-    /// pending reset, its filters and its commit offset.
+    /// pending reset, the differing filters of its `live` members, and its commit offset.
     async fn store_position(
         &self,
         node: &Node,
         caller: &RequestContext,
         position: &GroupPosition,
         found: &ResolvedQueue,
+        live: &[wire::Subscription],
     ) -> Result<(), HandleError> {
         let ids = position.ids;
         if self.reader.is_some() {
@@ -480,7 +495,7 @@ impl Pull {
                     .propose(&offsets::advance_command(ids, queues, Some(reset_index)))
                     .await?;
             }
-            shared_filters::store_filters(node, ids, (&self.group, &self.topic)).await?;
+            store_filters(node, ids, (&self.group, &self.topic), live).await?;
         }
         if let Some(offset) = self.offset_to_commit(node, caller, position) {
             offsets::buffer_commit(node, ids.group, found, offset).await?;

@@ -1,7 +1,7 @@
 //! Resolves the queue that a pull or offset request names.
 
 use raftmq_proto::ids::{QueueId, TopicId};
-use raftmq_state::Queue;
+use raftmq_state::{Queue, State};
 
 use crate::node::Node;
 use crate::request::RequestError;
@@ -18,7 +18,15 @@ pub(super) fn find_queue(
     topic: &str,
     queue_id: i64,
 ) -> Result<ResolvedQueue, RequestError> {
-    let state = node.state.read();
+    resolve_queue(&node.state.read(), topic, queue_id)
+}
+
+/// Like [`find_queue`], for a caller that holds the state lock.
+pub(super) fn resolve_queue(
+    state: &State,
+    topic: &str,
+    queue_id: i64,
+) -> Result<ResolvedQueue, RequestError> {
     let found = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.to_owned()))?;
     let queue = usize::try_from(queue_id).ok().and_then(|id| found.queues.get(id)).copied();
     let queue = queue.ok_or_else(|| {

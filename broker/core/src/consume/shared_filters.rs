@@ -35,7 +35,8 @@ fn to_subscription(filter: TopicFilter) -> wire::Subscription {
     wire::Subscription { filter_type: filter_type.into(), expression: filter.expression }
 }
 
-fn live_subscriptions(node: &Node, group: &str, topic: &str) -> Vec<wire::Subscription> {
+/// Returns the filters of the live members that share the queues, or nothing if they are all equal.
+pub(super) fn live_subscriptions(node: &Node, group: &str, topic: &str) -> Vec<wire::Subscription> {
     node.clients.differing_filters(group, topic).into_iter().map(to_subscription).collect()
 }
 
@@ -52,40 +53,54 @@ pub(crate) fn awaited_filters(node: &Node, group: &str, topic: &str) -> Vec<wire
     consumer.map_or_else(Vec::new, |consumer| consumer.subscriptions.clone())
 }
 
-/// Returns the filters, other than `own`, whose messages a pull by `client_id` must not skip.
-pub(super) async fn other_filters(
-    node: &Node,
-    (client_id, group, topic): (&str, &str, &str),
-    own: Option<&Filter>,
-) -> Result<Vec<Filter>, HandleError> {
-    if own == Some(&Filter::All) || node.clients.is_broadcasting(client_id, group) {
-        return Ok(Vec::new());
-    }
-    node.wait_for_client_lists().await?;
-    let mut subscriptions = live_subscriptions(node, group, topic);
-    if subscriptions.len() > FILTERS_MAX {
-        // There are too many filters to evaluate, so assume that every message is wanted.
-        return Ok(vec![Filter::All]);
-    }
-    subscriptions.extend(awaited_filters(node, group, topic));
-    let mut others = Vec::new();
-    for subscription in &subscriptions {
-        let _permit = Filter::acquire_parse_permit(&subscription.expression).await;
-        // A member whose filter is invalid receives nothing.
-        let filter = Filter::from_subscription(subscription);
-        let is_new = |filter: &Filter| own != Some(filter) && !others.contains(filter);
-        if let Some(filter) = filter.filter(is_new) {
-            others.push(filter);
+/// The filters whose messages a pull must not skip. A waiting pull parses them again only if they
+/// have changed.
+#[derive(Default)]
+pub(super) struct OtherFilters {
+    subscriptions: Vec<wire::Subscription>,
+    parsed: Vec<Filter>,
+}
+
+impl OtherFilters {
+    /// Replaces the filters with those of the `live` and `awaited` members, other than `own`.
+    pub(super) async fn update(
+        &mut self,
+        own: &Filter,
+        live: Vec<wire::Subscription>,
+        awaited: Vec<wire::Subscription>,
+    ) {
+        // If there are too many filters to evaluate, assume that every message is wanted.
+        let mut subscriptions =
+            if live.len() > FILTERS_MAX { vec![Filter::All.subscription()] } else { live };
+        subscriptions.extend(awaited);
+        if subscriptions == self.subscriptions {
+            return;
         }
+        let mut parsed = Vec::new();
+        for subscription in &subscriptions {
+            let _permit = Filter::acquire_parse_permit(&subscription.expression).await;
+            // A member whose filter is invalid receives nothing.
+            let filter = Filter::from_subscription(subscription);
+            let is_new = |filter: &Filter| filter != own && !parsed.contains(filter);
+            if let Some(filter) = filter.filter(is_new) {
+                parsed.push(filter);
+            }
+        }
+        *self = Self { subscriptions, parsed };
     }
-    Ok(others)
+
+    pub(super) fn as_slice(&self) -> &[Filter] {
+        &self.parsed
+    }
 }
 
 /// Makes the group's stored subscriptions equal to the differing filters of its live members.
+/// `known` is the caller's list of these filters, which may be incomplete after an election.
 pub(super) async fn store_filters(
     node: &Node,
     ids: GroupTopic,
     (group, topic): (&str, &str),
+    known: &[wire::Subscription],
 ) -> Result<(), HandleError> {
     let (stored, has_all_cursors) = {
         let state = node.state.read();
@@ -93,7 +108,7 @@ pub(super) async fn store_filters(
         let queue_count = state.topics.get(&ids.topic).map(|topic| topic.queues.len());
         (consumer.subscriptions.clone(), queue_count == Some(consumer.queues.len()))
     };
-    if stored.is_empty() && node.clients.differing_filters(group, topic).is_empty() {
+    if stored.len() == known.len() && known.iter().all(|filter| stored.contains(filter)) {
         return Ok(());
     }
     node.wait_for_client_lists().await?;
