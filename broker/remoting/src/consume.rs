@@ -214,7 +214,9 @@ async fn skips_new_queue(request: &ClientRequest<'_>, pull: &Pull) -> Result<boo
         return Ok(false);
     }
     let Some(client_id) = request.session.wait_for_member(&pull.group).await else {
-        return Ok(false);
+        let is_anonymous = request.caller.client_id == request.caller.address;
+        return Ok(is_anonymous
+            && request.session.service.is_queue_new_to_client(request.caller, pull).await?);
     };
     let clients = &request.node().clients;
     if !clients.is_broadcasting(&client_id, &pull.group)

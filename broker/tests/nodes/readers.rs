@@ -324,6 +324,22 @@ async fn a_broadcasting_consumer_reads_a_queue_whole_if_it_subscribed_before_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_broadcasting_consumer_reads_a_new_queue_whole_on_a_connection_without_a_heartbeat() {
+    for (model, expected) in [
+        ("BROADCASTING", (codes::PULL_RETRY_IMMEDIATELY, 0, 0)),
+        ("CLUSTERING", (codes::PULL_NOT_FOUND, 3, 0)),
+    ] {
+        let (cluster, [leader, follower, _]) = start(3, "aaa").await;
+        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+        let member = Member { model, version: now_ms - 600_000, ..MEMBER };
+        let _running = Client::join(&cluster, leader, member).await;
+        let mut anonymous = Client::new(&cluster, follower).await;
+        assert_eq!(anonymous.offset(codes::GET_MAX_OFFSET).await, Some(3));
+        assert_eq!(anonymous.pull(3).await, expected, "{model}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_group_reads_a_young_queue_whole_unless_it_has_a_start_time() {
     let (cluster, _) = start(1, "aa").await;
     let mut tool = Client::new(&cluster, 0).await;

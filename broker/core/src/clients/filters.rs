@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::index::ClientIndex;
-use super::{ClientRegistry, Member, TopicFilter};
+use super::index::{ClientIndex, host};
+use super::{ClientRegistry, ConsumeFrom, Member, TopicFilter};
 
 /// The maximum number of distinct filters of a group's members that a pull evaluates.
 pub const FILTERS_MAX: usize = 64;
@@ -179,6 +179,25 @@ impl ClientRegistry {
     /// Unix time in milliseconds.
     pub(crate) fn subscribed_since_ms(&self, id: &str, group: &str, topic: &str) -> Option<u64> {
         Some(self.index.lock().member(id, group)?.filters.get(topic)?.since_ms)
+    }
+
+    /// Returns the earliest [`Self::subscribed_since_ms`] of the live broadcasting members that
+    /// start at the end of a queue and run on the host of `address`.
+    pub(crate) fn host_subscribed_since_ms(
+        &self,
+        address: &str,
+        group: &str,
+        topic: &str,
+    ) -> Option<u64> {
+        let index = self.index.lock();
+        let times = index.rebalancing_members(group).filter_map(|(_, client)| {
+            let member = client.profile.groups.get(group)?;
+            let is_candidate = member.broadcasts
+                && member.start == ConsumeFrom::Last
+                && host(&client.profile.address) == host(address);
+            member.filters.get(topic).filter(|_| is_candidate).map(|filter| filter.since_ms)
+        });
+        times.min()
     }
 }
 

@@ -104,6 +104,21 @@ pub(crate) struct GetSubscriptionTime {
     pub(crate) group: String,
 }
 
+impl GetSubscriptionTime {
+    /// Returns the time according to the clients that `node` knows.
+    ///
+    /// A connection without a heartbeat has its address as its client ID, and counts as any
+    /// broadcasting member on its host. A lite pull consumer reads from a new broker for up to 30 s
+    /// before it sends a heartbeat there.
+    pub(crate) fn look_up(&self, node: &Node, caller: &RequestContext) -> Option<u64> {
+        if caller.client_id == caller.address {
+            node.clients.host_subscribed_since_ms(&caller.address, &self.group, &self.topic)
+        } else {
+            node.clients.subscribed_since_ms(&caller.client_id, &self.group, &self.topic)
+        }
+    }
+}
+
 impl BrokerRequest for GetSubscriptionTime {
     const NAME: &'static str = "subscription-time";
     type Response = Option<u64>;
@@ -118,7 +133,7 @@ impl BrokerRequest for GetSubscriptionTime {
         caller: &RequestContext,
     ) -> Result<Option<u64>, HandleError> {
         node.wait_for_client_lists().await?;
-        Ok(node.clients.subscribed_since_ms(&caller.client_id, &self.group, &self.topic))
+        Ok(self.look_up(node, caller))
     }
 }
 

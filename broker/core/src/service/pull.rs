@@ -75,7 +75,7 @@ impl Service {
         let is_earlier =
             |since_ms: Option<u64>| since_ms.is_some_and(|since_ms| since_ms < first_ms);
         let time = GetSubscriptionTime { topic: topic.clone(), group: group.clone() };
-        if is_earlier(self.node.clients.subscribed_since_ms(&context.client_id, group, topic))
+        if is_earlier(time.look_up(&self.node, context))
             || is_earlier(self.call(context, &time).await?)
         {
             return Ok(true);
