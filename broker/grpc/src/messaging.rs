@@ -428,8 +428,11 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let started = std::time::Instant::now();
             let mut delivered = None;
             let received = async {
-                let caller = caller?;
+                let mut caller = caller?;
                 let receive = receive::parse_receive(&service.node, &request, &caller).await?;
+                if request.long_polling_timeout.is_none() {
+                    caller.deadline -= receive::deadline_margin(caller.remaining(), receive.wait);
+                }
                 let messages = service.call(&caller, &receive).await?;
                 delivered = Some((receive.receipt_handles(&messages), caller.deadline));
                 Ok((messages, receive.invisible))

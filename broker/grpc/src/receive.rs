@@ -144,6 +144,14 @@ fn default_polling_time(remaining: Duration, request_timeout: Option<Duration>) 
     remaining.saturating_sub(margin.max(RESPONSE_MARGIN)).min(POLLING_MAX)
 }
 
+/// Returns the time by which the deadline of a request without a polling time is brought forward.
+///
+/// A new leader starts the `wait` again, and would poll until just before the deadline. Half of the
+/// spare time remains for a pop that starts at the end of the wait.
+pub(super) fn deadline_margin(remaining: Duration, wait: Duration) -> Duration {
+    remaining.saturating_sub(wait + RESPONSE_MARGIN) / 2
+}
+
 /// Returns the response stream of a receive. Messages are converted lazily, because decompressing
 /// all of them at once could take gigabytes.
 pub(super) fn receive_responses(
@@ -199,6 +207,13 @@ mod tests {
             let wait = default_polling_time(seconds(remaining), request_timeout.map(seconds));
             assert_eq!(wait, seconds(expected), "{remaining} s, {request_timeout:?}");
         }
+    }
+
+    #[test]
+    fn deadline_is_brought_forward_without_shortening_the_wait() {
+        let millis = Duration::from_millis;
+        assert_eq!(deadline_margin(millis(8_000), millis(6_000)), millis(900));
+        assert_eq!(deadline_margin(millis(100), Duration::ZERO), Duration::ZERO);
     }
 
     #[test]
