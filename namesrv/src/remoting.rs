@@ -10,6 +10,7 @@ use raftmq_proto::names;
 use raftmq_proto::remoting::requester::RouteRequester;
 use raftmq_proto::remoting::route::RouteFormat;
 use raftmq_proto::remoting::{Frame, codes, read_frame, route};
+use raftmq_proto::route::{BROKER_NAME_COUNT, queue_count_for_broker};
 use raftmq_transport::Connection;
 use serde_json::json;
 use tokio::io::{AsyncWriteExt, BufReader};
@@ -30,6 +31,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that a client may take to read a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The key-value namespace that lists the queues of each ordered topic.
+const ORDER_NAMESPACE: &str = "ORDER_TOPIC_CONFIG";
+/// The time for which a change in that namespace waits for brokers to register the topic change
+/// that preceded it.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves remoting connections until `stop` is cancelled.
 pub(crate) async fn serve(
@@ -67,7 +74,7 @@ async fn serve_connection(table: &SharedTable, connection: Connection) -> io::Re
             let request = request.clone();
             table.list(move |groups| topics(&groups, &request)).await?
         } else {
-            table.read(|table, now| handle(table, &request, format, now))
+            respond(table, &request, format).await
         };
         if response.code == codes::TOPIC_NOT_EXIST {
             table.record_missing_topic(request.field("topic"), Some(address));
@@ -115,6 +122,59 @@ fn topics(groups: &[RouteSnapshot], request: &Frame) -> Frame {
     request.response(codes::SUCCESS).with_body(json!({ "topicList": names }).to_string())
 }
 
+/// Handles a request, and repeats a rejected change to [`ORDER_NAMESPACE`] for a short time.
+async fn respond(table: &SharedTable, request: &Frame, format: RouteFormat) -> Frame {
+    let deadline = Instant::now() + REGISTRATION_TIMEOUT;
+    loop {
+        let response = table.read(|table, now| handle(table, request, format, now));
+        if response.code != codes::SYSTEM_ERROR
+            || request.field("namespace") != ORDER_NAMESPACE
+            || Instant::now() >= deadline
+        {
+            return response;
+        }
+        tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
+    }
+}
+
+/// Handles a request for a value in [`ORDER_NAMESPACE`], which is derived from the route of a FIFO
+/// or compacted topic. A change succeeds only if the route already agrees with it, as it does when
+/// the admin tools have just created or deleted the topic.
+fn order_config(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
+    let topic = request.field("key");
+    let Some(placement) = table.ordered_placement(topic, now) else {
+        let code = match request.code {
+            codes::DELETE_KV_CONFIG => return request.response(codes::SUCCESS),
+            codes::GET_KV_CONFIG => codes::QUERY_NOT_FOUND,
+            _ => codes::SYSTEM_ERROR,
+        };
+        let text = format!(
+            "there is no FIFO or compacted topic {topic:.200}; create one with: mqadmin \
+             updateTopic -o true"
+        );
+        return request.response_with_remark(code, text);
+    };
+    let item = |index| {
+        let count = queue_count_for_broker(placement.queue_count, index).max(1);
+        format!("{}:{count}", route::broker_name(&placement.route.group, index))
+    };
+    let items: Vec<String> = (0..BROKER_NAME_COUNT).map(item).collect();
+    let value = items.join(";");
+    // The tools also list the brokers of other groups, although only one group has the topic.
+    let is_listed = |item: &String| request.field("value").split(';').any(|other| other == item);
+    match request.code {
+        codes::GET_KV_CONFIG => request.response(codes::SUCCESS).with("value", value),
+        codes::PUT_KV_CONFIG if items.iter().all(is_listed) => request.response(codes::SUCCESS),
+        _ => {
+            let text = format!(
+                "the order configuration of topic {topic} always lists its queues, which are \
+                 {value}; update or delete the topic instead"
+            );
+            request.response_with_remark(codes::SYSTEM_ERROR, text)
+        }
+    }
+}
+
 fn handle(table: &RouteTable, request: &Frame, format: RouteFormat, now: Instant) -> Frame {
     if let Some(reason) = request.unsupported_namespace_error() {
         return request.response_with_remark(codes::SYSTEM_ERROR, reason);
@@ -145,13 +205,10 @@ fn handle(table: &RouteTable, request: &Frame, format: RouteFormat, now: Instant
         }
         // No action is needed: a topic disappears once no broker registers it.
         codes::DELETE_TOPIC_IN_NAME_SERVER => request.response(codes::SUCCESS),
-        // The value is not stored, but the requests must succeed: `mqadmin updateTopic -o true`
-        // sets it after it has created the topic, and `deleteSubGroup` deletes it before it handles
-        // the dead-letter topic. RocketMQ's routes ignore it too, unless `orderMessageEnable` is set.
-        codes::PUT_KV_CONFIG | codes::DELETE_KV_CONFIG
-            if request.field("namespace") == "ORDER_TOPIC_CONFIG" =>
+        codes::PUT_KV_CONFIG | codes::GET_KV_CONFIG | codes::DELETE_KV_CONFIG
+            if request.field("namespace") == ORDER_NAMESPACE =>
         {
-            request.response(codes::SUCCESS)
+            order_config(table, request, now)
         }
         codes::GET_KV_CONFIG | codes::GET_KV_LIST => request.response_with_remark(
             codes::QUERY_NOT_FOUND,
@@ -166,38 +223,59 @@ fn handle(table: &RouteTable, request: &Frame, format: RouteFormat, now: Instant
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::raftmq::{GroupRoute, RouteMember};
+    use raftmq_proto::raftmq::{GroupRoute, MessageType, RouteMember, RouteTopic};
     use raftmq_proto::route::auto_created_topic;
 
     use super::*;
 
-    /// The RocketMQ Dashboard renames system topics for display. If retry and dead-letter topics
-    /// were among them, it would query them by the wrong name and find nothing.
-    #[test]
-    fn retry_and_dead_letter_topics_are_not_system_topics() {
-        let (mut table, now) = (RouteTable::default(), Instant::now());
+    /// Returns a table in which broker group `a` has the topics.
+    fn table_with(topics: Vec<RouteTopic>, now: Instant) -> RouteTable {
         let client_address = "127.0.0.1:8081".to_owned();
-        let all = ["%DLQ%g", "%RETRY%g", "RMQ_SYS_TRACE_TOPIC", "t"];
         let route = GroupRoute {
             cluster: "c".to_owned(),
             group: "a".to_owned(),
             leader_id: 1,
             members: vec![RouteMember { node_id: 1, client_address, ..Default::default() }],
-            topics: all.map(auto_created_topic).to_vec(),
+            topics,
             ..Default::default()
         };
+        let mut table = RouteTable::default();
         table.register(route, Duration::from_secs(10), now).unwrap();
+        table
+    }
+
+    /// The RocketMQ Dashboard renames system topics for display. If retry and dead-letter topics
+    /// were among them, it would query them by the wrong name and find nothing.
+    #[test]
+    fn retry_and_dead_letter_topics_are_not_system_topics() {
+        let (all, now) = (["%DLQ%g", "%RETRY%g", "RMQ_SYS_TRACE_TOPIC", "t"], Instant::now());
+        let table = table_with(all.map(auto_created_topic).to_vec(), now);
         let request = Frame::request(codes::GET_SYSTEM_TOPIC_LIST_FROM_NS);
         let listed = topics(&table.list(now), &request).body;
         assert_eq!(&listed[..], br#"{"topicList":["RMQ_SYS_TRACE_TOPIC"]}"#);
     }
 
     #[test]
-    fn deleting_absent_order_topic_config_succeeds() {
-        let request = Frame::request(codes::DELETE_KV_CONFIG);
-        let request = request.with("namespace", "ORDER_TOPIC_CONFIG").with("key", "%RETRY%g");
-        let deleted =
-            handle(&RouteTable::default(), &request, RouteFormat::default(), Instant::now());
-        assert_eq!(deleted.code, codes::SUCCESS);
+    fn order_config_changes_succeed_only_if_the_route_agrees() {
+        let mut fifo = auto_created_topic("fifo");
+        fifo.message_types = vec![MessageType::Fifo.into()];
+        let now = Instant::now();
+        let table = table_with(vec![fifo, auto_created_topic("mixed")], now);
+        let ask = |code, key: &str, value: &str| {
+            let request = Frame::request(code).with("namespace", ORDER_NAMESPACE).with("key", key);
+            handle(&table, &request.with("value", value), RouteFormat::default(), now)
+        };
+        let queues = "a.0:3;a.1:3;a.2:2";
+        assert_eq!(ask(codes::GET_KV_CONFIG, "fifo", "").field("value"), queues);
+        for (code, key, value, expected) in [
+            (codes::GET_KV_CONFIG, "mixed", "", codes::QUERY_NOT_FOUND),
+            (codes::PUT_KV_CONFIG, "fifo", "a.2:2;b.0:3;a.0:3;a.1:3", codes::SUCCESS),
+            (codes::PUT_KV_CONFIG, "fifo", "a.0:3", codes::SYSTEM_ERROR),
+            (codes::PUT_KV_CONFIG, "mixed", queues, codes::SYSTEM_ERROR),
+            (codes::DELETE_KV_CONFIG, "fifo", "", codes::SYSTEM_ERROR),
+            (codes::DELETE_KV_CONFIG, "%RETRY%g", "", codes::SUCCESS),
+        ] {
+            assert_eq!(ask(code, key, value).code, expected, "{code} {key} {value}");
+        }
     }
 }

@@ -613,6 +613,11 @@ impl RouteTable {
         placements
     }
 
+    /// Returns the placement of `topic` if it is a FIFO or compacted topic of a live group.
+    pub fn ordered_placement(&self, topic: &str, now: Instant) -> Option<Placement<'_>> {
+        self.live(now).find(|entry| entry.topics.has_ordered(topic))?.placement(topic)
+    }
+
     /// Returns whether a live group has `topic`.
     pub fn has_topic(&self, topic: &str, now: Instant) -> bool {
         self.groups_with_topic(topic, now).next().is_some()

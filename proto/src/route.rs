@@ -98,7 +98,7 @@ impl RemotingQueue {
 }
 
 /// Returns how many of a topic's queues belong to the broker name with the given index.
-pub(crate) fn queue_count_for_broker(queue_count: u32, broker_index: u32) -> u32 {
+pub fn queue_count_for_broker(queue_count: u32, broker_index: u32) -> u32 {
     (queue_count + BROKER_NAME_COUNT - 1 - broker_index) / BROKER_NAME_COUNT
 }
 

@@ -82,6 +82,11 @@ fn set_perm(perm: i64) -> Frame {
     update.with("readQueueNums", 3).with("writeQueueNums", 3)
 }
 
+/// Returns the request of `mqadmin updateTopic -o true`.
+fn ordered(topic: &str) -> Frame {
+    Frame::request(codes::UPDATE_AND_CREATE_TOPIC).with("topic", topic).with("order", true)
+}
+
 fn put_group(config: &Value) -> Frame {
     Frame::request(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP).with_body(config.to_string())
 }
@@ -421,6 +426,9 @@ async fn settings_that_would_have_no_effect_are_rejected_by_name() {
         (group("notifyConsumerIdsChangedEnable", json!(false)), "notifyConsumerIdsChangedEnable"),
         (group("attributes", json!({ "+priority.factor": "5" })), "attributes"),
         (set_perm(8), "invalid perm"),
+        (set_perm(6).with("order", true), "order flag"),
+        (ordered("new").with("attributes", "+message.type=NORMAL"), "order flag"),
+        (set_perm(6).with("topicFilterType", "MULTI_TAG"), "topicFilterType"),
         (set_perm(6).with("topicSysFlag", 1), "topicSysFlag 1"),
         (set_perm(6).with("attributes", "+reserve.time=5"), "+reserve.time=5"),
         (
@@ -439,4 +447,37 @@ async fn settings_that_would_have_no_effect_are_rejected_by_name() {
         "notifyConsumerIdsChangedEnable": true, "whichBrokerWhenConsumeSlowly": 1,
     });
     tool.ok(put_group(&defaults)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_order_flag_creates_a_fifo_topic() {
+    let (cluster, node) = start(1).await;
+    let tool = Tool(cluster.address(node));
+    for _ in 0..2 {
+        tool.ok(ordered("steps")).await;
+    }
+    let config = tool.json(Frame::request(codes::GET_TOPIC_CONFIG).with("topic", "steps")).await;
+    assert_eq!(config["order"], true);
+    assert_eq!(config["attributes"]["message.type"], "FIFO");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pop_mode_is_accepted_only_if_all_members_share_all_queues() {
+    let (cluster, node) = start(1).await;
+    let mut members = Vec::new();
+    for id in ["a", "b", "c"] {
+        let body = json!({ "clientID": id, "consumerDataSet": [{ "groupName": "g" }] });
+        let heartbeat = Frame::request(codes::HEART_BEAT).with_body(body.to_string());
+        let mut connection = TcpStream::connect(cluster.address(node)).await.unwrap();
+        connection.write_all(&heartbeat.encode()).await.unwrap();
+        // The heartbeat is applied before any response or notification is sent.
+        read_frame(&mut connection, |_| true).await.unwrap().unwrap();
+        members.push(connection);
+    }
+    for (shared, is_accepted) in [(0, true), (1, false), (2, true), (8, true)] {
+        let body = json!({ "consumerGroup": "g", "mode": "POP", "popShareQueueNum": shared });
+        let request = Frame::request(codes::SET_MESSAGE_REQUEST_MODE).with_body(body.to_string());
+        let response = Tool(cluster.address(node)).invoke(request).await;
+        assert_eq!(response.code == codes::SUCCESS, is_accepted, "{shared}: {response:?}");
+    }
 }

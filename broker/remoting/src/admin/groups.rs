@@ -637,26 +637,40 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
 
 /// Handles `SET_MESSAGE_REQUEST_MODE` (`SetMessageRequestModeRequestBody`). The mode applies to the
 /// consumers that ask a broker for their assignment. They always get pop mode with all queues, so
-/// `POP` is already in effect, and any other mode is rejected.
-pub(super) fn set_mode(request: &Frame) -> Result<String, RemotingError> {
-    #[derive(Deserialize)]
+/// the request succeeds only if it asks for that.
+pub(super) async fn set_mode(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "camelCase")]
     struct Mode {
         mode: String,
-        #[serde(default)]
         topic: String,
+        consumer_group: String,
+        /// The number of other members whose queues a member shares. 0 or less means all.
+        pop_share_queue_num: i64,
     }
-    let Mode { mode, topic } = crate::parse_json(&request.body)?;
+    let Mode { mode, topic, consumer_group, pop_share_queue_num: shared } =
+        crate::parse_json(&request.body)?;
     if topic.starts_with(names::RETRY_PREFIX) {
         let text = format!("the request mode of retry topic {topic} cannot be set");
         return Err(RemotingError::new(codes::NO_PERMISSION, text));
     }
-    match mode.as_str() {
-        "POP" => Ok(String::new()),
-        _ => Err(bad_request(
+    if mode != "POP" {
+        return Err(bad_request(
             "the request mode is chosen by the client: consumers with setClientRebalance(false) \
              use pop mode, and all others pull",
-        )),
+        ));
     }
+    if shared > 0 {
+        let members = ListGroupClients { group: consumer_group, producers: false };
+        let others = request.call(&members).await?.len() as i64 - 1;
+        if shared < others {
+            return Err(bad_request(format!(
+                "popShareQueueNum {shared} is not supported: each pop consumer shares the queues \
+                 of all {others} other members; omit -q"
+            )));
+        }
+    }
+    Ok(String::new())
 }
 
 /// Handles `GET_CONSUMER_CONNECTION_LIST` and returns a group's members and subscriptions as a

@@ -81,7 +81,7 @@ pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, Remot
             return groups::forward_to_client(request, Vec::new()).await;
         }
         codes::CONSUME_MESSAGE_DIRECTLY => return groups::consume_directly(request).await,
-        codes::SET_MESSAGE_REQUEST_MODE => groups::set_mode(request)?,
+        codes::SET_MESSAGE_REQUEST_MODE => groups::set_mode(request).await?,
         codes::AUTH_CREATE_USER => users::create(request).await?,
         codes::AUTH_UPDATE_USER => users::update(request).await?,
         codes::AUTH_DELETE_USER => users::delete(request).await?,

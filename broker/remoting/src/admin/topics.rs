@@ -9,7 +9,7 @@
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq::TopicPermission;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::route::{BROKER_NAME_COUNT, is_ordered};
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::{names, raftmq as wire};
 use serde_json::{Value, json};
@@ -57,7 +57,16 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     // count, and expanded below.
     let initial_count = count("messageGroupQueueCount").unwrap_or(queue_count).min(queue_count);
     let attributes = request.field("attributes");
-    let (message_types, compacted) = (message_types(attributes)?, is_compacted(attributes));
+    let wants_order = request.field("order") == "true";
+    let message_types = message_types(attributes, wants_order)?;
+    let compacted = is_compacted(attributes);
+    // The tools repeat the order flag of an existing compacted topic, but not its cleanup policy.
+    if wants_order
+        && !is_ordered(&message_types, compacted)
+        && Box::pin(find_existing(request, &name)).await.is_err()
+    {
+        return Err(order_error(&name));
+    }
     let create = wire::CreateTopicRequest {
         name: name.clone(),
         queue_count: initial_count,
@@ -87,6 +96,9 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
             "topic {name} already exists; its type cannot be changed"
         )));
     }
+    if wants_order && !is_ordered(&existing.message_types, existing.compacted) {
+        return Err(order_error(&name));
+    }
     let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
     if lacks_queues || !is_satisfied(existing.queue_count, per_broker, request.broker_index().ok())
     {
@@ -98,7 +110,14 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     set_permission(request, owner, &name, existing.permission(), permission).await
 }
 
-/// Returns a topic that is known to exist, with the name of the broker group that stores it if that
+fn order_error(name: &str) -> RemotingError {
+    bad_request(format!(
+        "topic {name} cannot have the order flag, because it is neither of type FIFO nor \
+         compacted; omit -o, because a producer's queue selector keeps the order in any topic"
+    ))
+}
+
+/// Returns a topic that is expected to exist, with the name of the broker group that stores it if that
 /// is not this group.
 async fn find_existing(
     request: &ClientRequest<'_>,
@@ -152,6 +171,9 @@ fn check_supported(request: &Frame) -> Result<(), RemotingError> {
             "topicSysFlag {flag} is not supported, because RaftMQ has no unit mode; omit -u and -s"
         )));
     }
+    if !matches!(request.field("topicFilterType"), "" | "SINGLE_TAG") {
+        return Err(bad_request("a message has at most one tag; use topicFilterType SINGLE_TAG"));
+    }
     let is_supported = |attribute: &&str| {
         attribute.is_empty()
             || attribute.starts_with(TYPE_ATTRIBUTE)
@@ -198,13 +220,15 @@ fn is_compacted(attributes: &str) -> bool {
 }
 
 /// Returns the message types for an attribute such as `+message.type=FIFO`. Without it, a compacted
-/// topic accepts normal messages and any other topic accepts all four types.
-fn message_types(attributes: &str) -> Result<Vec<i32>, RemotingError> {
+/// topic accepts normal messages, a topic with the order flag is a FIFO topic, and any other topic
+/// accepts all four types.
+fn message_types(attributes: &str, wants_order: bool) -> Result<Vec<i32>, RemotingError> {
     use MessageType::{Delay, Fifo, Normal, Transaction};
     let requested =
         attributes.split(',').find_map(|attribute| attribute.trim().strip_prefix(TYPE_ATTRIBUTE));
     let types = match requested {
         None | Some("UNSPECIFIED") if is_compacted(attributes) => vec![Normal],
+        None | Some("UNSPECIFIED") if wants_order => vec![Fifo],
         None | Some("UNSPECIFIED" | "MIXED") => vec![Normal, Fifo, Delay, Transaction],
         Some("NORMAL") => vec![Normal],
         Some("FIFO") => vec![Fifo],
@@ -313,7 +337,7 @@ fn topic_config_json(topic: &wire::TopicRecord, count: usize) -> Value {
     }
     json!({
         "attributes": attributes,
-        "order": false,
+        "order": is_ordered(&topic.message_types, topic.compacted),
         "perm": topic.permission().perm(),
         "readQueueNums": count,
         "topicFilterType": "SINGLE_TAG",
@@ -385,9 +409,12 @@ mod tests {
 
     #[test]
     fn topic_accepts_all_types_unless_an_attribute_restricts_them() {
-        let types = |attributes| message_types(attributes).map(|types| types.len());
+        let types = |attributes| message_types(attributes, false).map(|types| types.len());
         assert_eq!((types(""), types("+a=b")), (Ok(4), Ok(4)));
-        assert_eq!(message_types("+a=b,+message.type=FIFO"), Ok(vec![MessageType::Fifo.into()]));
+        assert_eq!(
+            message_types("+a=b,+message.type=FIFO", false),
+            Ok(vec![MessageType::Fifo.into()])
+        );
         assert!(types("+message.type=X").is_err());
         assert_eq!(types("+a=b,+cleanup.policy=COMPACTION"), Ok(1));
     }
