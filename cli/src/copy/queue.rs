@@ -211,8 +211,8 @@ impl QueueCopier {
         let mut text = properties::encode(kept);
         let origin = format!("{}:{}{earlier}", self.source_name, record.queue_offset);
         let origin = properties::encode([(COPY_OF, origin.as_str())]);
-        // Add the markers only if they fit. Without `COPY_OF`, a restart right after this message
-        // copies it twice.
+        // Add the markers only if they fit. A mirror remembers a copy without `COPY_OF` in memory,
+        // so a restart right after this message copies it twice.
         for added in [origin, properties::encode([(COPY_BORN_MS, born_ms.as_str())])] {
             if text.len() + added.len() <= PROPERTY_BYTES_MAX {
                 text += &added;

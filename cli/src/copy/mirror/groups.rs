@@ -23,6 +23,8 @@ struct Progress {
     is_active: bool,
     /// The consumer offset and the end offset, by topic and queue.
     offsets: BTreeMap<(String, Queue), (i64, i64)>,
+    /// The brokers whose offsets could not be read, each with its error.
+    failures: BTreeMap<String, RemotingError>,
 }
 
 #[derive(Deserialize)]
@@ -61,18 +63,18 @@ pub async fn copy_all(
     copies.collect::<Vec<_>>().await.into_iter().collect()
 }
 
-/// Copies one group's offsets and returns the first error. If the progress cannot be read from any
-/// one broker, nothing is copied. A failure to update one queue does not stop the others.
+/// Copies one group's offsets and returns the first error. A broker or a queue that fails does not
+/// stop the others.
 async fn copy(
     clusters: &[Arc<Cluster>; 2],
     brokers: &[Vec<String>; 2],
     group: &str,
     topics: &BTreeMap<String, MirroredTopic>,
 ) -> Result<(), RemotingError> {
-    let (one, other) = tokio::try_join!(
+    let (one, other) = tokio::join!(
         progress(&clusters[0], &brokers[0], group),
         progress(&clusters[1], &brokers[1], group)
-    )?;
+    );
     let mut outcome = Ok(());
     for (side, source, target) in [(0, &one, &other), (1, &other, &one)] {
         let is_active_at_source = source.is_active && !target.is_active;
@@ -80,6 +82,9 @@ async fn copy(
             let mut pairs = topics.get(topic).into_iter().flat_map(|topic| &topic.pairs);
             let Some(pair) = pairs.find(|pair| pair.sides[side].queue == *queue) else { continue };
             let key = (topic.clone(), pair.sides[1 - side].queue.clone());
+            if target.failures.contains_key(&key.1.broker) {
+                continue;
+            }
             let current = target.offsets.get(&key).map(|(offset, _)| *offset);
             // The group has never consumed this queue in the other cluster.
             let is_missing = current.is_none() && pair.is_copied(side, *offset);
@@ -97,23 +102,24 @@ async fn copy(
             outcome = outcome.and(moved);
         }
     }
-    outcome
+    one.failures.into_values().chain(other.failures.into_values()).next().map_or(outcome, Err)
 }
 
-async fn progress(
-    cluster: &Cluster,
-    brokers: &[String],
-    group: &str,
-) -> Result<Progress, RemotingError> {
+async fn progress(cluster: &Cluster, brokers: &[String], group: &str) -> Progress {
     let mut progress = Progress::default();
     for broker in brokers {
         let request = Frame::request(codes::GET_CONSUME_STATS).with("consumerGroup", group);
-        let response = match cluster.call_broker(broker, request).await {
+        let stats = cluster.call_broker(broker, request).await.and_then(|response| {
+            cluster.json::<Stats>(to_json(&String::from_utf8_lossy(&response.body)).as_bytes())
+        });
+        let stats = match stats {
+            Ok(stats) => stats,
             Err(error) if error.has_code(codes::SUBSCRIPTION_GROUP_NOT_EXIST) => continue,
-            response => response?,
+            Err(error) => {
+                progress.failures.insert(broker.clone(), error);
+                continue;
+            }
         };
-        let text = to_json(&String::from_utf8_lossy(&response.body));
-        let stats: Stats = cluster.json(text.as_bytes())?;
         progress.is_active |= stats.consume_tps > 0.0;
         for entry in stats.offset_table.chunks_exact(2) {
             let (queue, position) = (&entry[0], &entry[1]);
@@ -122,7 +128,7 @@ async fn progress(
             progress.offsets.insert((queue.topic.clone(), queue_key), offsets);
         }
     }
-    Ok(progress)
+    progress
 }
 
 /// Converts RocketMQ's offset table, whose keys are objects, into valid JSON: a list of alternating
@@ -141,7 +147,7 @@ mod tests {
     use crate::copy::fake::cluster;
 
     #[tokio::test]
-    async fn failing_queue_does_not_block_the_others() {
+    async fn failing_broker_or_queue_does_not_block_the_others() {
         let one = cluster(|request| {
             let consumed = r#"{"consumeTps":1,"offsetTable":{{"brokerName":"b","queueId":0,"topic":"t"}:{"consumerOffset":0},{"brokerName":"b","queueId":1,"topic":"t"}:{"consumerOffset":0}}}"#;
             request.response(codes::SUCCESS).with_body(consumed)
@@ -151,6 +157,9 @@ mod tests {
         let other = cluster(move |request| {
             let done = request.response(codes::SUCCESS);
             match (request.code, request.field("queueId")) {
+                _ if request.field("bname") == "a" => {
+                    request.response_with_remark(codes::SYSTEM_ERROR, String::new())
+                }
                 (codes::GET_CONSUME_STATS, _) => {
                     done.with_body(r#"{"consumeTps":0,"offsetTable":{}}"#)
                 }

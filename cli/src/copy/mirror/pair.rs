@@ -7,14 +7,17 @@
 //! when that group has an offset in both clusters, even if it is 0. The mirror commits both offsets
 //! before it copies the first message.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raftmq_client::remoting::{Cluster, Queue, RemotingError};
-use raftmq_proto::remoting::codes;
+use raftmq_proto::limits::PROPERTY_BYTES_MAX;
 use raftmq_proto::remoting::record::Record;
+use raftmq_proto::remoting::{codes, properties};
 use serde::Serialize;
 use serde_json::json;
 
@@ -24,6 +27,9 @@ use crate::copy::queue::{Batch, Cursor, PullMode, QueueCopier};
 use crate::copy::remote_queue::RemoteQueue;
 use crate::copy::{RETRY_DELAY, metadata};
 use crate::parse;
+
+/// The size of properties above which a copy may have no room for its marker.
+const LARGE_PROPERTY_BYTES: usize = PROPERTY_BYTES_MAX - 1024;
 
 /// The progress of one mirroring direction.
 #[derive(Serialize)]
@@ -53,7 +59,26 @@ struct Direction {
     /// The offset, in the other cluster, that follows the original of the last copy that this
     /// direction has passed in its source queue.
     next_origin_offset: i64,
+    /// The [`fingerprint`] of each copy that may arrive in the source queue without a marker, by
+    /// the offset of its original. An entry is removed when this direction has passed the copy.
+    unmarked: BTreeMap<i64, u64>,
     offset_syncs: OffsetSyncs,
+}
+
+impl Direction {
+    /// Returns the offset of the original if `record` is an expected copy without a marker.
+    fn unmarked_origin(&self, record: &Record) -> Option<i64> {
+        let mut expected = self.unmarked.range(self.next_origin_offset..).peekable();
+        let found = expected.peek().map(|_| fingerprint(record))?;
+        expected.find(|(_, hash)| **hash == found).map(|(origin, _)| *origin)
+    }
+}
+
+/// Hashes the message ID and the body, which a copy shares with its original.
+fn fingerprint(record: &Record) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (properties::parse(&record.properties).get("UNIQ_KEY"), &record.body).hash(&mut hasher);
+    hasher.finish()
 }
 
 /// One queue in both clusters. The arrays are indexed by side (0 or 1), and direction `n` copies
@@ -305,11 +330,23 @@ impl Cursor for MirrorCursor<'_> {
             // that an application resent the message with all its properties, so it is a new
             // message.
             let origin = self.back.origin(record);
-            let origin = origin.filter(|origin| *origin >= direction.next_origin_offset)?;
+            let origin = origin.filter(|origin| *origin >= direction.next_origin_offset);
+            let origin = origin.or_else(|| direction.unmarked_origin(record))?;
             direction.next_origin_offset = origin + 1;
             Some(origin)
         });
-        Ok(origins.collect())
+        let origins: Vec<Option<i64>> = origins.collect();
+        drop(direction);
+        // The reverse direction can read a copy before its send returns, so announce it first.
+        let mut back = self.pair.directions[1 - self.side].lock();
+        let passed = back.next_origin_offset;
+        back.unmarked.retain(|origin, _| *origin >= passed);
+        for (record, origin) in batch.records.iter().zip(&origins) {
+            if origin.is_none() && record.properties.len() > LARGE_PROPERTY_BYTES {
+                back.unmarked.insert(record.queue_offset, fingerprint(record));
+            }
+        }
+        Ok(origins)
     }
 
     fn record_offsets(&mut self, records: &[Record], offsets: &[i64], were_sent: bool) {
@@ -355,6 +392,7 @@ fn group_name(one: &TopicIds, other: &TopicIds) -> Result<String, RemotingError>
 #[cfg(test)]
 mod tests {
     use raftmq_proto::remoting::Frame;
+    use raftmq_proto::remoting::record::parse_host;
 
     use super::*;
     use crate::copy::fake::cluster;
@@ -376,6 +414,41 @@ mod tests {
         }
         copying.abort();
         assert_eq!(pair.lag(0).lag_messages, None);
+    }
+
+    #[test]
+    fn copy_without_room_for_a_marker_is_not_copied_back() {
+        let clusters = ["a:1", "b:1"].map(|address| Arc::new(Cluster::new(address.to_owned())));
+        let queue = Queue { broker: "a".to_owned(), id: 0 };
+        let pair = QueuePair::new(&clusters, "t", [queue.clone(), queue]);
+        let origin = |side: usize, queue_offset: i64, id: &str| {
+            let value = "v".repeat(PROPERTY_BYTES_MAX - 20);
+            let record = Record {
+                queue_id: 0,
+                flag: 0,
+                queue_offset,
+                physical_offset: 0,
+                system_flag: 0,
+                born_ms: 0,
+                born_host: parse_host(""),
+                stored_ms: 0,
+                store_host: parse_host(""),
+                reconsume_times: 0,
+                prepared_offset: 0,
+                body: "x".into(),
+                topic: "t".into(),
+                properties: properties::encode([("UNIQ_KEY", id), ("k", value.as_str())]),
+            };
+            let records = vec![record];
+            let mut batch =
+                Batch { offset: 0, next: None, end: None, is_out_of_range: false, records };
+            let back = pair.copy_from(1 - side, "id");
+            MirrorCursor { pair: &pair, side, back: &back }.find_existing(&mut batch).unwrap()[0]
+        };
+        assert_eq!(origin(0, 7, "1"), None);
+        assert_eq!(origin(1, 0, "2"), None, "this message has another ID");
+        assert_eq!(origin(1, 1, "1"), Some(7));
+        assert_eq!(origin(1, 2, "1"), None, "an application has sent the message again");
     }
 
     #[test]
