@@ -544,3 +544,15 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
     create(&mut real);
     assert_eq!(eventually("there is a route", route), real.nodes[0].client());
 }
+
+#[test]
+fn learner_copies_the_log_at_the_rate_of_the_leader() {
+    let mut cluster = Cluster::start(1);
+    cluster.fill(0);
+    // At its own rate, the new node would never catch up.
+    cluster.options.push("--transfer-bytes-per-second=1".to_owned());
+    let node = cluster.run_new(2);
+    let add = spawn(cluster.command(&format!("cluster add-node {}", cluster.nodes[node].peer())));
+    cluster.wait_for_voters(&[1, 2]);
+    assert_eq!(add.wait_with_output().unwrap().code(), 0);
+}

@@ -338,3 +338,37 @@ fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
     assert!(bodies(&messages(&cluster, "orders")).contains("order-5"));
     check_recovered(&mut cluster, &["orders"]);
 }
+
+#[test]
+fn copy_from_before_the_group_grew_does_not_lead_alone() {
+    let mut cluster = start(1, &[]);
+    let (data, older) = (cluster.nodes[0].dir.clone(), cluster.dir.path().join("older"));
+    cluster.nodes[0].stop();
+    copy(&data, &older);
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    for id in [2, 3] {
+        let node = cluster.run_new(id);
+        cluster.ok(&format!("cluster add-node {}", cluster.nodes[node].peer()));
+    }
+    client("message send orders order-5", &cluster.nodes[0].client());
+    wait_for_equal_states(&cluster);
+
+    cluster.nodes[0].kill();
+    // A peer that does not respond delays the copy's first join request.
+    cluster.nodes[1].signal("STOP");
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&older, &data).unwrap();
+    cluster.run(0);
+    let log = eventually("the older copy is rejected", || {
+        Some(cluster.nodes[0].log()).filter(|log| log.contains("is an older copy"))
+    });
+    cluster.nodes[1].signal("CONT");
+    let last_run = log.rsplit("starting the broker").next().unwrap();
+    assert!(!last_run.contains("Local {"), "{last_run}");
+    let is_replaced =
+        || cluster.nodes.iter().any(|node| node.log().contains("came back with another disk"));
+    eventually("the node has a new identity", || is_replaced().then_some(()));
+    cluster.wait_for_voters(&[1, 2, 3]);
+    assert!(bodies(&messages(&cluster, "orders")).contains("order-5"));
+}

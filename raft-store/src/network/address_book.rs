@@ -97,11 +97,8 @@ impl AddressBook {
     /// Records that a member's host refused a connection. No process listens there, so the member
     /// is unreachable without waiting for `UNREACHABLE_TIMEOUT`.
     pub(crate) fn record_refusal(&self, node_id: NodeId) {
-        self.0
-            .write()
-            .last_response
-            .entry(node_id)
-            .and_modify(|(_, is_refused)| *is_refused = true);
+        let mut entries = self.0.write();
+        entries.last_response.entry(node_id).and_modify(|(_, is_refused)| *is_refused = true);
     }
 
     /// Returns the time since a member last responded to this node.

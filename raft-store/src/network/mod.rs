@@ -68,6 +68,8 @@ const LARGE_APPEND_BYTES: usize = 32 << 10;
 /// The timeout of a term reservation: enough for a healthy disk, and short compared with the random
 /// part of the election timeout.
 const RESERVATION_TIMEOUT: Duration = Duration::from_millis(50);
+/// The heartbeat header with the leader's transfer rate limit, which a learner observes.
+pub(crate) const TRANSFER_RATE_HEADER: &str = "raftmq-transfer-rate";
 
 /// The factory for connections to peers.
 #[derive(Clone)]
@@ -75,6 +77,7 @@ pub(crate) struct Network {
     pub(crate) log: CommitLog,
     pub(crate) address_book: AddressBook,
     pub(crate) local_address: String,
+    pub(crate) transfer_bytes_per_second: Arc<AtomicU64>,
     /// Reports corruption of the local state store. The value is empty until corruption is found.
     pub(crate) corruption: Arc<watch::Sender<String>>,
     /// The index of an entry that the leader could not read for a follower, or `u64::MAX`.
@@ -321,6 +324,7 @@ impl Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
+        let rate = self.network.transfer_bytes_per_second.clone();
         let (address_book, node_id) = (self.network.address_book.clone(), self.node_id);
         let client = self.client().clone();
         let responses = input.then(move |rpc| {
@@ -328,6 +332,8 @@ impl Connection {
             let mut request = tonic::Request::new(append_to_wire(rpc));
             request.set_timeout(option.hard_ttl());
             address_book.write_heartbeat_headers(request.metadata_mut());
+            let rate = rate.load(Ordering::Relaxed);
+            request.metadata_mut().insert(TRANSFER_RATE_HEADER, rate.into());
             let address_book = address_book.clone();
             async move {
                 let response = client.append_one(request).await;

@@ -61,6 +61,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Joins the group, then keeps this node's membership record up to date until shutdown.
 pub(super) async fn maintain_membership(member: Arc<Member>) {
     let mut clock = StartClock::read();
+    // A sole voter may be a copy from before its group grew, so it asks its peers before it leads.
+    if member.is_member() && !member.log.identity().has_peers {
+        join_or_create(&member, &mut clock).await;
+    }
     let started = Instant::now();
     // A restarted member increments its epoch once the leader has checked it against the record.
     let mut epoch_due = started + if member.is_member() { Duration::ZERO } else { EPOCH_INTERVAL };
@@ -416,12 +420,8 @@ impl Member {
     /// Takes a new volume id because the data directory is an older copy. The node may have lost
     /// acknowledged entries and votes, so it must catch up as a learner before it votes again.
     async fn rejoin_after_rollback(&self, recorded_epoch: u64) {
-        let epoch = self.log.identity().epoch;
-        tracing::error!(
-            epoch,
-            recorded_epoch,
-            "the data directory is an older copy: this node rejoins as a learner"
-        );
+        let text = "the data directory is an older copy: this node rejoins as a learner";
+        tracing::error!(epoch = self.log.identity().epoch, recorded_epoch, "{text}");
         self.confirmed.store(false, Ordering::Release);
         self.admitted.store(false, Ordering::Release);
         self.raft.runtime_config().elect(false);

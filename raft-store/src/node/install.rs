@@ -258,10 +258,8 @@ async fn fetch_files(
             continue;
         }
         let mut written = incoming.create_part()?;
-        let request = wire::ReadSnapshotFileRequest {
-            snapshot_id: offer.snapshot_id.clone(),
-            name: file.name.clone(),
-        };
+        let (snapshot_id, name) = (offer.snapshot_id.clone(), file.name.clone());
+        let request = wire::ReadSnapshotFileRequest { snapshot_id, name };
         let response = peers.with_timeout(client.read_snapshot_file(request)).await?;
         let mut chunks = response.into_inner();
         while let Some(chunk) = peers.with_timeout(chunks.message()).await? {

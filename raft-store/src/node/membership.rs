@@ -117,9 +117,7 @@ impl Member {
         let retry_later = |text: String| Err(JoinError(Reason::NotNow, text));
         let not_a_member = |text: String| Err(JoinError(Reason::NotAMember, text));
         if request.encoded_len() > JOIN_BYTES_MAX {
-            return retry_later(format!(
-                "join request exceeds the limit of {JOIN_BYTES_MAX} bytes"
-            ));
+            return retry_later(format!("join request exceeds the {JOIN_BYTES_MAX}-byte limit"));
         }
         if (&request.cluster, &request.group) != (&config.cluster, &config.group) {
             return retry_later(format!(
@@ -137,6 +135,7 @@ impl Member {
         let stored = &metrics.membership_config;
         let is_committed = metrics.committed_membership_config.log_id() == stored.log_id();
         let is_leader = metrics.state == ServerState::Leader;
+        let voters: BTreeSet<NodeId> = stored.voter_ids().collect();
         match stored.get_node(&node_id) {
             Some(known) if known.volume_id == request.volume_id => {
                 self.verify_member(known, request).await?;
@@ -145,7 +144,7 @@ impl Member {
                 }
                 Ok(())
             }
-            Some(known) if is_one_of_two(stored.voter_ids().collect(), node_id) => {
+            Some(known) if voters.len() == 2 && voters.contains(&node_id) => {
                 let current = self.address_book.get(node_id).unwrap_or_else(|| known.clone());
                 probe_address(&current, request).await?;
                 retry_later(format!(
@@ -274,13 +273,9 @@ impl Member {
     }
 }
 
-/// Returns whether `node_id` is one of exactly two voters, so that every quorum requires it.
-fn is_one_of_two(voters: BTreeSet<NodeId>, node_id: NodeId) -> bool {
-    voters.len() == 2 && voters.contains(&node_id)
-}
-
 /// Returns the record `known`, updated from the member's join request.
 fn updated_node(request: &wire::JoinRequest, known: &Node) -> Node {
+    let known_epoch = if known.volume_id == request.volume_id { known.epoch } else { 0 };
     Node {
         peer_address: request.peer_address.clone(),
         client_address: request.client_address.clone(),
@@ -290,11 +285,7 @@ fn updated_node(request: &wire::JoinRequest, known: &Node) -> Node {
         version: request.version.clone(),
         // A volume's epoch is a counter that grows while its node runs. The highest value is kept,
         // so that a node started from an older copy of the volume can detect that it is stale.
-        epoch: if known.volume_id == request.volume_id {
-            known.epoch.max(request.epoch)
-        } else {
-            request.epoch
-        },
+        epoch: known_epoch.max(request.epoch),
         ..known.clone()
     }
 }

@@ -54,7 +54,7 @@ use crate::commit_log::{CommitLog, LogPosition, OpenError};
 use crate::config::RaftConfig;
 use crate::log_store::LogStore;
 use crate::network::{AddressBook, Network, PEER_MESSAGE_BYTES_MAX};
-use crate::segments::Segments;
+use crate::segments::{Segments, Throttle};
 use crate::snapshot::{Incoming, SnapshotDirectory};
 use crate::state::{Applied, StateStore};
 use crate::state_machine::{Apply, Replica, SharedState, StateMachine};
@@ -163,6 +163,8 @@ pub struct Member {
     followers: Mutex<BTreeMap<NodeId, (u64, raftmq_env::time::Instant)>>,
     /// The commit index when this learner began to catch up. Entries up to it are rate-limited.
     backlog_end: OnceLock<u64>,
+    /// Limits those entries to the leader's rate, or to this node's until the first heartbeat.
+    backlog_throttle: Throttle,
     /// Whether this node's state is corrupt or has diverged, and is being rebuilt.
     is_quarantined: AtomicBool,
     /// The members whose state hash was equal to this node's in the last comparison.
@@ -269,6 +271,7 @@ impl RaftGroup {
             log: log.clone(),
             address_book: address_book.clone(),
             local_address: config.local_peer_address(),
+            transfer_bytes_per_second: config.transfer_bytes_per_second.clone(),
             corruption: Arc::default(),
             unreadable_index: log_store.unreadable_index.clone(),
         };
@@ -284,6 +287,7 @@ impl RaftGroup {
             .map_err(|error| StartError::Raft(error.to_string()))?
             .map_err(|error| StartError::Raft(error.to_string()))?;
 
+        let rate = config.transfer_bytes_per_second.load(Ordering::Relaxed);
         let member = Arc::new(Member {
             config,
             raft,
@@ -297,6 +301,7 @@ impl RaftGroup {
             unsealed_bytes: AtomicU64::new(0),
             followers: Mutex::default(),
             backlog_end: OnceLock::new(),
+            backlog_throttle: Throttle::new(Arc::new(AtomicU64::new(rate))),
             is_quarantined: AtomicBool::new(false),
             matching_peers: Mutex::default(),
             installation: Mutex::new(None),

@@ -200,7 +200,7 @@ impl Member {
     /// Applies backpressure if `request` carries a backlog of committed entries. No further
     /// requests are read until this returns.
     ///
-    /// A learner receives the backlog at the rate limit for segment transfers. A follower with a
+    /// A learner receives the backlog at the leader's transfer rate limit. A follower with a
     /// nearly full disk deletes the entries that retention has deleted on the leader, because it
     /// would otherwise learn of their expiry only at the end of the backlog.
     pub(crate) async fn admit_backlog(&self, request: &AppendEntriesRequest<TypeConfig>) {
@@ -217,7 +217,7 @@ impl Member {
         {
             let bytes =
                 request.entries.iter().map(|entry| types::entry_to_frame(entry).1.len() as u64);
-            self.segments.throttle.acquire(bytes.sum()).await;
+            self.backlog_throttle.acquire(bytes.sum()).await;
         }
         let directory = self.config.directory.clone();
         let space = task::spawn_blocking(move || fs::space(&directory)).await;

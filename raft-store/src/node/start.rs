@@ -282,11 +282,7 @@ impl StateRecovery<'_> {
                 if !log.can_rejoin() {
                     return Err(StartError::EntryLost { index, reason });
                 }
-                tracing::error!(
-                    index,
-                    reason,
-                    "cannot apply a log entry; a later snapshot is required"
-                );
+                tracing::error!(index, reason, "cannot apply an entry; a later snapshot is needed");
                 needed = index;
             } else if config.tier_to.is_some() {
                 let last = self.snapshots.newest().and_then(|snapshot| snapshot.last());

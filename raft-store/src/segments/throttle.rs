@@ -14,7 +14,7 @@ const RATE_INTERVAL: Duration = Duration::from_millis(500);
 /// A token bucket that serves its callers in FIFO order.
 pub(crate) struct Throttle {
     /// The limit, which can change at any time. 0 means no limit.
-    bytes_per_second: Arc<AtomicU64>,
+    pub(crate) bytes_per_second: Arc<AtomicU64>,
     created: Instant,
     /// The time since `created` up to which the budget has been spent.
     spent: tokio::sync::Mutex<Duration>,

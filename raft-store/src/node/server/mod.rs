@@ -8,6 +8,7 @@ pub(super) mod snapshot;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -23,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::snapshot::ChunkStream;
 use crate::commit_log::format;
-use crate::network::is_term_reserved;
+use crate::network::{TRANSFER_RATE_HEADER, is_term_reserved};
 use crate::node::Member;
 use crate::types::{self, NodeId, TypeConfig};
 use raftmq_env::net;
@@ -44,10 +45,7 @@ impl PeerService {
         if self.member.is_admitted() {
             return Ok(());
         }
-        Err(Status::unavailable(format!(
-            "node {} is not admitted to the group with its current volume",
-            self.member.config.node_id
-        )))
+        Err(self.unavailable("is not admitted to the group with its current volume"))
     }
 
     /// Checks that a log or snapshot read is addressed to this group and this node is admitted.
@@ -66,10 +64,11 @@ impl PeerService {
         if self.member.may_vote() {
             return Ok(());
         }
-        Err(Status::unavailable(format!(
-            "node {} cannot vote until the group has confirmed its identity",
-            self.member.config.node_id
-        )))
+        Err(self.unavailable("cannot vote until the group has confirmed its identity"))
+    }
+
+    fn unavailable(&self, reason: &str) -> Status {
+        Status::unavailable(format!("node {} {reason}", self.member.config.node_id))
     }
 
     /// Returns whether this node follows the leader with `vote`, after Raft has processed all
@@ -125,6 +124,10 @@ impl Peer for PeerService {
         let request = append_from_wire(&self.member, message)?;
         self.member.record_leader_contact();
         self.member.address_book.read_heartbeat_headers(&header);
+        let rate = header.get(TRANSFER_RATE_HEADER).and_then(|rate| rate.to_str().ok());
+        if let Some(rate) = rate.and_then(|rate| rate.parse::<u64>().ok()) {
+            self.member.backlog_throttle.bytes_per_second.store(rate, Ordering::Relaxed);
+        }
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let is_heartbeat = request.entries.is_empty();
