@@ -218,6 +218,26 @@ fn trimmed_log_without_a_state_store_needs_a_backup() {
 }
 
 #[test]
+fn recovered_group_asks_for_the_old_folder_before_its_first_tiering_round() {
+    let tier = tempfile::tempdir().unwrap();
+    let tier_to = format!("--tier-to={}", tier.path().display());
+    let mut cluster = start(1, &[SMALL_LOG[0], SMALL_LOG[1], &tier_to, "--tier-after-ms=0"]);
+    fill(&cluster, "orders");
+    fill(&cluster, "orders");
+    eventually("a segment is offloaded", || {
+        (cluster.status_of(0)?["message_first_index"].as_u64() > Some(0)).then_some(())
+    });
+    cluster.nodes[0].stop();
+    let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
+    cluster.ok(&execute_command(&recover, &cluster.ok(&recover)));
+    cluster.options = vec![tier_to, "--retention-interval-ms=3600000".to_owned()];
+    cluster.run(0);
+    eventually("the status has the reminder", || {
+        cluster.status_of(0)?["trouble"].as_str()?.contains("keep that folder").then_some(())
+    });
+}
+
+#[test]
 fn recovery_merges_intact_entries_from_corrupt_sources() {
     let mut cluster = start(3, &[]);
     let (sent, backup_dir) = (messages(&cluster, "orders"), cluster.dir.path().join("backups"));

@@ -48,15 +48,24 @@ pub async fn run(node: Node, stop: CancellationToken) {
 
 async fn run_rounds(node: &Node) {
     let mut last_orphan_scan: Option<Instant> = None;
+    // No segment before this log index needs an upload, so rounds skip that part of the manifest.
     let mut cursor = 0;
     loop {
+        // Every node reports before it waits, because an operator deletes the old folder once no
+        // reminder is shown, which must not happen after a restart or a leader change.
+        if node.config.tier_to.is_some()
+            && let Some((first, inherited)) =
+                node.spawn_blocking(move |node| inherited_segments(node, cursor)).await
+        {
+            cursor = first;
+            report_inherited(node, inherited.len());
+        }
         retention::wait_for_next_round(node, false).await;
         if node.leading_term().is_none() || node.config.tier_to.is_none() {
             last_orphan_scan = None;
-            report_inherited(node, 0);
             continue;
         }
-        for result in [upload_due_segments(node, &mut cursor).await, delete_expired(node).await] {
+        for result in [upload_due_segments(node, cursor).await, delete_expired(node).await] {
             if let Err(error) = result {
                 tracing::warn!(
                     error,
@@ -75,16 +84,10 @@ async fn run_rounds(node: &Node) {
     }
 }
 
-/// Uploads the segments that are due. `cursor` is a log index before which no segment needs an
-/// upload; it is advanced so that later rounds scan less of the manifest.
-async fn upload_due_segments(node: &Node, cursor: &mut u64) -> Result<(), String> {
-    let from = *cursor;
-    let Some((first, due)) = node.spawn_blocking(move |node| due_segments(node, from)).await else {
-        return Ok(());
-    };
-    *cursor = first;
+/// Uploads the segments that are due, starting at log index `from`.
+async fn upload_due_segments(node: &Node, from: u64) -> Result<(), String> {
+    let due = node.spawn_blocking(move |node| due_segments(node, from)).await.unwrap_or_default();
     let mut inherited = due.iter().filter(|segment| segment.state() == State::Remote).count();
-    report_inherited(node, inherited);
     for segment in due {
         if segment.state() == State::Local {
             let entries = LogIndex(segment.first_index)..LogIndex(segment.next_index);
@@ -111,12 +114,11 @@ fn report_inherited(node: &Node, count: usize) {
 }
 
 /// Returns the first log index at or after `from` that this broker group has not uploaded, and the
-/// segments to upload now. A segment is due if it is inherited or older than `tier_after`, if the
-/// local log exceeds `retention_bytes`, or if a node is short of disk space.
-fn due_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
-    let (config, manifest) = (&node.config, node.raft.store().manifest());
+/// segments that exist only in an older broker group's folder.
+fn inherited_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
+    let manifest = node.raft.store().manifest();
     let mut first = node.raft.applied().open_segment.first_index;
-    let mut due = Vec::new();
+    let mut inherited = Vec::new();
     manifest.scan(from, |segment| {
         let is_foreign =
             segment.objects.iter().any(|object| object.group_id != node.raft.broker_group_id());
@@ -124,9 +126,18 @@ fn due_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
         if is_inherited || segment.state() == State::Local {
             first = first.min(segment.first_index);
         }
-        due.extend(is_inherited.then_some(segment));
+        inherited.extend(is_inherited.then_some(segment));
         true
     });
+    (first, inherited)
+}
+
+/// Returns the segments from log index `from` on to upload now. A segment is due if it is inherited
+/// or older than `tier_after`, if the local log exceeds `retention_bytes`, or if a node is short of
+/// disk space.
+fn due_segments(node: &Node, from: u64) -> Vec<SegmentRecord> {
+    let config = &node.config;
+    let (first, mut due) = inherited_segments(node, from);
     let (mut usage, now_ms) = (Usage::from_manifest(node, LogIndex(first)), now_ms());
     for segment in std::mem::take(&mut usage.local) {
         let is_old =
@@ -139,7 +150,7 @@ fn due_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
         due.push(segment);
     }
     due.sort_by_key(|segment| segment.first_index);
-    (first, due)
+    due
 }
 
 /// Deletes the objects of expired segments, and then their rows in the manifest.
