@@ -202,6 +202,20 @@ fn recovery_keeps_the_entries_after_a_corrupt_unapplied_entry() {
 }
 
 #[test]
+fn corrupt_first_entry_does_not_prevent_a_recovery_without_a_state_store() {
+    let mut cluster = start(1, &[]);
+    cluster.nodes[0].kill();
+    let data = cluster.nodes[0].dir.clone();
+    assert_eq!(corrupt(&data, &cluster.nodes[0].peer()), 0, "the first entry lists the members");
+    std::fs::remove_dir_all(data.join("state")).unwrap();
+    let recover = format!("cluster recover --data-dir {}", data.display());
+    cluster.ok(&format!("{} --accept-damage", execute_command(&recover, &cluster.ok(&recover))));
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    assert_eq!(messages(&cluster, "orders").len(), 5);
+}
+
+#[test]
 fn trimmed_log_without_a_state_store_needs_a_backup() {
     let mut cluster = start(1, &SMALL_LOG);
     eventually("the log shrinks", || {

@@ -319,6 +319,7 @@ impl Recovery {
         let throttle = Throttle::new(Arc::new(self.bytes_per_second.into()));
         let (mut next, mut segment) = (manifest.first_index(), 0..0);
         let sources = std::mem::take(&mut self.sources);
+        let has_log_start = sources.iter().any(|source| source.first_index() == Some(0));
         let mut merge = Merge::new(sources, next, throttle, self.bytes_read.clone()).await?;
         let applied_term = shared.applied().position.map_or(0, |applied| applied.term);
         while let Some(entry) = merge.next(applied_term).await? {
@@ -329,7 +330,7 @@ impl Recovery {
             if frame.index >= applied_next && self.until_ms.is_some_and(is_late) {
                 self.expected_end = frame.index;
                 break;
-            } else if applied_next == 0 && frame.index > 0 {
+            } else if applied_next == 0 && !has_log_start {
                 return Err(io::Error::other(format!(
                     "no source has a readable state store or snapshot, and the log starts at \
                      entry {}; add a backup",
