@@ -44,6 +44,7 @@ const PAUSE_FACTOR: u32 = 19;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The free space that copying SST files must leave, capped at a quarter of the disk.
 const MIN_FREE_BYTES: u64 = 4 << 30;
+const REBUILD_DIRECTORY: &str = "building-again";
 const MANIFEST: &str = "MANIFEST";
 const STATE_DIRECTORY: &str = "tables";
 /// The suffix of SST files, which RocksDB creates and deletes but never modifies.
@@ -299,7 +300,7 @@ impl SnapshotDirectory {
         log: &CommitLog,
         store: &Arc<StateStore>,
     ) -> io::Result<SnapshotOf<TypeConfig, SnapshotFiles>> {
-        let building = self.directory.join("building-again");
+        let building = self.directory.join(REBUILD_DIRECTORY);
         let mut builder = SnapshotBuilder { building, ..self.builder(Some(log), store) };
         builder.build_snapshot().await
     }
@@ -373,6 +374,9 @@ impl SnapshotDirectory {
     fn publish(&self, building: &Path, manifest: &wire::SnapshotManifest) -> io::Result<PathBuf> {
         write_manifest(building, manifest)?;
         let target = self.directory.join(snapshot_name(manifest));
+        // Readers of a replaced snapshot must fail instead of mixing the files of both.
+        let is_kept = |guard: Arc<Guard>| guard.snapshot.directory != target;
+        self.guards.lock().retain(|guard| guard.upgrade().is_some_and(is_kept));
         remove_if_exists(&target)?;
         fs::rename(building, &target)?;
         File::open(&self.directory)?.sync_all()?;
@@ -432,7 +436,7 @@ impl SnapshotDirectory {
 
     /// Writes the manifest and publishes the snapshot in `building`. File contents are not
     /// verified, which would take time proportional to their size; RocksDB and transfers check what
-    /// they read.
+    /// they read. A pinned snapshot with the same id is kept, unless this is a rebuild.
     fn finish(
         &self,
         building: &Path,
@@ -442,9 +446,16 @@ impl SnapshotDirectory {
         // A newer snapshot may have been installed during the build.
         let is_newer =
             |snapshot: &SnapshotFiles| last_index(&snapshot.manifest) > last_index(&manifest);
-        if let Some(installed) = self.newest().filter(is_newer) {
+        let is_in_use = |snapshot: &SnapshotFiles| {
+            snapshot.has_all_files() && self.find_pinned(&snapshot_name(&manifest)).is_some()
+        };
+        let is_rebuild = building.ends_with(REBUILD_DIRECTORY);
+        let newest = self.newest();
+        if let Some(kept) =
+            newest.filter(|newest| is_newer(newest) || !is_rebuild && is_in_use(newest))
+        {
             remove_if_exists(building)?;
-            return Ok(installed);
+            return Ok(kept);
         }
         let snapshot = self.seal(building, manifest)?;
         self.remove_all_but(&snapshot.directory)?;
@@ -635,6 +646,25 @@ mod tests {
         assert!(fs::exists(&state_directory).unwrap());
         open();
         assert!(!fs::exists(&state_directory).unwrap());
+    }
+
+    #[tokio::test]
+    async fn reader_never_gets_the_files_of_another_build_with_the_same_id() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = SnapshotDirectory::open(directory.path().join("snapshots")).unwrap();
+        let store = Arc::new(StateStore::open(&directory.path().join("state")).unwrap());
+        store.write(store.batch(0), LogPosition { term: 1, index: 10 }).unwrap();
+        let builder = snapshots.builder(None, &store);
+        builder.build().await.unwrap();
+        let reader = snapshots.pin_newest().unwrap();
+        let marker = reader.directory.join("first-build");
+        fs::write(&marker, "").unwrap();
+        builder.build().await.unwrap();
+        assert!(fs::exists(&marker).unwrap() && snapshots.find_pinned(&reader.id()).is_some());
+
+        let building = snapshots.directory.join(REBUILD_DIRECTORY);
+        SnapshotBuilder { building, ..builder }.build().await.unwrap();
+        assert!(!fs::exists(&marker).unwrap() && snapshots.find_pinned(&reader.id()).is_none());
     }
 
     #[tokio::test]
