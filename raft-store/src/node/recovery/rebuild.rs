@@ -113,7 +113,10 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
         }
         // The membership may have changed since the comparison, so try the current members too.
         let sources = [sources, &peer_addresses(member)].concat();
-        let Some(source) = sources.get(attempt % sources.len().max(1)).cloned() else { break };
+        let Some(source) = sources.get(attempt % sources.len().max(1)).cloned() else {
+            tokio::time::sleep(INTERVAL).await;
+            continue;
+        };
         // The rebuild blocks on file writes.
         let rebuilt = task::spawn_blocking_future(rebuild(member.clone(), source.clone())).await;
         match rebuilt.map_err(io::Error::other).and_then(|result| result) {
