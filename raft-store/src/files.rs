@@ -1,7 +1,7 @@
 //! File system helpers: durable creation, idempotent deletion and retries on a full disk.
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -38,6 +38,11 @@ pub(crate) fn retry_on_disk_full<T>(
         }
         task::pause(DISK_FULL_RETRY_INTERVAL);
     }
+}
+
+/// Returns the paths of the items in `directory`, in no particular order.
+pub(crate) fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(directory)?.map(|item| Ok(item?.path())).collect()
 }
 
 /// Deletes the directory tree or file at `path`, if there is one.

@@ -1,7 +1,7 @@
 //! The replicated commit log of one broker group (a Raft group of brokers), built on openraft.
 //!
 //! ```text
-//!       Member::propose --> openraft --> log_store --> commit_log (segments, group commit)
+//!        Member::submit --> openraft --> log_store --> commit_log (segments, group commit)
 //!                               |  \
 //!                               |   network --> the other nodes
 //!                               v
@@ -76,8 +76,8 @@ pub use config::RaftConfig;
 pub use log_index::LogIndex;
 pub use network::is_refused;
 pub use node::{
-    AddNodeProgress, ChangeError, FatalError, Leadership, Member, MemberInfo, ProposeError,
-    RaftGroup, RaftHandle, RecordLocation, StartError,
+    ChangeError, FatalError, Leadership, Member, MemberInfo, ProposeError, RaftGroup, RaftHandle,
+    RecordLocation, StartError,
 };
 pub use start_clock::clock_ahead_ms;
 pub use types::{Body, Node, NodeId, Reply, TypeConfig};

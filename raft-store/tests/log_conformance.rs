@@ -54,7 +54,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
         let state_directory = directory.path().join("state");
         let shared = Arc::new(SharedState::open(&state_directory).unwrap());
         let snapshots = SnapshotDirectory::open(directory.path().join("snapshots")).unwrap();
-        let machine = StateMachine::new(shared, Box::new(Counter(0)), snapshots).unwrap();
+        let machine = StateMachine::new(shared, Box::new(Counter(0)), snapshots);
         Ok((directory, LogStore::new(log, None), machine))
     }
 }

@@ -149,7 +149,10 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report<'_>, Fai
     let (handle, count) = (raft.handle(), u64::from(args.messages_per_entry));
     let measuring = plan.run(move |_| {
         let (handle, entry) = (handle.clone(), entry.clone());
-        async move { handle.propose(entry).await.map(|_| count).map_err(|_| "propose") }
+        async move {
+            let applied = handle.submit(entry).await.map_err(|_| "propose")?;
+            applied.await.map(|_| count).map_err(|_| "propose")
+        }
     });
     let timeout = Duration::from_secs_f64(args.seconds) + STALL_TIMEOUT;
     let measured = tokio::time::timeout(timeout, measuring).await;

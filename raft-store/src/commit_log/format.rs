@@ -353,14 +353,9 @@ pub(super) struct Footer {
 
 impl Footer {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.sparse_index.len() * 16 + FOOTER_TAIL_BYTES);
-        for (index, offset) in &self.sparse_index {
-            bytes.extend_from_slice(&index.to_le_bytes());
-            bytes.extend_from_slice(&offset.to_le_bytes());
-        }
-        bytes.extend_from_slice(&(self.sparse_index.len() as u64).to_le_bytes());
-        bytes.extend_from_slice(&self.last_index.to_le_bytes());
-        bytes.extend_from_slice(&self.frames_end.to_le_bytes());
+        let points = self.sparse_index.iter().flat_map(|(index, offset)| [*index, *offset]);
+        let tail = [self.sparse_index.len() as u64, self.last_index, self.frames_end];
+        let mut bytes: Vec<u8> = points.chain(tail).flat_map(u64::to_le_bytes).collect();
         let checksum = crc32c::crc32c(&bytes);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&FOOTER_MAGIC);

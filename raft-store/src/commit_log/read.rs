@@ -102,14 +102,8 @@ impl CommitLog {
 
     /// Returns the term and index of the entry at `index`.
     pub fn position(&self, index: u64) -> Result<LogPosition, ReadError> {
-        {
-            let view = self.shared.view.read();
-            if let Some(purged) = view.meta.purged.filter(|purged| purged.index == index) {
-                return Ok(purged);
-            }
-            if let Some(frame) = view.tail_frame(index) {
-                return Ok(frame.position);
-            }
+        if let Some(purged) = self.purged().filter(|purged| purged.index == index) {
+            return Ok(purged);
         }
         let (term, index) = format::frame_position(&self.read(index)?);
         Ok(LogPosition { term, index })

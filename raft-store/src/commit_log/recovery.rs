@@ -22,7 +22,7 @@ use super::meta::Meta;
 use super::segment::{Extent, Segment};
 use super::view::View;
 use super::{DataLoss, Identity, LogConfig, LogPosition, OpenError, format, segment};
-use crate::files::with_path;
+use crate::files::{list_directory, with_path};
 use raftmq_env::fs::{self, File, FileExt, OpenOptions};
 
 /// The chunk size for rewriting the unsynced end of the active segment.
@@ -232,8 +232,7 @@ fn reset_identity(
 }
 
 fn remove_corrupt_copies(directory: &Path) -> io::Result<()> {
-    for item in fs::read_dir(directory)? {
-        let path = item?.path();
+    for path in list_directory(directory)? {
         if path.extension().is_some_and(|extension| extension == CORRUPT_COPY_EXTENSION) {
             fs::remove_file(path)?;
         }

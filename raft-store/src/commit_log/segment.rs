@@ -14,7 +14,8 @@ use super::format::{
     SEGMENT_HEADER_BYTES, SegmentHeader,
 };
 use super::frames::{FrameReader, NextFrameError, read_at};
-use raftmq_env::fs::{self, File, FileExt, OpenOptions};
+use crate::files::list_directory;
+use raftmq_env::fs::{File, FileExt, OpenOptions};
 use raftmq_env::sync::RwLock;
 
 /// The error number that Linux returns for a bad sector.
@@ -307,11 +308,8 @@ pub(crate) fn file_name(first_index: u64) -> String {
 
 /// Lists the segment files in `directory` with their first indexes, oldest first.
 pub(crate) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut files = Vec::new();
-    for item in fs::read_dir(directory)? {
-        let path = item?.path();
-        files.extend(parse_first_index(&path).map(|first_index| (first_index, path)));
-    }
+    let segment = |path: PathBuf| Some((parse_first_index(&path)?, path));
+    let mut files: Vec<_> = list_directory(directory)?.into_iter().filter_map(segment).collect();
     files.sort_unstable();
     Ok(files)
 }

@@ -19,10 +19,6 @@ impl StagedSegment {
         Segment::create(directory, header).map(|segment| Self(segment, header))
     }
 
-    pub(crate) fn next_index(&self) -> u64 {
-        self.0.next_index()
-    }
-
     pub(crate) fn append(&self, frames: &[(Frame, Bytes)]) -> io::Result<()> {
         let frames = frames.iter().map(|(frame, raw)| (frame.index, raw.clone()));
         self.0.append(&frames.collect::<Vec<_>>())
@@ -32,7 +28,7 @@ impl StagedSegment {
     /// placeholder at index `segment_end - 1`, if any, is marked as the segment's last entry.
     pub(crate) fn fill_placeholders(&self, end: u64, segment_end: u64) -> io::Result<()> {
         let placeholder = |index| Frame::placeholder(index, index + 1 == segment_end);
-        (self.next_index()..end).try_for_each(|index| self.append(&[placeholder(index)]))
+        (self.0.next_index()..end).try_for_each(|index| self.append(&[placeholder(index)]))
     }
 
     /// Records the first missing entry in the header, so that the repair resumes after a restart.

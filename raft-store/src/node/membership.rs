@@ -69,19 +69,6 @@ pub enum ChangeError {
     Raft(String),
 }
 
-/// The progress of a node that is being added.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AddNodeProgress {
-    /// The id of the node.
-    pub node_id: NodeId,
-    /// Whether the node is a voter and any node that it replaces has been removed.
-    pub done: bool,
-    /// The number of entries by which the node lags behind the leader.
-    pub lag_entries: u64,
-    /// The length of the leader's log, including purged entries.
-    pub log_entries: u64,
-}
-
 /// The reason code and message for a rejected join request.
 pub(super) struct JoinError(pub(super) Reason, pub(super) String);
 
@@ -344,7 +331,7 @@ impl Member {
         address: &str,
         replaces: Option<NodeId>,
         has_started: bool,
-    ) -> Result<AddNodeProgress, ChangeError> {
+    ) -> Result<wire::AddNodeResponse, ChangeError> {
         let unreachable = |reason| ChangeError::Unreachable(address.to_owned(), reason);
         let status = fetch_status(address).await.map_err(unreachable)?;
         let node_id = status.node_id;
@@ -453,10 +440,10 @@ impl Member {
     }
 }
 
-fn progress(metrics: &Metrics, node_id: NodeId, replaces: NodeId) -> AddNodeProgress {
+fn progress(metrics: &Metrics, node_id: NodeId, replaces: NodeId) -> wire::AddNodeResponse {
     let membership = metrics.membership_config.membership();
     let (log_entries, lag_entries) = lag(metrics, node_id);
-    AddNodeProgress {
+    wire::AddNodeResponse {
         node_id,
         done: membership.voter_ids().any(|id| id == node_id)
             && membership.get_node(&replaces).is_none(),

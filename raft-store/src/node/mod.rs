@@ -43,7 +43,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::service::Routes;
 
 pub use self::leadership::Leadership;
-pub use self::membership::{AddNodeProgress, ChangeError};
+pub use self::membership::ChangeError;
 pub use self::propose::ProposeError;
 pub use self::read::RecordLocation;
 use self::recovery::startup_log_server::StartupLogServer;
@@ -87,9 +87,6 @@ pub enum StartError {
     /// Another process has locked the data directory.
     #[error("{} is in use by another process", .0.display())]
     InUse(PathBuf),
-    /// The disk has too little free space to open the state store.
-    #[error("the disk of {} is full; free some space", .0.display())]
-    DiskFull(PathBuf),
     /// The log directory is on a different mount than the data directory.
     #[error(
         "{} is a separate mount; put the whole data directory on one mount, because files from \
@@ -137,11 +134,7 @@ pub enum StartError {
 
 impl StartError {
     fn is_disk_full(&self) -> bool {
-        match self {
-            Self::Io(error) | Self::Log(OpenError::Io(error)) => files::is_disk_full(error),
-            Self::DiskFull(_) => true,
-            _ => false,
-        }
+        matches!(self, Self::Io(error) | Self::Log(OpenError::Io(error)) if files::is_disk_full(error))
     }
 }
 
@@ -256,9 +249,9 @@ impl RaftGroup {
         feature_level::check(membership.membership(), config.node_id, &local_node)
             .map_err(StartError::TooOld)?;
         let exit_reason = Arc::new(OnceLock::new());
-        let state_machine = StateMachine::new(shared.clone(), machine, snapshots.clone())?
-            .apply_after_flush(log.clone())
-            .for_node(config.node_id, local_node, exit_reason.clone());
+        let mut state_machine = StateMachine::new(shared.clone(), machine, snapshots.clone());
+        state_machine.log = Some(log.clone());
+        state_machine.local_node = Some((config.node_id, local_node, exit_reason.clone()));
         let replica = state_machine.replica.clone();
         let mut log_store = LogStore::new(log.clone(), Some(incoming.clone()));
         log_store.segments = Some(segments.clone());
@@ -466,10 +459,6 @@ impl Member {
         } else if let Err(error) = self.shared.store.flush() {
             tracing::warn!(%error, "failed to flush the state store");
         }
-    }
-
-    pub(crate) fn record_leader_contact(&self) {
-        *self.last_leader_contact.lock() = Some(raftmq_env::time::Instant::now());
     }
 
     /// Returns the state store.

@@ -46,16 +46,8 @@ impl Member {
         seals
     }
 
-    /// Replicates and applies `body`, and returns the state machine's reply.
-    ///
-    /// # Cancel safety
-    /// Dropping the future does not withdraw the proposal.
-    pub async fn propose(&self, body: Bytes) -> Result<Reply, ProposeError> {
-        self.submit(body).await?.await
-    }
-
     /// Submits `body` to Raft, and returns a future that resolves when the entry is applied.
-    /// Entries are appended in call order.
+    /// Entries are appended in call order. Dropping the future does not withdraw the proposal.
     ///
     /// # Errors
     /// Returns [`ProposeError::TooLarge`] or [`ProposeError::Stopped`].

@@ -86,7 +86,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     ballast::release(directory, fs::space(directory)?)?;
     let (free_bytes, disk_bytes) = fs::space(directory)?;
     if free_bytes < FREE_BYTES_MIN {
-        return Err(StartError::DiskFull(directory.clone()));
+        return Err(io::Error::from(io::ErrorKind::StorageFull).into());
     }
     let log = CommitLog::open(LogConfig {
         directory: directory.join("log"),

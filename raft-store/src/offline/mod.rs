@@ -248,7 +248,7 @@ impl Recovery {
         let backups = snapshot::state_directories(&work.join("snapshots"));
         self.states.extend(backups.into_iter().map(|path| (path, None)));
         let shared = Arc::new(newest_state(&self.states, &mut self.sources, &work)?);
-        let mut replica = Replica::new(shared.clone(), machine)?;
+        let mut replica = Replica::new(shared.clone(), machine);
         let manifest = shared.store.manifest();
         // From this index on, the sources include everything that the object store could supply.
         let mut merged_from = if self.is_self_contained { 0 } else { u64::MAX };
@@ -290,7 +290,8 @@ impl Recovery {
             true
         });
         // The node that starts the group becomes its first member.
-        shared.write(batch, last, Some(&StoredMembership::default()))?;
+        batch.set_membership(&StoredMembership::default());
+        shared.write(batch, last)?;
         if !self.is_dry_run {
             writer.finish(|first| {
                 manifest.segment(first).is_some_and(|segment| segment.state() == State::Local)
@@ -408,7 +409,7 @@ impl Recovery {
             }
         }
         missing.sort_by_key(|gap| gap.start);
-        shared.write(batch, shared.applied().position.expect("an entry was applied"), None)?;
+        shared.write(batch, shared.applied().position.expect("an entry was applied"))?;
         Ok(missing)
     }
 }

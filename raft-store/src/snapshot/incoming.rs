@@ -46,17 +46,15 @@ impl Incoming {
         };
         let incoming = wire::IncomingSnapshot::decode(&bytes[..]).ok();
         let incoming = incoming.and_then(|incoming| incoming.verified().ok());
-        let has_all_files = |incoming: &wire::IncomingSnapshot| {
-            let mut files = incoming.manifest.iter().flat_map(|manifest| &manifest.files);
-            files.all(|file| self.has(file).unwrap_or(false))
-        };
-        let Some(incoming) = incoming.filter(has_all_files) else {
+        let received = incoming.map(|wire::IncomingSnapshot { manifest, keep_before, .. }| {
+            let files = SnapshotFiles::new(self.directory.clone(), manifest.unwrap_or_default());
+            ReceivedSnapshot { files, keep_before }
+        });
+        let received = received.filter(|received| received.files.has_all_files());
+        if received.is_none() {
             tracing::warn!("received snapshot is corrupt; ignoring it");
-            return Ok(None);
-        };
-        let manifest = incoming.manifest.unwrap_or_default();
-        let files = SnapshotFiles::new(self.directory.clone(), manifest);
-        Ok(Some(ReceivedSnapshot { files, keep_before: incoming.keep_before }))
+        }
+        Ok(received)
     }
 
     /// Deletes the staging directory.

@@ -26,7 +26,8 @@ pub use self::incoming::Incoming;
 use self::incoming::safe_name;
 use crate::commit_log::{CommitLog, LogPosition};
 use crate::files::{
-    create_directory, is_disk_full, remove_file_if_exists, remove_if_exists, write_durably,
+    create_directory, is_disk_full, list_directory, remove_file_if_exists, remove_if_exists,
+    write_durably,
 };
 use crate::state::{StateStore, group_file};
 use crate::types::{self, TypeConfig};
@@ -165,7 +166,7 @@ pub(crate) fn list_snapshots(directory: &Path) -> Vec<SnapshotFiles> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|item| item.path());
     let published = paths.filter(|path| !is_building(path));
     let mut all: Vec<_> = published.filter_map(|path| SnapshotFiles::load(&path)).collect();
-    all.sort_by_key(|files| last_index(&files.manifest));
+    all.sort_by_key(SnapshotFiles::last);
     all
 }
 
@@ -206,12 +207,9 @@ impl SnapshotDirectory {
     /// Opens `directory`, creating it if missing, and deletes unfinished builds.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&directory)?;
-        for item in fs::read_dir(&directory)? {
-            let path = item?.path();
+        for path in list_directory(&directory)?.iter().filter(|path| is_building(path)) {
             // Left by a killed process. Its hard links keep obsolete SST files on disk.
-            if is_building(&path) {
-                remove_if_exists(&path)?;
-            }
+            remove_if_exists(path)?;
         }
         let (guards, publishing, pause_until) = Default::default();
         Ok(Self { directory, guards, publishing, pause_until })
@@ -395,15 +393,12 @@ impl SnapshotDirectory {
 
     /// Lists the snapshot directories, excluding builds in progress.
     fn list_complete(&self) -> io::Result<Vec<PathBuf>> {
-        let mut directories = Vec::new();
-        for item in fs::read_dir(&self.directory)? {
-            let path = item?.path();
-            // An old snapshot may be deleted concurrently.
-            if !is_building(&path) && fs::metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
-                directories.push(path);
-            }
-        }
-        Ok(directories)
+        let mut paths = list_directory(&self.directory)?;
+        // An old snapshot may be deleted concurrently.
+        paths.retain(|path| {
+            !is_building(path) && fs::metadata(path).is_ok_and(|item| item.is_dir())
+        });
+        Ok(paths)
     }
 
     /// Replaces the hard links in `state_directory` with copies, so that a single bad sector cannot
@@ -443,16 +438,11 @@ impl SnapshotDirectory {
         manifest: wire::SnapshotManifest,
     ) -> io::Result<SnapshotFiles> {
         let _lock = self.publishing.lock();
-        // A newer snapshot may have been installed during the build.
-        let is_newer =
-            |snapshot: &SnapshotFiles| last_index(&snapshot.manifest) > last_index(&manifest);
-        let is_in_use = |snapshot: &SnapshotFiles| {
-            snapshot.has_all_files() && self.find_pinned(&snapshot_name(&manifest)).is_some()
-        };
         let is_rebuild = building.ends_with(REBUILD_DIRECTORY);
-        let newest = self.newest();
-        if let Some(kept) =
-            newest.filter(|newest| is_newer(newest) || !is_rebuild && is_in_use(newest))
+        let is_pinned = !is_rebuild && self.find_pinned(&snapshot_name(&manifest)).is_some();
+        // A newer snapshot may have been installed during the build.
+        if let Some(kept) = self.newest()
+            && (kept.last() > manifest.last_log_id || is_pinned && kept.has_all_files())
         {
             remove_if_exists(building)?;
             return Ok(kept);
@@ -597,10 +587,6 @@ fn path_in(directory: &Path, name: &str) -> PathBuf {
         MANIFEST => directory.join(MANIFEST),
         table => directory.join(STATE_DIRECTORY).join(table),
     }
-}
-
-fn last_index(manifest: &wire::SnapshotManifest) -> Option<u64> {
-    manifest.last_log_id.map(|id| id.index)
 }
 
 fn snapshot_name(manifest: &wire::SnapshotManifest) -> String {

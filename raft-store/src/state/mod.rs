@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::manifest::{Change, Manifest};
 use crate::commit_log::LogPosition;
-use crate::files::{is_disk_full, remove_if_exists, retry_on_disk_full};
+use crate::files::{is_disk_full, list_directory, remove_if_exists, retry_on_disk_full};
 use crate::types::{self, StoredMembership};
 use raftmq_env::sync::{RwLock, RwLockReadGuard};
 use raftmq_env::{KvBatch, KvStore, fs};
@@ -132,6 +132,12 @@ impl Batch {
         self.manifest_changes.push(Change::MarkLost(entries));
     }
 
+    /// Stores `membership` without changing the state hash.
+    pub(crate) fn set_membership(&mut self, membership: &StoredMembership) {
+        let bytes = types::stored_membership_to_wire(membership).encode_to_vec();
+        self.writes.put(MEMBERSHIP_KEY, &bytes);
+    }
+
     /// Adds a frame of `bytes` to the open segment, and seals the segment if a time is given.
     pub(crate) fn add_entry(&mut self, index: u64, bytes: u64, seals_at_ms: Option<u64>) {
         self.open_segment.bytes += bytes;
@@ -236,27 +242,13 @@ impl StateStore {
     }
 
     /// Writes `batch` and the applied `position` atomically. Blocks while the disk is full.
-    pub fn write(&self, batch: Batch, position: LogPosition) -> io::Result<Applied> {
-        self.write_with_membership(batch, position, None)
-    }
-
-    /// Writes `batch` like [`Self::write`], and also stores `membership` if it is given.
-    pub(crate) fn write_with_membership(
-        &self,
-        mut batch: Batch,
-        position: LogPosition,
-        membership: Option<&StoredMembership>,
-    ) -> io::Result<Applied> {
+    pub fn write(&self, mut batch: Batch, position: LogPosition) -> io::Result<Applied> {
         let changes = std::mem::take(&mut batch.manifest_changes);
         manifest::write(self.manifest(), changes, &mut batch);
         let Batch { state_hash, open_segment, .. } = batch;
         let OpenSegment { first_index, bytes } = open_segment;
         let applied = [position.term, position.index, state_hash, first_index, bytes];
         batch.writes.put(APPLIED_KEY, applied.map(u64::to_be_bytes).as_flattened());
-        if let Some(membership) = membership {
-            let bytes = types::stored_membership_to_wire(membership).encode_to_vec();
-            batch.writes.put(MEMBERSHIP_KEY, &bytes);
-        }
         retry_on_disk_full(&self.is_waiting_for_space, || {
             expect_open(&self.db()).write(&batch.writes)
         })?;
@@ -328,10 +320,8 @@ fn expect_open<'a>(db: &'a RwLockReadGuard<'_, Option<KvStore>>) -> &'a KvStore 
 
 /// Returns the generation numbers in `directory`, oldest first. Only the newest is in use.
 fn generations(directory: &Path) -> io::Result<Vec<u64>> {
-    let mut generations = Vec::new();
-    for item in fs::read_dir(directory)? {
-        generations.extend(item?.file_name().to_string_lossy().parse::<u64>());
-    }
+    let number = |path: &PathBuf| path.file_name()?.to_str()?.parse().ok();
+    let mut generations: Vec<u64> = list_directory(directory)?.iter().filter_map(number).collect();
     generations.sort_unstable();
     Ok(generations)
 }

@@ -83,13 +83,8 @@ impl SharedState {
         batch
     }
 
-    pub(crate) fn write(
-        &self,
-        batch: Batch,
-        position: LogPosition,
-        membership: Option<&StoredMembership>,
-    ) -> io::Result<()> {
-        let updated = self.store.write_with_membership(batch, position, membership)?;
+    pub(crate) fn write(&self, batch: Batch, position: LogPosition) -> io::Result<()> {
+        let updated = self.store.write(batch, position)?;
         let (applied, hashes) = &mut *self.applied.write();
         if hashes.len() == HASHES_MAX {
             hashes.pop_front();
@@ -117,14 +112,13 @@ impl SharedState {
 pub(crate) struct Replica<M: ?Sized = dyn Apply> {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) machine: Box<M>,
-    membership: StoredMembership,
 }
 
 impl<M: Apply + ?Sized> Replica<M> {
     /// Loads `machine` from the state store in `shared`.
-    pub(crate) fn new(shared: Arc<SharedState>, mut machine: Box<M>) -> io::Result<Self> {
+    pub(crate) fn new(shared: Arc<SharedState>, mut machine: Box<M>) -> Self {
         machine.load(&shared.store);
-        Ok(Self { membership: shared.store.membership()?, shared, machine })
+        Self { shared, machine }
     }
 
     /// Makes `snapshot` the current snapshot and restores the state from it. This can block for a
@@ -139,7 +133,6 @@ impl<M: Apply + ?Sized> Replica<M> {
             shared.restore(snapshots, &snapshots.store_as_current(snapshot)?)
         })?;
         self.machine.load(&shared.store);
-        self.membership = shared.store.membership()?;
         Ok(())
     }
 
@@ -149,7 +142,7 @@ impl<M: Apply + ?Sized> Replica<M> {
         let (mut batch, mut written) = (shared.batch(), None);
         let reply = match entry.payload {
             EntryPayload::Blank => {
-                written = Some(shared.write(batch, position, None));
+                written = Some(shared.write(batch, position));
                 Reply(None)
             }
             EntryPayload::Normal(Body { commands, seals, .. }) => {
@@ -157,12 +150,12 @@ impl<M: Apply + ?Sized> Replica<M> {
                 shared.store.record_entry(bytes)?;
                 let seals_at_ms = seals.then(|| self.machine.time_ms(&commands));
                 batch.add_entry(position.index, bytes, seals_at_ms);
-                let mut write = |batch| written = Some(shared.write(batch, position, None));
+                let mut write = |batch| written = Some(shared.write(batch, position));
                 self.machine.apply(position, &commands, &shared.store, batch, &mut write)
             }
             EntryPayload::Membership(membership) => {
-                self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                written = Some(shared.write(batch, position, Some(&self.membership)));
+                batch.set_membership(&StoredMembership::new(Some(entry.log_id), membership));
+                written = Some(shared.write(batch, position));
                 Reply(None)
             }
         };
@@ -179,39 +172,22 @@ pub struct StateMachine {
     /// The lock is contended only while a corrupt or diverged state store is rebuilt.
     pub(crate) replica: Arc<tokio::sync::Mutex<Replica>>,
     snapshots: SnapshotDirectory,
-    log: Option<CommitLog>,
-    /// The id and description of this node, and the slot for the reason why it must exit.
-    local_node: Option<(NodeId, Node, Arc<OnceLock<String>>)>,
+    /// If set, entries must be applied without gaps, and only after this log has flushed them.
+    pub(crate) log: Option<CommitLog>,
+    /// The id and description of this node, and the slot for the reason why it must exit. Applying
+    /// fails at a membership that requires a higher feature level (format version) than it has.
+    pub(crate) local_node: Option<(NodeId, Node, Arc<OnceLock<String>>)>,
 }
 
 impl StateMachine {
     /// Creates a state machine that applies entries to `shared` through `machine`.
-    ///
-    /// # Errors
-    /// Fails if the stored membership cannot be decoded.
     pub fn new(
         shared: Arc<SharedState>,
         machine: Box<dyn Apply>,
         snapshots: SnapshotDirectory,
-    ) -> io::Result<Self> {
-        let replica = Arc::new(Replica::new(shared.clone(), machine)?.into());
-        Ok(Self { shared, replica, snapshots, log: None, local_node: None })
-    }
-
-    /// Requires entries to be applied without gaps, and only after `log` has flushed them.
-    pub fn apply_after_flush(self, log: CommitLog) -> Self {
-        Self { log: Some(log), ..self }
-    }
-
-    /// Makes applying fail at a membership that requires a higher feature level (format version)
-    /// than `node` supports. The reason is then stored in `exit_reason`.
-    pub(crate) fn for_node(
-        self,
-        node_id: NodeId,
-        node: Node,
-        exit_reason: Arc<OnceLock<String>>,
     ) -> Self {
-        Self { local_node: Some((node_id, node, exit_reason)), ..self }
+        let replica = Arc::new(Replica::new(shared.clone(), machine).into());
+        Self { shared, replica, snapshots, log: None, local_node: None }
     }
 
     fn check_feature_level(&self, membership: &Membership) -> io::Result<()> {
@@ -263,7 +239,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let membership = self.replica.lock().await.membership.clone();
+        let membership = self.shared.store.membership()?;
         Ok((self.shared.applied().position.map(types::from_position), membership))
     }
 
@@ -352,7 +328,7 @@ mod tests {
         let state_dir = directory.join("state");
         let shared = Arc::new(SharedState::open(&state_dir).unwrap());
         let snapshots = SnapshotDirectory::open(directory.join("snapshots")).unwrap();
-        StateMachine::new(shared, Box::new(NoopApply), snapshots).unwrap()
+        StateMachine::new(shared, Box::new(NoopApply), snapshots)
     }
 
     async fn apply(machine: &mut StateMachine, index: u64) {
@@ -383,7 +359,7 @@ mod tests {
         let log = log.unwrap();
         let entry = Entry { log_id: types::log_id(1, 0), payload: EntryPayload::Blank };
         log.append(vec![types::entry_to_frame(&entry)], |result| result.unwrap()).await.unwrap();
-        let mut machine = open(directory.path()).apply_after_flush(log.clone());
+        let mut machine = StateMachine { log: Some(log.clone()), ..open(directory.path()) };
         apply(&mut machine, 0).await;
         assert!(machine.get_current_snapshot().await.unwrap().is_none(), "nothing is purged yet");
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::{AddNodeProgress, ChangeError, MemberInfo};
+use raftmq_raft_store::{ChangeError, MemberInfo};
 use tonic::Status;
 
 use super::run_blocking;
@@ -165,16 +165,12 @@ pub async fn add_node(
 ) -> Result<wire::AddNodeResponse, Status> {
     let replaced = Some(request.replaced_node_id).filter(|node_id| *node_id != 0);
     let added = node.raft.add_node(&request.peer_address, replaced, request.has_begun).await;
-    let AddNodeProgress { node_id, done, lag_entries, log_entries } =
-        added.map_err(|error| match error {
-            // The caller is polling an addition that has already begun, and the new node may only
-            // be busy or restarting. The addition continues, so the caller should retry.
-            ChangeError::Unreachable(..) if request.has_begun => {
-                Status::unavailable(error.to_string())
-            }
-            error => membership_error_status(error),
-        })?;
-    Ok(wire::AddNodeResponse { node_id, done, lag_entries, log_entries })
+    added.map_err(|error| match error {
+        // The caller is polling an addition that has already begun, and the new node may only
+        // be busy or restarting. The addition continues, so the caller should retry.
+        ChangeError::Unreachable(..) if request.has_begun => Status::unavailable(error.to_string()),
+        error => membership_error_status(error),
+    })
 }
 
 pub(crate) async fn remove_node(

@@ -21,7 +21,6 @@ use crate::network::{PEER_MESSAGE_BYTES_MAX, TargetIdentity};
 use crate::node::server::RpcResult;
 use crate::node::wait_until;
 use crate::segments::Segments;
-use crate::types::NodeId;
 
 /// The delay before the server starts. A step that ends sooner is not stuck waiting for a peer.
 const SERVE_DELAY: Duration = Duration::from_secs(1);
@@ -37,7 +36,6 @@ const VOLUME_HEADER: &str = "raftmq-volume";
 #[derive(Clone)]
 pub(crate) struct StartupLogServer {
     segments: Arc<Segments>,
-    node_id: NodeId,
     address: String,
     /// The entries before this index are known to be committed.
     committed_next: u64,
@@ -45,8 +43,7 @@ pub(crate) struct StartupLogServer {
 
 impl StartupLogServer {
     pub(crate) fn new(config: &RaftConfig, segments: &Arc<Segments>, committed_next: u64) -> Self {
-        let (node_id, address) = (config.node_id, config.peer_listen.clone());
-        Self { segments: segments.clone(), node_id, address, committed_next }
+        Self { segments: segments.clone(), address: config.peer_listen.clone(), committed_next }
     }
 
     /// Awaits the startup step `step`, and serves entries concurrently if it is slow.
@@ -97,8 +94,7 @@ impl StartupLogServer {
     }
 
     async fn read_log(self, request: Request<wire::ReadLogRequest>) -> RpcResult<wire::LogChunk> {
-        let identity = self.segments.log.identity();
-        let own = TargetIdentity::new(identity.group_id, self.node_id, &identity.volume());
+        let own = TargetIdentity::any_in_group(self.segments.log.identity().group_id);
         own.check_group(request.metadata())?;
         net::protect_connection(&request);
         let chunk = self.segments.serve(request.into_inner(), self.committed_next).await;

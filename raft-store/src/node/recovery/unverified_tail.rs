@@ -13,7 +13,7 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use crate::commit_log::LogPosition;
-use crate::network::probe::fetch_statuses;
+use crate::network::probe::fetch_verified_status;
 use crate::node::{Member, Metrics};
 use crate::types::{self, Node};
 
@@ -62,16 +62,11 @@ async fn max_peer_position(member: &Member, metrics: &Metrics) -> Option<LogPosi
         member.address_book.get(node_id).unwrap_or_else(recorded)
     });
     let others: Vec<Node> = others.collect();
-    let statuses =
-        fetch_statuses(&others.iter().map(|node| node.peer_address.clone()).collect()).await;
-    let mut ends = others.iter().map(|node| last_entry(node, statuses.get(&node.peer_address)?));
-    ends.try_fold(LogPosition::default(), |end, other| Some(end.max(other?)))
-}
-
-/// Returns the last log position of `node`, unless it is no member or has a new data directory.
-fn last_entry(node: &Node, status: &wire::NodeStatusResponse) -> Option<LogPosition> {
-    let end = LogPosition { term: status.last_log_term, index: status.last_log_index };
-    (status.is_member && status.volume_id == node.volume_id).then_some(end)
+    let statuses = futures::future::join_all(others.iter().map(fetch_verified_status)).await;
+    statuses.into_iter().try_fold(LogPosition::default(), |end, status| {
+        let status = status.ok().filter(|status| status.is_member)?;
+        Some(end.max(LogPosition { term: status.last_log_term, index: status.last_log_index }))
+    })
 }
 
 impl Member {

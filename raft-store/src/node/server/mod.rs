@@ -41,21 +41,17 @@ impl PeerService {
     /// Checks that a Raft message is addressed to this node and that the node is admitted.
     fn check_admitted<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.member.target_identity().check(request.metadata())?;
-        net::protect_connection(request);
-        if self.member.is_admitted() {
-            return Ok(());
-        }
-        Err(self.unavailable("is not admitted to the group with its current volume"))
+        self.check_may_read(request)
     }
 
-    /// Checks that a log or snapshot read is addressed to this group and this node is admitted.
+    /// Checks that a request is addressed to this group and that this node is admitted.
     fn check_may_read<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.member.target_identity().check_group(request.metadata())?;
         net::protect_connection(request);
         if self.member.is_admitted() {
             return Ok(());
         }
-        Err(Status::unavailable("this node has no committed entries"))
+        Err(self.unavailable("is not admitted to the group with its current volume"))
     }
 
     /// Checks that an election message is addressed to this node and that the node may vote.
@@ -122,7 +118,7 @@ impl Peer for PeerService {
         self.check_admitted(&request)?;
         let (header, _, message) = request.into_parts();
         let request = append_from_wire(&self.member, message)?;
-        self.member.record_leader_contact();
+        *self.member.last_leader_contact.lock() = Some(raftmq_env::time::Instant::now());
         self.member.address_book.read_heartbeat_headers(&header);
         let rate = header.get(TRANSFER_RATE_HEADER).and_then(|rate| rate.to_str().ok());
         if let Some(rate) = rate.and_then(|rate| rate.parse::<u64>().ok()) {
