@@ -130,6 +130,8 @@ pub struct State {
     pub catalog: MetadataCatalog,
     /// The ID of the cluster that this broker group has joined, or 0 if it has not joined one.
     pub cluster_id: u64,
+    /// Whether this broker group has ever exchanged metadata with another one.
+    pub has_other_groups: bool,
     /// Whether producers should send to other broker groups instead.
     pub is_draining: bool,
     /// The progress of every consumer group in every topic.
@@ -619,6 +621,7 @@ impl State {
         let number = |key: &[u8]| store.get(key).map_or(0, |value| keys::u64_at(&value, 0));
         self.lost_messages = number(&[table::COUNTERS, 5]);
         self.cluster_id = number(&[table::COUNTERS, 6]);
+        self.has_other_groups = store.get(&[table::COUNTERS, 7]).is_some();
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 

@@ -223,6 +223,30 @@ fn returning_group_stores_nothing_in_a_topic_deleted_while_down() {
 }
 
 #[test]
+fn returning_group_holds_sends_until_a_name_server_responds() {
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.run_b();
+    broker_groups.a.ok("topic create orders");
+    broker_groups.b.nodes[0].kill();
+    broker_groups.a.ok("topic delete orders");
+    broker_groups.a.ok("topic create orders");
+    broker_groups.name_servers.nodes[0].kill();
+    broker_groups.b.run(0);
+    let broker = broker_groups.b.nodes[0].client();
+    let sending = std::thread::spawn(move || send("orders", "new", &broker));
+    eventually("the leader reports why it holds sends", || {
+        let status = broker_groups.b.cli("cluster status");
+        String::from_utf8_lossy(&status.stdout)
+            .contains("no name server responds; start")
+            .then_some(())
+    });
+    assert!(!sending.is_finished());
+    broker_groups.name_servers.run_name_server(0);
+    let sent = sending.join().unwrap();
+    assert_eq!(bodies(&broker_groups.b, "orders"), BTreeSet::from([sent]));
+}
+
+#[test]
 fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     let mut broker_groups = BrokerGroups::start();
     let name_server = broker_groups.name_servers.nodes[0].client();

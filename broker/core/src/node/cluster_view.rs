@@ -38,6 +38,9 @@ pub(crate) struct ClusterView {
     /// The term in which this node synced metadata as the leader, and the time at which that sync
     /// expires unless it is renewed.
     synced: watch::Sender<Option<(u64, Instant)>>,
+    /// Whether this leader's group has returned from an outage, and has not yet found out which
+    /// topics the other groups deleted in the meantime. Sends to shared topics wait.
+    pub(crate) is_returning: watch::Sender<bool>,
 }
 
 /// A guard that marks a topic as moving to another broker group until it is dropped.
@@ -97,6 +100,24 @@ impl Node {
             }
         }
         true
+    }
+
+    /// Returns whether this leader may store messages in topics that all broker groups share.
+    pub(crate) fn accepts_shared_sends(&self) -> bool {
+        self.is_synced() && !*self.cluster_view.is_returning.borrow()
+    }
+
+    /// Waits until [`Self::accepts_shared_sends`] holds. Returns `false` if this node loses
+    /// leadership or stops first.
+    pub(crate) async fn wait_to_accept_shared_sends(&self) -> bool {
+        let Some(term) = self.leading_term() else { return false };
+        let mut is_returning = self.cluster_view.is_returning.subscribe();
+        self.wait_for_sync().await
+            && tokio::select! {
+                true = async { is_returning.wait_for(|value| !value).await.is_ok() } => true,
+                () = self.wait_for_leadership_loss(term) => false,
+                () = self.stop.cancelled() => false,
+            }
     }
 
     /// Queries all name servers concurrently for the broker groups of the cluster, so that a hung

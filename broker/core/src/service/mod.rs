@@ -260,10 +260,10 @@ async fn handle_unconfirmed<C: BrokerRequest>(
     // topic changes. One of them may have deleted the topic, and messages stored now would be
     // deleted with it.
     if let Some(topic) = request.target_topic()
-        && !node.is_synced()
+        && !node.accepts_shared_sends()
     {
         let is_shared = node.state.read().is_shared(Kind::Topic, topic);
-        if is_shared && !Box::pin(node.wait_for_sync()).await {
+        if is_shared && !Box::pin(node.wait_to_accept_shared_sends()).await {
             return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
         }
     }

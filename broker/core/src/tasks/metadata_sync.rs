@@ -8,7 +8,9 @@
 //! A leader syncs before it registers routes or accepts sends to shared topics, because a topic may
 //! have been deleted and recreated while its group was offline. It syncs after each election and
 //! after a process pause, usually with a single name server request. The wait is bounded by
-//! `FAILOVER_SYNC_TIMEOUT` or `OUTAGE_SYNC_TIMEOUT`, and ends early if the requests fail.
+//! `FAILOVER_SYNC_TIMEOUT` or `OUTAGE_SYNC_TIMEOUT`, and ends early if the requests fail. After an
+//! outage, a group that has ever seen another group holds sends beyond that, until a sync succeeds
+//! or a name server confirms that no other group is running (`complete_return`).
 //!
 //! The state machine resolves conflicts, and [`raftmq_state::metadata`] tracks the versions.
 
@@ -49,8 +51,13 @@ const OUTAGE_THRESHOLD: Duration = Duration::from_secs(3);
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum time for which sends and route registration wait for the sync after a failover.
 const FAILOVER_SYNC_TIMEOUT: Duration = Duration::from_millis(100);
-/// The maximum time for which sends and route registration wait for the sync after an outage.
+/// The maximum time for which route registration waits for the sync after an outage.
 const OUTAGE_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time within which every running broker group registers with a name server that has just
+/// started. It spans two heartbeat intervals.
+const DISCOVERY_TIME: Duration = Duration::from_secs(4);
+/// The pause between two sync attempts of a group that returns from an outage.
+const RETURN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of distinct metadata versions that one sync pulls concurrently.
 const CONCURRENT_PULLS_MAX: usize = 16;
 
@@ -67,6 +74,7 @@ pub async fn run(node: Node, stop: CancellationToken) {
         () = stop.cancelled() => (),
         () = Box::pin(sync_periodically(&node)) => (),
         () = Box::pin(sync_when_elected(&node)), if !node.config.name_servers.is_empty() => (),
+        () = Box::pin(complete_returns(&node)) => (),
     }
 }
 
@@ -93,6 +101,9 @@ async fn sync_when_elected(node: &Node) {
             if !node.is_synced() {
                 let is_failover = had_leader_at.is_some_and(|at| at.elapsed() < OUTAGE_THRESHOLD);
                 let wait = if is_failover { FAILOVER_SYNC_TIMEOUT } else { OUTAGE_SYNC_TIMEOUT };
+                if !is_failover && node.state.read().has_other_groups {
+                    node.cluster_view.is_returning.send_replace(true);
+                }
                 sync_with_timeout(node, term, wait).await;
             }
             node.cluster_view.record_synced(term, OUTAGE_THRESHOLD);
@@ -109,13 +120,53 @@ async fn sync_when_elected(node: &Node) {
     }
 }
 
-/// Syncs once. After `wait`, sends and route registration proceed even if the sync is still
-/// running.
+/// Releases the sends that a leader holds after an outage, as soon as its metadata is current.
+async fn complete_returns(node: &Node) {
+    let is_returning = &node.cluster_view.is_returning;
+    loop {
+        // This cannot fail, because the sender lives as long as the node.
+        let _ = is_returning.subscribe().wait_for(|value| *value).await;
+        if node.wait_for_sync().await {
+            complete_return(node).await;
+        }
+        is_returning.send_replace(false);
+        node.raft.set_problem("return", String::new());
+    }
+}
+
+/// Syncs until this leader has the metadata of the other broker groups, knows that none of them is
+/// running, or loses its leadership.
+async fn complete_return(node: &Node) {
+    let started_at = Instant::now();
+    let mut alone_since = None;
+    while node.leading_term().is_some() {
+        let outcome = sync(node).await;
+        let is_alone = outcome == Ok(Discovery::NoOtherGroup);
+        alone_since = is_alone.then(|| alone_since.unwrap_or_else(Instant::now));
+        let cause = match outcome {
+            Ok(Discovery::OtherGroups) => return,
+            _ if alone_since.is_some_and(|since| since.elapsed() >= DISCOVERY_TIME) => return,
+            Ok(Discovery::NoOtherGroup) => None,
+            Ok(Discovery::NoNameServer) => Some("no name server responds; start one".to_owned()),
+            Err(error) => Some(error),
+        };
+        if let Some(cause) = cause.filter(|_| started_at.elapsed() >= OUTAGE_SYNC_TIMEOUT) {
+            let text = format!(
+                "the leader holds sends after an outage until it knows which topics other broker \
+                 groups have deleted: {cause}"
+            );
+            node.raft.set_problem("return", text);
+        }
+        tokio::time::sleep(RETURN_RETRY_INTERVAL).await;
+    }
+}
+
+/// Syncs once. After `wait`, the leader counts as synced even if the sync is still running.
 async fn sync_with_timeout(node: &Node, term: u64, wait: Duration) {
     tokio::select! {
         synced = sync(node) => {
             if let Err(error) = synced {
-                tracing::warn!(%error, "failed to sync metadata; accepting sends anyway");
+                tracing::warn!(%error, "failed to sync metadata; registering routes anyway");
             }
         }
         () = node.wait_for_leadership_loss(term) => (),
@@ -126,7 +177,7 @@ async fn sync_with_timeout(node: &Node, term: u64, wait: Duration) {
 /// Treats this leader as synced once `wait` has elapsed. Never returns.
 async fn assume_synced_after(node: &Node, term: u64, wait: Duration) {
     tokio::time::sleep(wait).await;
-    tracing::info!(?wait, "metadata sync is still in progress; accepting sends anyway");
+    tracing::info!(?wait, "metadata sync is still in progress; registering routes anyway");
     loop {
         node.cluster_view.record_synced(term, OUTAGE_THRESHOLD);
         tokio::time::sleep(LIVENESS_INTERVAL).await;
@@ -184,20 +235,43 @@ impl MergedVersions {
     }
 }
 
+/// What a sync learned about the other broker groups from the name servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Discovery {
+    /// No name server responded.
+    NoNameServer,
+    /// The name server knows no other group, possibly because it has just started.
+    NoOtherGroup,
+    /// The name server knows other groups, which are either running or known to be down.
+    OtherGroups,
+}
+
 /// Pulls all metadata from the broker groups whose version differs from the local one. If this
 /// group is not in a cluster yet, it then joins the cluster of its name servers.
 ///
 /// # Errors
 /// Returns an error if some groups differ and none of them responds, or if joining fails.
-pub async fn sync(node: &Node) -> Result<(), String> {
-    let Some(listed) = node.query_name_servers().await else { return Ok(()) };
-    let has_others = listed.groups.iter().any(|group| group.name != node.config.broker_group);
+pub async fn sync(node: &Node) -> Result<Discovery, String> {
+    let Some(listed) = node.query_name_servers().await else { return Ok(Discovery::NoNameServer) };
+    let is_other = |name: &String| *name != node.config.broker_group;
+    let has_others = listed.groups.iter().any(|group| is_other(&group.name));
+    let knows_others = has_others || listed.silent_groups.iter().any(is_other);
     let pulled = pull_all(node, listed.groups).await;
     // A cluster without an ID has no topics yet, so a failed pull does not matter.
     if listed.cluster_id != 0 {
         pulled?;
     }
-    join(node, listed.cluster_id, has_others).await
+    join(node, listed.cluster_id, has_others).await?;
+    Ok(if knows_others { Discovery::OtherGroups } else { Discovery::NoOtherGroup })
+}
+
+/// Records in the log that the cluster has other broker groups. After a failure, the next exchange
+/// of metadata tries again.
+async fn record_other_groups(node: &Node) {
+    if !node.state.read().has_other_groups {
+        let join = wire::JoinCluster { cluster_id: 0, has_other_groups: true };
+        let _ = node.proposer.propose(&Command::JoinCluster(join)).await;
+    }
 }
 
 /// Adopts the cluster ID `known_id`, or creates the cluster if `known_id` is 0.
@@ -219,7 +293,7 @@ async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), String
         _ => 0,
     };
     if cluster_id != 0 {
-        let command = Command::JoinCluster(wire::JoinCluster { cluster_id });
+        let command = Command::JoinCluster(wire::JoinCluster { cluster_id, ..Default::default() });
         node.proposer.propose(&command).await.map_err(|error| error.to_string())?;
         let cluster_id = format!("{cluster_id:016x}");
         tracing::info!(cluster_id, "broker group joined the cluster");
@@ -275,6 +349,7 @@ async fn pull(
         let listed = leader.list(request_with_timeout(TIMEOUT, request.clone())).await;
         let mut page =
             listed.map_err(|status| request_error(other, status.message()))?.into_inner();
+        record_other_groups(node).await;
         // The cluster's settings override any that a broker group had before it joined.
         let is_joining = node.state.read().cluster_id == 0 && other.cluster_id != 0;
         for times in page.definitions.iter_mut().filter_map(|definition| definition.times.as_mut())
@@ -326,7 +401,9 @@ pub async fn push(
 ) -> Result<(), String> {
     let request = wire::MergeMetadataRequest { definitions: vec![definition] };
     let result = connect(node, other)?.take(request_with_timeout(TIMEOUT, request)).await;
-    result.map(drop).map_err(|status| request_error(other, status.message()))
+    result.map_err(|status| request_error(other, status.message()))?;
+    record_other_groups(node).await;
+    Ok(())
 }
 
 fn connect(
@@ -622,6 +699,7 @@ impl Definitions for MetadataSyncService {
         request: Request<wire::ListMetadataRequest>,
     ) -> Result<Response<wire::ListMetadataResponse>, Status> {
         self.require_leader()?;
+        record_other_groups(&self.0).await;
         // The scan may be long, so keep it off the async worker threads.
         let asked = request.into_inner();
         let page = self.0.spawn_blocking(move |node| list_page(node, &asked)).await;
@@ -633,6 +711,7 @@ impl Definitions for MetadataSyncService {
         request: Request<wire::MergeMetadataRequest>,
     ) -> Result<Response<wire::MergeMetadataResponse>, Status> {
         self.require_leader()?;
+        record_other_groups(&self.0).await;
         let definitions = &request.get_ref().definitions;
         let merged = async {
             for definition in definitions {

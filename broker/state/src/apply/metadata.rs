@@ -135,11 +135,16 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Records the cluster that this broker group belongs to. The first ID is permanent.
-    pub(super) fn join_cluster(&mut self, cluster_id: u64) -> CommandReply {
-        if self.state.cluster_id == 0 {
-            self.state.cluster_id = cluster_id;
-            self.batch.put(&[table::COUNTERS, 6], &cluster_id.to_be_bytes());
+    /// Records the cluster that this broker group belongs to, and whether it has other groups. The
+    /// first ID is permanent.
+    pub(super) fn join_cluster(&mut self, command: &wire::JoinCluster) -> CommandReply {
+        if self.state.cluster_id == 0 && command.cluster_id != 0 {
+            self.state.cluster_id = command.cluster_id;
+            self.batch.put(&[table::COUNTERS, 6], &command.cluster_id.to_be_bytes());
+        }
+        if command.has_other_groups {
+            self.state.has_other_groups = true;
+            self.batch.put(&[table::COUNTERS, 7], &[1]);
         }
         CommandReply::Done
     }

@@ -285,7 +285,7 @@ impl ApplyContext<'_> {
             Command::UpdateManifest(command) => Ok(self.update_manifest(command)),
             Command::AcceptLoss(command) => Ok(self.accept_loss(&command)),
             Command::SplitQueues(command) => self.split_queues(command),
-            Command::JoinCluster(command) => Ok(self.join_cluster(command.cluster_id)),
+            Command::JoinCluster(command) => Ok(self.join_cluster(&command)),
             Command::UndeleteTopic(command) => self.undelete_topic(command),
             Command::PurgeTopic(command) => Ok(self.purge_topic(command.topic_id())),
             Command::Versioned(..) => panic!("versioned commands must not be nested"),

@@ -307,6 +307,7 @@ impl Writer {
         ] {
             self.write_one(command).await;
         }
-        self.write_one(Command::JoinCluster(wire::JoinCluster { cluster_id: 7 })).await;
+        let join = wire::JoinCluster { cluster_id: 7, has_other_groups: true };
+        self.write_one(Command::JoinCluster(join)).await;
     }
 }
