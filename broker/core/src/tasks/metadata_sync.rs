@@ -235,7 +235,7 @@ impl MergedVersions {
     }
 }
 
-/// What a sync learned about the other broker groups from the name servers.
+/// The name servers' knowledge of other broker groups at the time of a sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Discovery {
     /// No name server responded.

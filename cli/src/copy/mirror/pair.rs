@@ -28,7 +28,7 @@ use crate::copy::remote_queue::RemoteQueue;
 use crate::copy::{RETRY_DELAY, metadata};
 use crate::parse;
 
-/// The size of properties above which a copy may have no room for its marker.
+/// The size of properties above which a copy may lack its marker.
 const LARGE_PROPERTY_BYTES: usize = PROPERTY_BYTES_MAX - 1024;
 
 /// The progress of one mirroring direction.
