@@ -819,7 +819,8 @@ fn find_leader(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatu
 }
 
 /// Reads a range of offsets from a queue without consuming the messages. The last page may add
-/// messages beyond the end of the range. Fails if the offsets have a gap.
+/// messages beyond the end of the range. Fails with [`ClusterFailure::Assertion`] if the offsets
+/// have a gap.
 pub(crate) async fn read_queue(
     node: &mut AdminClient<Channel>,
     mut request: wire::PeekMessagesRequest,
@@ -830,11 +831,11 @@ pub(crate) async fn read_queue(
     while next < offsets.end {
         (request.offset, request.count) = (Some(next), PEEK_COUNT);
         let messages = node.peek_messages(request.clone()).await?.into_inner().messages;
-        ensure!(!messages.is_empty(), "a queue of {} has a gap at offset {next}", request.topic);
+        must!(!messages.is_empty(), "a queue of {} has a gap at offset {next}", request.topic);
         for message in messages {
             let offset =
                 message.system_properties.as_ref().and_then(|properties| properties.queue_offset);
-            ensure!(offset == i64::try_from(next).ok(), "expected offset {next}, got {offset:?}");
+            must!(offset == i64::try_from(next).ok(), "expected offset {next}, got {offset:?}");
             stored.push(message);
             next += 1;
         }
