@@ -1322,6 +1322,21 @@ async fn a_missing_topic_has_no_route_until_a_send_creates_it_from_the_template(
     assert_eq!(queue_counts(&mut client, "TBW102").await, Ok(vec![8; 3]));
     assert!(queue_counts(&mut client, "DefaultCluster").await.is_ok());
     for (topic, requested, expected) in [("two", 2, 2), ("many", 1000, 8)] {
+        for code in [codes::QUERY_CONSUMER_OFFSET, codes::PULL_MESSAGE] {
+            let read = Frame::request(code)
+                .with("bname", "broker-a.0")
+                .with("consumerGroup", "g")
+                .with("topic", topic)
+                .with("queueId", 0)
+                .with("queueOffset", 0)
+                .with("maxMsgNums", 1)
+                .with("subscription", "*")
+                // The flag says that the request carries its subscription.
+                .with("sysFlag", 4);
+            client.0.write_all(&read.encode()).await.unwrap();
+            let response = read_frame(&mut client.0, |_| true).await.unwrap().unwrap();
+            assert_eq!(response.code, codes::TOPIC_NOT_EXIST, "{}", response.remark);
+        }
         assert_eq!(queue_counts(&mut client, topic).await, Err(codes::TOPIC_NOT_EXIST));
         let fields = [("topic", topic.into()), ("defaultTopicQueueNums", requested.to_string())];
         client.invoke_with_retry(codes::SEND_MESSAGE, &fields, "body").await;

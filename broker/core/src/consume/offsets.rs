@@ -15,7 +15,9 @@ use crate::clients::ConsumeFrom;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::log::clock;
 use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use crate::request::{
+    AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources,
+};
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, Queue};
@@ -54,7 +56,7 @@ impl BrokerRequest for GetOffset {
     const NAME: &'static str = "get-offset";
     /// This is the first request of a remoting consumer, also for its group's retry topic, so the
     /// topic and group may not exist yet.
-    const AUTO_CREATE: bool = true;
+    const AUTO_CREATE: AutoCreation = AutoCreation::ConsumerResources;
     type Response = QueueOffset;
 
     fn resources(&self) -> Resources<'_> {

@@ -33,7 +33,9 @@ use crate::admission::memory::ResponsePermit;
 use crate::dispatch::{Dispatcher, evaluate_all, is_quick};
 use crate::log::Record;
 use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use crate::request::{
+    AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources,
+};
 use raftmq_filter::Filter;
 use raftmq_state as state;
 use raftmq_state::{IndexEntry, Queue, Topic};
@@ -165,7 +167,7 @@ impl BrokerRequest for ReportPull {
 
 impl BrokerRequest for Pull {
     const NAME: &'static str = "pull";
-    const AUTO_CREATE: bool = true;
+    const AUTO_CREATE: AutoCreation = AutoCreation::ConsumerResources;
     type Response = Pulled;
 
     fn resources(&self) -> Resources<'_> {

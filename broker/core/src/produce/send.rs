@@ -26,8 +26,8 @@ use crate::log::{Record, clock};
 use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{
-    BrokerRequest, HandleError, InvalidLabel, InvalidMessage, Limit, RequestContext, RequestError,
-    Resources, Restriction, handle, has_control_chars, validate_label,
+    AutoCreation, BrokerRequest, HandleError, InvalidLabel, InvalidMessage, Limit, RequestContext,
+    RequestError, Resources, Restriction, handle, has_control_chars, validate_label,
 };
 use raftmq_state as state;
 use raftmq_state::command;
@@ -79,7 +79,7 @@ pub struct Stored {
 
 impl BrokerRequest for SendMessages {
     const NAME: &'static str = "send";
-    const AUTO_CREATE: bool = true;
+    const AUTO_CREATE: AutoCreation = AutoCreation::Everything;
     /// One result per message.
     type Response = Vec<Stored>;
 

@@ -24,6 +24,18 @@ pub(crate) use crate::error::{HandleError, InvalidLabel, validate_label};
 pub use crate::error::{InvalidMessage, Limit, RequestError, Restriction, has_control_chars};
 use crate::node::Node;
 
+/// The missing resources that a request creates before it is handled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoCreation {
+    /// The request creates no resource.
+    Nothing,
+    /// The request creates its consumer group and topics that the broker manages, such as the
+    /// group's retry topic. As in RocketMQ, it creates no topic of an application.
+    ConsumerResources,
+    /// The request creates its consumer group and its topic.
+    Everything,
+}
+
 /// A client request that only the leader can execute.
 ///
 /// A request is retried when its outcome is unknown, so it may execute more than once. Every
@@ -31,9 +43,8 @@ use crate::node::Node;
 pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name that identifies the request type when it is forwarded between nodes.
     const NAME: &'static str;
-    /// Whether a missing topic or consumer group is created automatically, if the configuration
-    /// allows it.
-    const AUTO_CREATE: bool = false;
+    /// The missing resources that the request creates, if the configuration allows it.
+    const AUTO_CREATE: AutoCreation = AutoCreation::Nothing;
 
     /// The response to a successful request.
     type Response: Serialize + DeserializeOwned + Send;

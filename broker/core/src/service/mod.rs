@@ -44,7 +44,9 @@ use self::read_index::ReadRounds;
 use crate::admission::memory::response_budget_exceeded;
 use crate::log::proposer;
 use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources};
+use crate::request::{
+    AutoCreation, BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources,
+};
 use raftmq_state::metadata::Kind;
 
 /// The margin before its deadline at which a pending request fails, so that the client still gets
@@ -275,9 +277,15 @@ async fn handle_unconfirmed<C: BrokerRequest>(
         return Box::pin(forward::forward_to_broker_group(node, broker_group_id, context, request))
             .await;
     }
-    if C::AUTO_CREATE {
+    if C::AUTO_CREATE != AutoCreation::Nothing {
         let Resources { topic, group } = request.resources();
         if let Some(topic) = topic {
+            if C::AUTO_CREATE == AutoCreation::ConsumerResources
+                && !names::is_broker_managed_topic(topic)
+                && node.state.read().topic(topic).is_none()
+            {
+                return Err(RequestError::TopicNotFound(topic.to_owned()).into());
+            }
             create::ensure_topic(node, topic, None).await?;
         }
         if let Some(group) = group {

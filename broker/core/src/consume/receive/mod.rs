@@ -32,7 +32,9 @@ use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::ClientKind;
 use crate::dispatch::{DeliveryProgress, Dispatcher, FilterResults, Selector, long_filter_bytes};
 use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
+use crate::request::{
+    AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle,
+};
 use raftmq_filter::Filter;
 use raftmq_state::command::{self, Command};
 
@@ -89,7 +91,7 @@ pub struct Delivered {
 
 impl BrokerRequest for Receive {
     const NAME: &'static str = "receive";
-    const AUTO_CREATE: bool = true;
+    const AUTO_CREATE: AutoCreation = AutoCreation::Everything;
     type Response = Vec<Delivered>;
 
     fn resources(&self) -> Resources<'_> {
