@@ -584,6 +584,7 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
     let created = admin.create_topic(topic("short", SHORT_MS)).await.unwrap().into_inner();
     assert_eq!(created.retention_ms, SHORT_MS);
     admin.create_topic(topic("long", 0)).await.unwrap();
+    cluster.wait_for_convergence().await;
     for disruption in [Disruption::None, Disruption::Restart] {
         let stored_ms = now_ms();
         for topic in ["short", "long"] {
