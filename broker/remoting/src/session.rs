@@ -322,6 +322,9 @@ impl Session {
             return;
         }
         let stream = self.service.node.clients.stream_opened(id, self.notifications.clone());
+        if let Some(stream) = stream {
+            self.service.node.connections.record_stream(self.connection_id, stream);
+        }
         let (id, language, access) = (id.clone(), language.clone(), access.clone());
         let previous = client.replace(ClientIdentity { id, language, stream, access });
         drop(client);

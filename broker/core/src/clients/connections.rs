@@ -63,6 +63,8 @@ struct Open {
     /// Each open connection, with its identity once it has sent a heartbeat.
     by_id: HashMap<ConnectionId, Option<Identity>>,
     by_client_port: HashMap<ClientPort, BTreeSet<ConnectionId>>,
+    /// The number of each connection's notification stream in the client registry.
+    streams: HashMap<ConnectionId, u64>,
     /// The keys of `by_client_port` that have several connections.
     shared: BTreeSet<ClientPort>,
 }
@@ -115,7 +117,21 @@ impl ConnectionTable {
 
     /// Removes a connection.
     pub fn close(&self, id: ConnectionId) {
-        self.open.lock().remove(id);
+        let mut open = self.open.lock();
+        open.remove(id);
+        open.streams.remove(&id);
+    }
+
+    /// Records the number of the notification stream that leads to a connection.
+    pub fn record_stream(&self, id: ConnectionId, stream: u64) {
+        let mut open = self.open.lock();
+        if open.by_id.contains_key(&id) {
+            open.streams.insert(id, stream);
+        }
+    }
+
+    pub(crate) fn stream(&self, id: ConnectionId) -> Option<u64> {
+        self.open.lock().streams.get(&id).copied()
     }
 
     pub(crate) fn is_open(&self, id: ConnectionId) -> bool {

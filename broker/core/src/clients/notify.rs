@@ -77,6 +77,23 @@ impl ClientRegistry {
     /// Sends a query to a remoting client. Returns `None` if the client is not connected to this
     /// node or does not respond in time.
     pub async fn query(&self, id: &str, question: ClientQuery) -> Option<ClientQueryResponse> {
+        let stream = self.index.lock().by_id.peek(id)?.streams.last()?.0;
+        self.query_stream(id, stream, question).await
+    }
+
+    /// Like [`Self::query`], but uses the client's stream with the number `stream`.
+    pub(crate) async fn query_stream(
+        &self,
+        id: &str,
+        stream: u64,
+        question: ClientQuery,
+    ) -> Option<ClientQueryResponse> {
+        let target = {
+            let index = self.index.lock();
+            let client = index.by_id.peek(id)?;
+            let (_, sender) = client.streams.iter().find(|(number, _)| *number == stream)?;
+            (id.to_owned(), client.profile.address.clone(), sender.clone())
+        };
         let number = (self.next_id.fetch_add(1, Ordering::Relaxed) & i32::MAX as u64) as i32;
         let (sender, receiver) = oneshot::channel();
         {
@@ -85,8 +102,7 @@ impl ClientRegistry {
             pending.retain(|_, sender| !sender.is_closed());
             pending.insert((id.to_owned(), number), sender);
         }
-        let notification = Notification::Question { number, question };
-        if !self.notify(&Recipient::Client(id.to_owned()), &notification, |_| true) {
+        if !self.try_enqueue(&target, Notification::Question { number, question }) {
             return None;
         }
         tokio::time::timeout(CLIENT_QUERY_TIMEOUT, receiver).await.ok()?.ok()

@@ -49,22 +49,6 @@ pub struct LockConnection {
     pub request_number: i32,
 }
 
-impl LockConnection {
-    /// Returns whether this connection belongs to another process than `held_on`, the connection of
-    /// a lock with the same client ID.
-    ///
-    /// A process replaces a closed connection, and connects to another node when its route changes.
-    /// It never has two open connections to one port, and its request numbers never decrease. A
-    /// second process that breaks neither rule looks like the holder (see `docs/semantics.md`).
-    async fn is_other_process(&self, node: &Node, held_on: wire::LockConnection) -> bool {
-        let is_same_port =
-            (self.node_id, self.broker_index) == (held_on.node_id, held_on.broker_index);
-        let has_lower_number = self.request_number.wrapping_sub(held_on.request_number) < 0;
-        (is_same_port || has_lower_number)
-            && node.is_connection_open(held_on.node_id, ConnectionId(held_on.id)).await
-    }
-}
-
 /// A request to acquire, renew or release a client's exclusive locks on queues.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LockQueues {
@@ -128,6 +112,25 @@ impl BrokerRequest for LockQueues {
 }
 
 impl LockQueues {
+    /// Returns whether this request comes from another process than `held_on`, the connection of a
+    /// lock with the same client ID.
+    ///
+    /// A process replaces a closed connection, and connects to another node when its route changes.
+    /// It never has two open connections to one port, its request numbers never decrease, and its
+    /// consumer reports the same start time on all connections.
+    async fn is_other_process(&self, node: &Node, held_on: wire::LockConnection) -> bool {
+        let (own, holder_id) = (self.connection, ConnectionId(held_on.id));
+        let is_same_port =
+            (own.node_id, own.broker_index) == (held_on.node_id, held_on.broker_index);
+        if is_same_port || own.request_number.wrapping_sub(held_on.request_number) < 0 {
+            return node.is_connection_open(held_on.node_id, holder_id).await;
+        }
+        let start = |connection| node.consumer_start(connection, &self.client_id, &self.group);
+        let starts =
+            tokio::join!(start((own.node_id, own.id)), start((held_on.node_id, holder_id)));
+        matches!(starts, (Some(own), Some(holder)) if own != holder)
+    }
+
     /// Returns the IDs of the other connections through which the requesting process holds locks on
     /// `queues`.
     async fn previous_connections(
@@ -146,7 +149,7 @@ impl LockQueues {
         let others: BTreeMap<_, _> =
             others.into_iter().map(|held_on| (held_on.id, held_on)).collect();
         let own = others.into_values().take(PREVIOUS_CONNECTIONS_MAX).map(|held_on| async move {
-            (!self.connection.is_other_process(node, held_on).await).then_some(held_on.id)
+            (!Box::pin(self.is_other_process(node, held_on)).await).then_some(held_on.id)
         });
         join_all(own).await.into_iter().flatten().collect()
     }

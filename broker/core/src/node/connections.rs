@@ -8,16 +8,20 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::remoting::codes;
 use raftmq_raft_store::{MemberInfo, is_refused};
 use serde::{Deserialize, Serialize};
 
 use super::Node;
 use crate::clients::connections::{ConnectionId, QueueKey};
+use crate::clients::notification::ClientQuery;
 use crate::clients::sends::{ResponseState, SendAttempt};
 use crate::peers::request_with_timeout;
 
 /// The timeout of a query. It leaves time to complete a lock request, for which clients wait 1 s.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout for a consumer to report its start time, which is below `QUERY_TIMEOUT`.
+const CONSUMER_START_TIMEOUT: Duration = Duration::from_millis(400);
 /// The interval at which a query about responses checks whether its node has become unreachable,
 /// and the delay before it is repeated.
 const RESPONSES_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,6 +37,8 @@ pub(crate) enum ConnectionQuery {
     Responses(Vec<(SendAttempt, Duration)>),
     /// Asks whether a connection is open.
     IsOpen(ConnectionId),
+    /// Requests the time at which the consumer of `group` behind a connection was created.
+    ConsumerStart { connection: ConnectionId, client_id: String, group: String },
     /// Asks whether a client is connected, or an unidentified one consumes from the queues.
     IsActive { client_id: String, queues: Vec<QueueKey> },
     /// Requests the shared client IDs of one consumer group, or of all groups.
@@ -44,6 +50,7 @@ pub(crate) enum ConnectionQuery {
 pub(crate) enum ConnectionReport {
     Responses(Vec<ResponseState>),
     Found(bool),
+    ConsumerStart(Option<u64>),
     SharedIds(Vec<SharedClientId>),
 }
 
@@ -58,12 +65,16 @@ pub(crate) struct SharedClientId {
 
 impl Node {
     /// Executes a query about this node's connections.
-    pub(crate) fn report_connections(&self, query: &ConnectionQuery) -> ConnectionReport {
+    pub(crate) async fn report_connections(&self, query: &ConnectionQuery) -> ConnectionReport {
         match query {
             ConnectionQuery::Responses(attempts) => ConnectionReport::Responses(
                 attempts.iter().map(|(send, age)| self.sends.response_state(send, *age)).collect(),
             ),
             ConnectionQuery::IsOpen(id) => ConnectionReport::Found(self.connections.is_open(*id)),
+            ConnectionQuery::ConsumerStart { connection, client_id, group } => {
+                let start_ms = self.query_consumer_start(*connection, client_id, group).await;
+                ConnectionReport::ConsumerStart(start_ms)
+            }
             ConnectionQuery::IsActive { client_id, queues } => ConnectionReport::Found(
                 self.clients.is_connected(client_id)
                     || self.connections.has_anonymous_reader(queues),
@@ -72,6 +83,25 @@ impl Node {
                 ConnectionReport::SharedIds(self.local_shared_ids(group.as_deref()))
             }
         }
+    }
+
+    /// Reads the start time from the consumer's `ConsumerRunningInfo`. The body is searched instead
+    /// of parsed, because it has objects as map keys and is therefore not valid JSON.
+    async fn query_consumer_start(
+        &self,
+        connection: ConnectionId,
+        client_id: &str,
+        group: &str,
+    ) -> Option<u64> {
+        let fields = [("consumerGroup", group), ("clientId", client_id), ("jstackEnable", "false")];
+        let fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let query = ClientQuery { code: codes::GET_CONSUMER_RUNNING_INFO, fields, body: vec![] };
+        let stream = self.connections.stream(connection)?;
+        let response = self.clients.query_stream(client_id, stream, query);
+        let body = tokio::time::timeout(CONSUMER_START_TIMEOUT, response).await.ok()??.body;
+        let (_, value) = body.split_once("\"PROP_CONSUMER_START_TIMESTAMP\":")?;
+        let value = value.trim_start_matches([' ', '"']);
+        value.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
     }
 
     fn local_shared_ids(&self, only_group: Option<&str>) -> Vec<SharedClientId> {
@@ -104,7 +134,7 @@ impl Node {
         timeout: Duration,
     ) -> Option<ConnectionReport> {
         if member.node_id == self.config.node_id {
-            return Some(self.report_connections(query));
+            return Some(self.report_connections(query).await);
         }
         let asks_for_activity = matches!(query, ConnectionQuery::IsActive { .. });
         let query = wire::ConnectionQuery { query: rmp_serde::to_vec_named(query).ok()?.into() };
@@ -162,6 +192,23 @@ impl Node {
         let query = ConnectionQuery::IsOpen(id);
         let report = self.query_connections(&member, &query, QUERY_TIMEOUT).await;
         matches!(report, Some(ConnectionReport::Found(true)))
+    }
+
+    /// Returns the time at which the consumer of `group` behind a connection of a node was created,
+    /// by the client's clock. Returns `None` if the consumer does not report it in time.
+    pub(crate) async fn consumer_start(
+        &self,
+        (node_id, connection): (u64, ConnectionId),
+        client_id: &str,
+        group: &str,
+    ) -> Option<u64> {
+        let (client_id, group) = (client_id.to_owned(), group.to_owned());
+        let query = ConnectionQuery::ConsumerStart { connection, client_id, group };
+        let member = self.reachable_member(node_id)?;
+        match self.query_connections(&member, &query, QUERY_TIMEOUT).await? {
+            ConnectionReport::ConsumerStart(start_ms) => start_ms,
+            _ => None,
+        }
     }
 
     /// Returns whether any node has a connection of the client or an unidentified consumer of one

@@ -277,7 +277,8 @@ impl Relay for ForwardService {
         &self,
         request: Request<wire::ConnectionQuery>,
     ) -> Result<Response<wire::ConnectionReport>, Status> {
-        let report = self.node.report_connections(&decode(&request.get_ref().query)?);
+        let query = decode(&request.get_ref().query)?;
+        let report = self.node.report_connections(&query).await;
         Ok(Response::new(wire::ConnectionReport { report: encode(&report)?.into() }))
     }
 }
