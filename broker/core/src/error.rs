@@ -220,6 +220,13 @@ pub enum Restriction {
         word = shell_quote(.0)
     )]
     GroupPaused(String),
+    /// The named consumer group does not allow broadcasting push consumers.
+    #[error(
+        "consumer group {0} does not allow broadcasting; allow it with: raftmq group update {word} \
+         --broadcasting true",
+        word = shell_quote(.0)
+    )]
+    BroadcastingDisabled(String),
 }
 
 impl Restriction {

@@ -35,7 +35,7 @@ use raftmq_core::consume::{
     CommitOffset, GetOffset, LockConnection, LockQueues, Position, Pull, Pulled, QueryOffset,
     QueuedMessage, SendBack,
 };
-use raftmq_core::request::{RequestContext, RequestError, Resources};
+use raftmq_core::request::{RequestContext, RequestError, Resources, Restriction};
 use raftmq_core::service::members::GetGroupFilter;
 use raftmq_filter::Filter;
 
@@ -109,6 +109,9 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
     let (clients, client_id) = (&request.node().clients, request.caller.client_id.as_str());
     let version = request.int_field("subVersion").unwrap_or(0);
+    if flags & FLAG_SUBSCRIPTION == 0 {
+        check_broadcasting(request, group)?;
+    }
     // The filter comes from a heartbeat, unless the pull includes one or reads a retry topic.
     let local_filter = (flags & FLAG_SUBSCRIPTION == 0 && !topic.starts_with(names::RETRY_PREFIX))
         .then(|| clients.pull_filter(client_id, group, topic, version));
@@ -193,6 +196,18 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Rejects a broadcasting consumer of a group that does not allow it. RocketMQ checks only pulls
+/// without a subscription, which come from push consumers (`PullMessageProcessor`).
+fn check_broadcasting(request: &ClientRequest<'_>, group: &str) -> Result<(), RequestError> {
+    let node = request.node();
+    let is_disabled =
+        node.state.read().group(group).is_some_and(|group| group.broadcasting_disabled);
+    if is_disabled && node.clients.is_broadcasting(&request.caller.client_id, group) {
+        return Err(Restriction::BroadcastingDisabled(group.to_owned()).into());
+    }
+    Ok(())
 }
 
 /// Returns a copy of `caller` whose deadline allows long polling for `wait`.

@@ -1091,6 +1091,71 @@ async fn two_processes_with_one_client_id_get_one_lock_and_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lock_moves_to_another_node_only_for_a_consumer_with_the_same_start_time() {
+    /// Connects a consumer that reports `start_ms`, and returns its connection for other requests.
+    async fn consumer(cluster: &Cluster, node: usize, start_ms: u64) -> Client {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = Client(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let (mut requests, mut responses) = listener.accept().await.unwrap().0.into_split();
+        let (mut reader, writer) = Client::connect(cluster, node).await.0.into_split();
+        let writer = std::sync::Arc::new(tokio::sync::Mutex::new(writer));
+        let request_writer = writer.clone();
+        tokio::spawn(async move {
+            while let Ok(Some(frame)) = read_frame(&mut requests, |_| true).await {
+                request_writer.lock().await.write_all(&frame.encode()).await.unwrap();
+            }
+        });
+        tokio::spawn(async move {
+            while let Ok(Some(frame)) = read_frame(&mut reader, |_| true).await {
+                if frame.is_response() {
+                    responses.write_all(&frame.encode()).await.unwrap();
+                } else if frame.code == codes::GET_CONSUMER_RUNNING_INFO {
+                    let properties =
+                        json!({ "PROP_CONSUMER_START_TIMESTAMP": start_ms.to_string() });
+                    let body = json!({ "properties": properties }).to_string();
+                    let response = frame.response(codes::SUCCESS).with_body(body);
+                    writer.lock().await.write_all(&response.encode()).await.unwrap();
+                }
+            }
+        });
+        client.heartbeat("id", "*", 1).await;
+        client
+    }
+
+    let cluster = Cluster::start(3).await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.wait_for_convergence().await;
+    let mut old_route = consumer(&cluster, 0, 1).await;
+    let mut new_route = consumer(&cluster, 1, 1).await;
+    let mut second_process = consumer(&cluster, 2, 2).await;
+    assert!(old_route.gets_lock("g", "id", 0).await && new_route.gets_lock("g", "id", 0).await);
+    assert!(!second_process.gets_lock("g", "id", 0).await);
+    assert!(new_route.gets_lock("g", "id", 0).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_can_reject_broadcasting_push_consumers() {
+    let cluster = Cluster::start(1).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let mut client = Client::new(&cluster).await;
+    client.send("t", &[], "body").await;
+    for (model, is_allowed, expected) in [
+        ("BROADCASTING", false, codes::NO_PERMISSION),
+        ("CLUSTERING", false, codes::SUCCESS),
+        ("BROADCASTING", true, codes::SUCCESS),
+    ] {
+        let config = json!({ "groupName": "g", "consumeBroadcastEnable": is_allowed });
+        let update = codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP;
+        client.invoke_with_retry(update, &[], &config.to_string()).await;
+        let subscriptions = json!([{ "topic": "t", "subString": "*" }]);
+        let member = json!({ "groupName": "g", "messageModel": model, "subscriptionDataSet": subscriptions });
+        let heartbeat = json!({ "clientID": "c", "consumerDataSet": [member] });
+        client.invoke_with_retry(codes::HEART_BEAT, &[], &heartbeat.to_string()).await;
+        assert_eq!(client.pull("t", 0, 0).await.0.code, expected, "{model}, {is_allowed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_connection_to_a_follower_survives_a_leader_failure() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;

@@ -41,7 +41,7 @@ pub enum GroupCommand {
     #[command(group(
         ArgGroup::new("change")
             .args(["receive_rate", "max_attempts", "backoff", "lite_subscriptions", "paused"])
-            .arg("keep_locks")
+            .args(["keep_locks", "broadcasting"])
             .required(true)
             .multiple(true)
     ))]
@@ -66,6 +66,9 @@ pub enum GroupCommand {
         /// Whether the queue locks of a disconnected orderly consumer last until they expire (40 s)
         #[arg(long, value_name = "BOOL")]
         keep_locks: Option<bool>,
+        /// Whether push consumers may broadcast; `mqadmin updateSubGroup` sets false by default
+        #[arg(long, value_name = "BOOL")]
+        broadcasting: Option<bool>,
         /// Whether the group is paused, so that its consumers receive no messages
         #[arg(long, value_name = "BOOL")]
         paused: Option<bool>,
@@ -103,6 +106,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             backoff,
             lite_subscriptions,
             keep_locks,
+            broadcasting,
             paused,
         } => {
             let request = UpdateGroupRequest {
@@ -112,6 +116,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                 backoff,
                 lite_subscriptions_max: lite_subscriptions,
                 keep_locks,
+                broadcasting_disabled: broadcasting.map(|is_allowed| !is_allowed),
                 paused,
             };
             let group = admin.query_any(request, AdminClient::update_group).await?;
@@ -163,6 +168,7 @@ struct GroupView {
     lite_subscriptions_max: u32,
     lite_exclusive: bool,
     keep_locks: bool,
+    broadcasting: bool,
     created: String,
 }
 
@@ -179,6 +185,7 @@ impl From<ConsumerGroup> for GroupView {
             lite_subscriptions_max: group.lite_subscriptions_max,
             lite_exclusive: group.lite_exclusive,
             keep_locks: group.keep_locks,
+            broadcasting: !group.broadcasting_disabled,
             created: output::time_ms(group.created_ms),
         }
     }

@@ -45,6 +45,7 @@ pub async fn create(
         lite_subscriptions_max: lite_subscriptions(request.lite_subscriptions_max)?,
         lite_exclusive: request.lite_exclusive,
         keep_locks: request.keep_locks,
+        broadcasting_disabled: request.broadcasting_disabled,
         paused: request.paused,
     });
     match propose_metadata_change(node, &command).await? {
@@ -75,6 +76,7 @@ pub async fn update(
             .map(lite_subscriptions)
             .transpose()?,
         keep_locks: request.keep_locks,
+        broadcasting_disabled: request.broadcasting_disabled,
         paused: request.paused,
     };
     match propose_metadata_change(node, &Command::UpdateGroup(update)).await? {
@@ -325,6 +327,7 @@ fn to_wire(group: &wire::GroupRecord) -> wire::ConsumerGroup {
         lite_subscriptions_max: group.lite_subscriptions_max,
         lite_exclusive: group.lite_exclusive,
         keep_locks: group.keep_locks,
+        broadcasting_disabled: group.broadcasting_disabled,
         paused: group.paused,
     }
 }

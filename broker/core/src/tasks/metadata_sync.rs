@@ -563,6 +563,7 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
                 backoff: Some(group.backoff.unwrap_or_default()),
                 lite_subscriptions_max: Some(group.lite_subscriptions_max),
                 keep_locks: Some(group.keep_locks),
+                broadcasting_disabled: Some(group.broadcasting_disabled),
                 paused: Some(group.paused),
             })
         } else {
@@ -576,6 +577,7 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
                 lite_subscriptions_max: group.lite_subscriptions_max,
                 lite_exclusive: group.lite_exclusive,
                 keep_locks: group.keep_locks,
+                broadcasting_disabled: group.broadcasting_disabled,
                 paused: group.paused,
             })
         });

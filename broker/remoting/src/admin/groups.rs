@@ -50,6 +50,7 @@ struct SubscriptionGroupConfig {
     #[serde(default)]
     consume_message_orderly: bool,
     consume_enable: Option<bool>,
+    consume_broadcast_enable: Option<bool>,
     group_retry_policy: Option<RetryPolicy>,
     #[serde(flatten)]
     other_fields: serde_json::Map<String, Value>,
@@ -69,8 +70,7 @@ impl SubscriptionGroupConfig {
 
     /// Rejects the settings that would have no effect, unless they have their default values.
     ///
-    /// `consumeBroadcastEnable` and `consumeFromMinEnable` are ignored instead. Both are always
-    /// enabled, but `mqadmin updateSubGroup` disables them by default.
+    /// `consumeFromMinEnable` may have any value, because RocketMQ never reads it either.
     fn check_supported(&self) -> Result<(), RemotingError> {
         let single_broker = "each broker name has only broker ID 0";
         // Each row has a field, its accepted values, and the reason why others are rejected.
@@ -160,6 +160,7 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     config.check_supported()?;
     let max_attempts = config.max_attempts()?;
     let paused = config.consume_enable.map(|is_enabled| !is_enabled);
+    let broadcasting_disabled = config.consume_broadcast_enable.map(|is_enabled| !is_enabled);
     let backoff = config.group_retry_policy.and_then(RetryPolicy::backoff);
     let create = wire::CreateGroupRequest {
         name: config.group_name.clone(),
@@ -167,6 +168,7 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         fifo: config.consume_message_orderly,
         backoff: backoff.clone(),
         paused: paused.unwrap_or(false),
+        broadcasting_disabled: broadcasting_disabled.unwrap_or(false),
         ..Default::default()
     };
     request.node().authorize(&request.caller.access, Resources::group(&config.group_name))?;
@@ -199,12 +201,14 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     if existing.max_attempts != max_attempts
         || backoff.is_some() && existing.backoff != backoff
         || paused.is_some_and(|paused| paused != existing.paused)
+        || broadcasting_disabled.is_some_and(|disabled| disabled != existing.broadcasting_disabled)
     {
         let update = wire::UpdateGroupRequest {
             name: config.group_name,
             max_attempts: Some(max_attempts),
             backoff,
             paused,
+            broadcasting_disabled,
             ..Default::default()
         };
         admin_service(request).update_group(Request::new(update)).await?;
@@ -250,7 +254,7 @@ fn group_config_json(group: &wire::GroupRecord) -> Value {
     let mut config = json!({
         "attributes": {},
         "brokerId": 0,
-        "consumeBroadcastEnable": true,
+        "consumeBroadcastEnable": !group.broadcasting_disabled,
         "consumeEnable": !group.paused,
         "consumeFromMinEnable": true,
         "consumeMessageOrderly": group.fifo,

@@ -28,6 +28,7 @@ impl ApplyContext<'_> {
             lite_subscriptions_max: command.lite_subscriptions_max,
             lite_exclusive: command.lite_exclusive,
             keep_locks: command.keep_locks,
+            broadcasting_disabled: command.broadcasting_disabled,
             paused: command.paused,
         };
         self.state.next_group_id = GroupId(record.id + 1);
@@ -52,6 +53,8 @@ impl ApplyContext<'_> {
             command.lite_subscriptions_max.unwrap_or(group.lite_subscriptions_max);
         group.paused = command.paused.unwrap_or(group.paused);
         group.keep_locks = command.keep_locks.unwrap_or(group.keep_locks);
+        group.broadcasting_disabled =
+            command.broadcasting_disabled.unwrap_or(group.broadcasting_disabled);
         let record = group.clone();
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
         self.bump_revision();

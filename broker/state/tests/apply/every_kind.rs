@@ -285,6 +285,7 @@ impl Writer {
             backoff: Some(wire::Backoff { delays_ms: vec![10, 20], ..Default::default() }),
             lite_subscriptions_max: Some(10),
             keep_locks: Some(true),
+            broadcasting_disabled: Some(true),
             paused: Some(true),
         };
         for update in [Command::UpdateTopic(topic), Command::UpdateGroup(group)] {

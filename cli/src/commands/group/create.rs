@@ -69,6 +69,7 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
         lite_exclusive: args.lite_exclusive,
         keep_locks: args.keep_locks,
         paused: false,
+        broadcasting_disabled: false,
     };
     let created = admin.call(request, AdminClient::create_group).await?;
     output

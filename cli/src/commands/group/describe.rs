@@ -177,6 +177,9 @@ fn text(description: &DescriptionView) -> String {
         let name = shell_quote(&group.name);
         text += &format!("  paused; resume it with: raftmq group update {name} --paused false\n");
     }
+    if !group.broadcasting {
+        text.push_str("  broadcasting is disabled\n");
+    }
     if group.keep_locks {
         text.push_str("  the queue locks of a disconnected consumer last until they expire\n");
     }
