@@ -307,6 +307,10 @@ fn describe_metrics() {
         "time to apply one log entry, including the wait for readers of the state"
     );
     metrics::describe_histogram!(
+        "raftmq_checkpoint_seconds",
+        "time to write the state store's write-back cache to RocksDB"
+    );
+    metrics::describe_histogram!(
         "raftmq_state_lock_seconds",
         "time for which the state lock was held, by source file; holds under 1 ms are omitted"
     );

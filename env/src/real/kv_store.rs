@@ -1,11 +1,11 @@
 //! The RocksDB key-value store that holds the state of the Raft state machine (the state store).
 
 use std::io;
-use std::ops::Range;
 use std::panic::panic_any;
 use std::path::{Path, PathBuf};
 
 use rocksdb::checkpoint::Checkpoint;
+use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
 use rocksdb::{
     DB, DBCompressionType, FlushOptions, IteratorMode, LogLevel, Options, ReadOptions, WriteBatch,
     WriteOptions,
@@ -14,12 +14,11 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::CorruptStateStore;
 
-/// The size at which RocksDB flushes a memtable. It bounds how much of the Raft log is replayed
-/// after a crash.
+/// The size at which RocksDB flushes a memtable. The state store also flushes after each batch.
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
 /// The maximum number of memtables, which accumulate while the disk is slow. Writes stall when all
 /// are full.
-const WRITE_BUFFERS_MAX: i32 = 6;
+const WRITE_BUFFERS_MAX: i32 = 3;
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
 /// The target size of the base level, whose files are `FILE_BYTES` large. Level-0 files span the
 /// whole key space, so every compaction rewrites the entire base level, which must therefore not be
@@ -42,64 +41,24 @@ const NO_SPACE: &str = "No space left on device";
 /// never reopened, because it can be rebuilt from a snapshot and the Raft log.
 const CORRUPTION_MARKER: &str = "DAMAGED";
 
-/// A batch of changes that are applied atomically, with the same result as applying them in order.
+/// A batch of changes that are applied atomically and in order.
 #[derive(Default)]
-pub struct KvBatch {
-    bytes: Vec<u8>,
-    /// Each change with the ranges in `bytes` of its key, and of its value or range end.
-    changes: Vec<(Change, Range<usize>, Range<usize>)>,
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum Change {
-    Put,
-    Delete,
-    DeleteRange,
-}
+pub struct KvBatch(WriteBatch);
 
 impl KvBatch {
     /// Sets `key` to `value`.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.add(Change::Put, key, value);
+        self.0.put(key, value);
     }
 
     /// Removes `key`.
     pub fn delete(&mut self, key: &[u8]) {
-        self.add(Change::Delete, key, &[]);
+        self.0.delete(key);
     }
 
     /// Removes every key from `from` (included) to `to` (excluded).
     pub fn delete_range(&mut self, from: &[u8], to: &[u8]) {
-        self.add(Change::DeleteRange, from, to);
-    }
-
-    fn add(&mut self, change: Change, key: &[u8], value: &[u8]) {
-        let [key, value] = [key, value].map(|part| {
-            self.bytes.extend_from_slice(part);
-            self.bytes.len() - part.len()..self.bytes.len()
-        });
-        self.changes.push((change, key, value));
-    }
-
-    /// Returns the changes sorted by key, because RocksDB inserts a key that follows the previous
-    /// one without a search. Changes to the same key keep their order, and no change moves across a
-    /// range deletion.
-    fn sorted(&self) -> WriteBatch {
-        let slice = |range: &Range<usize>| &self.bytes[range.clone()];
-        let mut batch = WriteBatch::default();
-        for run in self.changes.split_inclusive(|(change, ..)| *change == Change::DeleteRange) {
-            let mut run: Vec<_> =
-                run.iter().map(|entry| (entry.0, slice(&entry.1), slice(&entry.2))).collect();
-            run.sort_by_key(|(change, key, _)| (*change == Change::DeleteRange, *key));
-            for (change, key, value) in run {
-                match change {
-                    Change::Put => batch.put(key, value),
-                    Change::Delete => batch.delete(key),
-                    Change::DeleteRange => batch.delete_range(key, value),
-                }
-            }
-        }
-        batch
+        self.0.delete_range(from, to);
     }
 }
 
@@ -129,10 +88,6 @@ impl KvStore {
         options.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
         // Files in deeper levels are larger, so that fewer files have to be open.
         options.set_target_file_size_multiplier(2);
-        // Deduplication looks up the ID of every sent message and almost always misses. A Bloom
-        // filter detects the miss without a search.
-        options.set_memtable_prefix_bloom_ratio(0.02);
-        options.set_memtable_whole_key_filtering(true);
         // There is only one writer.
         options.set_allow_concurrent_memtable_write(false);
         options.set_keep_log_file_num(2);
@@ -235,8 +190,10 @@ impl KvStore {
     /// Returns RocksDB's error, with the kind `StorageFull` if the disk is full. After a flush has
     /// failed on a full disk, RocksDB rejects every write, even an empty one. It checks for free
     /// space every five seconds and then resumes automatically.
-    pub fn write(&self, writes: &KvBatch) -> io::Result<()> {
-        self.check_write(self.db.write_opt(writes.sorted(), &self.write_options))
+    pub fn write(&self, writes: KvBatch) -> io::Result<()> {
+        // By default, RocksDB counts every key comparison of this thread.
+        set_perf_stats(PerfStatsLevel::Disable);
+        self.check_write(self.db.write_opt(writes.0, &self.write_options))
     }
 
     /// Creates a checkpoint in the new directory `to`, using hard links where possible. Returns the
@@ -258,6 +215,12 @@ impl KvStore {
             "rocksdb.block-cache-usage",
         ];
         parts.iter().filter_map(|part| self.db.property_int_value(*part).ok()?).sum()
+    }
+
+    /// Returns `false`. The simulation sometimes returns `true`, so that its short runs include many
+    /// checkpoints.
+    pub fn should_flush_early() -> bool {
+        false
     }
 
     /// Starts a flush without waiting for it.

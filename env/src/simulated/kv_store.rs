@@ -1,8 +1,7 @@
 //! A simulated key-value store: an in-memory ordered map that persists to RocksDB-like files on the
 //! simulated disk.
 //!
-//! There is no write-ahead log. A crash loses all writes since the last completed flush, and
-//! automatic flushes happen at random.
+//! There is no write-ahead log. A crash loses all writes since the last completed flush.
 //!
 //! | file | content |
 //! |---|---|
@@ -22,8 +21,8 @@ use super::sync::Mutex;
 use super::{Process, draw, fs, task};
 
 const CURRENT: &str = "CURRENT";
-/// On average, one in this many writes triggers a flush.
-const FLUSH_ONE_IN: u64 = 150;
+/// On average, one in this many log entries triggers a checkpoint.
+const FLUSH_ONE_IN: u64 = 80;
 /// The number of `.sst` files at which the next flush compacts them into one.
 const FILES_MAX: usize = 6;
 
@@ -64,16 +63,16 @@ enum Change {
 }
 
 impl KvBatch {
-    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        self.0.push(Change::Put(key.as_ref().to_vec(), value.as_ref().to_vec()));
+    pub fn put(&mut self, key: &[u8], value: &[u8]) {
+        self.0.push(Change::Put(key.to_vec(), value.to_vec()));
     }
 
-    pub fn delete(&mut self, key: impl AsRef<[u8]>) {
-        self.0.push(Change::Delete(key.as_ref().to_vec()));
+    pub fn delete(&mut self, key: &[u8]) {
+        self.0.push(Change::Delete(key.to_vec()));
     }
 
-    pub fn delete_range(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) {
-        self.0.push(Change::DeleteRange(from.as_ref().to_vec(), to.as_ref().to_vec()));
+    pub fn delete_range(&mut self, from: &[u8], to: &[u8]) {
+        self.0.push(Change::DeleteRange(from.to_vec(), to.to_vec()));
     }
 }
 
@@ -151,7 +150,7 @@ impl KvStore {
         Some((key.clone(), value.clone()))
     }
 
-    pub fn write(&self, writes: &KvBatch) -> io::Result<()> {
+    pub fn write(&self, writes: KvBatch) -> io::Result<()> {
         if writes.0.is_empty() {
             return Ok(());
         }
@@ -170,10 +169,11 @@ impl KvStore {
                 }
             }
         }
-        if draw().one_in(FLUSH_ONE_IN) {
-            self.start_flush()?;
-        }
         Ok(())
+    }
+
+    pub fn should_flush_early() -> bool {
+        draw().one_in(FLUSH_ONE_IN)
     }
 
     /// Returns zero, because the simulation does not use this value.

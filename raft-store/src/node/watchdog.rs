@@ -95,7 +95,7 @@ impl Member {
 
     /// Returns a message for operators if a write is blocked on a full disk.
     pub(super) fn disk_full_message(&self) -> Option<String> {
-        let store_is_waiting = self.shared.store.is_waiting_for_space.load(Ordering::Relaxed);
+        let store_is_waiting = self.shared.store.waiting_for_space().load(Ordering::Relaxed);
         (store_is_waiting || self.log.is_disk_full()).then(|| {
             let directory = self.config.directory.display();
             format!(

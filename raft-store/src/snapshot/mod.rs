@@ -524,7 +524,7 @@ impl SnapshotBuilder {
 fn create_checkpoint(store: &StateStore, building: &Path) -> io::Result<wire::SnapshotManifest> {
     remove_if_exists(building)?;
     fs::create_dir_all(building)?;
-    let (applied, membership) = store.checkpoint(&building.join(STATE_DIRECTORY))?;
+    let (applied, membership) = store.copy_to(&building.join(STATE_DIRECTORY))?;
     Ok(wire::SnapshotManifest {
         last_log_id: applied.position,
         membership: Some(types::stored_membership_to_wire(&membership)),

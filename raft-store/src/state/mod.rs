@@ -1,37 +1,51 @@
-//! The state store: the state machine's data in RocksDB, derived entirely from the log.
+//! The state store: the state machine's data, derived entirely from the log.
 //!
-//! RocksDB's write-ahead log is disabled, because the commit log serves that purpose. The applied
-//! position is written atomically with each entry's changes, so that recovery replays from there
-//! (Raft thesis §5.2). All tables share one column family, with a table id as the first key byte,
-//! so a crash cannot leave them at different positions and flush order does not matter.
+//! The store is a write-back cache over RocksDB. Applying an entry changes only memory. A
+//! *checkpoint* writes the changed keys and the applied position to RocksDB as one batch, on a
+//! separate thread. RocksDB's write-ahead log is disabled, because a restart replays the commit log
+//! from that position (Raft thesis §5.2). All tables share one column family, with a table id as
+//! the first key byte, so a crash cannot leave them at different positions.
 //!
 //! Table 0 is reserved for this crate; all other tables belong to the broker.
 
+mod batch;
+mod cache;
+mod dirty;
 pub(crate) mod group_file;
 pub mod manifest;
 
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use prost::Message;
 use raftmq_proto::raftmq as wire;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use tokio::sync::Notify;
 
-use self::manifest::{Change, Manifest};
+pub use self::batch::Batch;
+use self::batch::Operation;
+use self::cache::Cache;
+use self::manifest::Manifest;
 use crate::commit_log::LogPosition;
-use crate::files::{is_disk_full, list_directory, remove_if_exists, retry_on_disk_full};
+use crate::files::{
+    DISK_FULL_RETRY_INTERVAL, is_disk_full, list_directory, remove_if_exists, retry_on_disk_full,
+};
 use crate::types::{self, StoredMembership};
-use raftmq_env::sync::{RwLock, RwLockReadGuard};
-use raftmq_env::{KvBatch, KvStore, fs};
+use raftmq_env::sync::{Mutex, RwLock, RwLockReadGuard};
+use raftmq_env::{KvStore, fs, task};
 
 const APPLIED_KEY: &[u8] = &[0, 0];
 const MEMBERSHIP_KEY: &[u8] = &[0, 1];
-/// The number and size of applied entries that force a flush. Startup replays every entry since the
-/// last flush, and entries with few state changes would take too long to fill a memtable.
-const UNFLUSHED_ENTRIES_MAX: u64 = 4096;
-const UNFLUSHED_BYTES_MAX: u64 = 32 << 20;
+/// The number and the size of applied entries that start a checkpoint. They limit how much of the
+/// log a restart replays.
+const CHECKPOINT_ENTRIES: u64 = 4096;
+const CHECKPOINT_LOG_BYTES: u64 = 32 << 20;
+/// The memory usage of new changes that starts a checkpoint.
+const CHECKPOINT_DIRTY_BYTES: usize = 8 << 20;
+/// The memory usage of the cache at which applying waits for a checkpoint (backpressure).
+const DIRTY_BYTES_MAX: usize = 32 << 20;
 /// The extension of an unusable state directory that awaits deletion.
 const DISCARDED_EXTENSION: &str = "discarded";
 
@@ -67,97 +81,74 @@ impl Applied {
     }
 }
 
-/// The RocksDB state store, shared by readers and the single writer that applies entries.
+/// The state store, shared by readers and the single writer that applies entries.
 pub struct StateStore {
-    /// The number of entries applied since the last flush request.
-    unflushed_entries: AtomicU64,
-    unflushed_bytes: AtomicU64,
-    /// Whether a write is blocked on a full disk.
-    pub(crate) is_waiting_for_space: AtomicBool,
-    db: RwLock<Option<KvStore>>,
+    shared: Arc<Shared>,
+    checkpoint_requests: task::Sender<()>,
+    /// The number and the size of the entries applied since the last checkpoint was requested.
+    recent_entries: AtomicU64,
+    recent_bytes: AtomicU64,
 }
 
-/// The changes of one or more entries, written atomically.
+/// The parts of the state store that the checkpoint thread uses.
 #[derive(Default)]
-pub struct Batch {
-    writes: KvBatch,
-    state_hash: u64,
-    pub(crate) open_segment: OpenSegment,
-    pub(crate) manifest_changes: Vec<Change>,
+struct Shared {
+    db: RwLock<Option<KvStore>>,
+    cache: Cache,
+    /// Serializes checkpoints and replacements of the database. Readers and the writer never wait
+    /// for it.
+    checkpoint_lock: Mutex<()>,
+    /// Whether the checkpoint thread has a request that it has not started yet.
+    is_checkpoint_requested: AtomicBool,
+    checkpoint_ended: Notify,
+    /// Whether a write is blocked on a full disk.
+    is_waiting_for_space: AtomicBool,
+    /// The error that stopped the checkpoint thread.
+    failure: OnceLock<String>,
 }
 
-impl Batch {
-    /// Sets `key`, whose first byte is the table id, to `value`.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.update_hash(1, key, value);
-        self.writes.put(key, value);
+impl Shared {
+    /// Writes the cache to RocksDB, and then calls `then`. Does nothing if the store is closed.
+    fn checkpoint<T>(&self, then: impl FnOnce(&KvStore) -> io::Result<T>) -> io::Result<Option<T>> {
+        let guard = self.checkpoint_lock.lock();
+        let db = self.db.read();
+        let Some(db) = db.as_ref() else { return Ok(None) };
+        let written = self.cache.checkpoint(db);
+        drop(guard);
+        self.checkpoint_ended.notify_waiters();
+        written.and_then(|()| then(db)).map(Some)
+    }
+}
+
+/// The checkpoint thread.
+struct Checkpointer(Arc<Shared>);
+
+impl task::Worker for Checkpointer {
+    type Item = ();
+
+    fn idle_timeout(&self) -> Option<Duration> {
+        self.0.is_waiting_for_space.load(Ordering::Relaxed).then_some(DISK_FULL_RETRY_INTERVAL)
     }
 
-    /// Removes `key`.
-    pub fn delete(&mut self, key: &[u8]) {
-        self.update_hash(2, key, &[]);
-        self.writes.delete(key);
-    }
-
-    /// Removes every key in `from..to` (`to` exclusive).
-    pub fn delete_range(&mut self, from: &[u8], to: &[u8]) {
-        self.update_hash(3, from, to);
-        self.writes.delete_range(from, to);
-    }
-
-    /// Removes the range `from..to`, which must contain no keys other than `keys`, using point
-    /// deletes. The state hash changes exactly as with [`Self::delete_range`].
-    pub fn delete_range_by_keys(&mut self, from: &[u8], to: &[u8], keys: &[Vec<u8>]) {
-        self.update_hash(3, from, to);
-        keys.iter().for_each(|key| self.writes.delete(key));
-    }
-
-    /// Removes `key`, which no later log entry may read, without changing the state hash.
-    pub fn delete_unhashed(&mut self, key: &[u8]) {
-        self.writes.delete(key);
-    }
-
-    /// Removes every key in `from..to` (`to` exclusive) without changing the state hash.
-    pub fn delete_range_unhashed(&mut self, from: &[u8], to: &[u8]) {
-        self.writes.delete_range(from, to);
-    }
-
-    /// Changes the state of segments in the segment manifest (the replicated list of segments).
-    pub fn update_manifest(&mut self, update: wire::UpdateManifest) {
-        self.manifest_changes.push(Change::Update(update));
-    }
-
-    /// Marks `entries` as lost in the manifest. The caller must remove all references to them.
-    pub fn mark_entries_lost(&mut self, entries: Range<u64>) {
-        self.manifest_changes.push(Change::MarkLost(entries));
-    }
-
-    /// Stores `membership` without changing the state hash.
-    pub(crate) fn set_membership(&mut self, membership: &StoredMembership) {
-        let bytes = types::stored_membership_to_wire(membership).encode_to_vec();
-        self.writes.put(MEMBERSHIP_KEY, &bytes);
-    }
-
-    /// Adds a frame of `bytes` to the open segment, and seals the segment if a time is given.
-    pub(crate) fn add_entry(&mut self, index: u64, bytes: u64, seals_at_ms: Option<u64>) {
-        self.open_segment.bytes += bytes;
-        let Some(time_ms) = seals_at_ms else { return };
-        let next = OpenSegment { first_index: index + 1, bytes: 0 };
-        let OpenSegment { first_index, bytes } = std::mem::replace(&mut self.open_segment, next);
-        let next_index = index + 1;
-        let sealed =
-            wire::SegmentRecord { first_index, next_index, bytes, time_ms, ..Default::default() };
-        self.manifest_changes.push(Change::Put(sealed));
-    }
-
-    fn update_hash(&mut self, operation: u64, key: &[u8], value: &[u8]) {
-        let seed = self.state_hash ^ operation.rotate_left(61) ^ (key.len() as u64).rotate_left(32);
-        self.state_hash = xxh3_64_with_seed(value, xxh3_64_with_seed(key, seed));
-    }
-
-    /// Returns the running hash of all changes, including this batch.
-    pub fn state_hash(&self) -> u64 {
-        self.state_hash
+    fn work(&mut self, _: Vec<()>) -> bool {
+        let shared = &self.0;
+        shared.is_checkpoint_requested.store(false, Ordering::Release);
+        let started = raftmq_env::time::Instant::now();
+        let result = shared.checkpoint(KvStore::start_flush);
+        metrics::histogram!("raftmq_checkpoint_seconds").record(started.elapsed().as_secs_f64());
+        let is_full = result.as_ref().is_err_and(is_disk_full);
+        let was_full = shared.is_waiting_for_space.swap(is_full, Ordering::Relaxed);
+        match result {
+            Ok(_) if was_full => tracing::info!("disk space is available again"),
+            Ok(_) => (),
+            Err(_) if is_full && was_full => (),
+            Err(error) if is_full => tracing::error!(%error, "disk full; waiting for free space"),
+            Err(error) => {
+                shared.failure.get_or_init(|| format!("failed to write a checkpoint: {error}"));
+                shared.checkpoint_ended.notify_waiters();
+            }
+        }
+        shared.failure.get().is_none()
     }
 }
 
@@ -171,10 +162,13 @@ impl StateStore {
         for older in generations {
             remove_if_exists(&generation_path(directory, older))?;
         }
-        let db = KvStore::open(&generation_path(directory, newest))?;
-        let (unflushed_entries, unflushed_bytes, is_waiting_for_space) = Default::default();
-        let db = RwLock::new(Some(db));
-        Ok(Self { unflushed_entries, unflushed_bytes, is_waiting_for_space, db })
+        let db = RwLock::new(Some(KvStore::open(&generation_path(directory, newest))?));
+        let shared = Arc::new(Shared { db, ..Shared::default() });
+        // At most one request is pending, so sending never blocks.
+        let (checkpoint_requests, queue) = task::queue(4);
+        queue.start("checkpoint", Checkpointer(shared.clone()))?;
+        let (recent_entries, recent_bytes) = Default::default();
+        Ok(Self { shared, checkpoint_requests, recent_entries, recent_bytes })
     }
 
     /// Moves the database at `from` into `directory` and opens it. Only the switch blocks readers.
@@ -185,22 +179,38 @@ impl StateStore {
         fs::File::open(directory)?.sync_all()?;
         // The call is retried on a full disk, so failed attempts must not accumulate.
         let opened = KvStore::open(&newest).inspect_err(|_| drop(remove_if_exists(&newest)))?;
-        let replaced = self.db.write().replace(opened);
         // Close the old database first: RocksDB must not write to a directory being removed.
-        drop(replaced);
+        drop(self.switch_to(Some(opened)));
         older.into_iter().try_for_each(|older| remove_if_exists(&generation_path(directory, older)))
     }
 
-    /// Counts an applied entry, and starts a background flush at the unflushed limits.
-    pub(crate) fn record_entry(&self, bytes: u64) -> io::Result<()> {
-        let entries = self.unflushed_entries.fetch_add(1, Ordering::Relaxed) + 1;
-        let bytes = self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if entries >= UNFLUSHED_ENTRIES_MAX || bytes >= UNFLUSHED_BYTES_MAX {
-            self.unflushed_entries.store(0, Ordering::Relaxed);
-            self.unflushed_bytes.store(0, Ordering::Relaxed);
-            expect_open(&self.db()).start_flush()?;
+    /// Discards the cache, and returns the previous database.
+    fn switch_to(&self, db: Option<KvStore>) -> Option<KvStore> {
+        let _guard = self.shared.checkpoint_lock.lock();
+        let mut current = self.shared.db.write();
+        self.shared.cache.clear();
+        std::mem::replace(&mut *current, db)
+    }
+
+    /// Counts an applied entry of `bytes`, and requests a checkpoint if one is due.
+    pub(crate) fn record_entry(&self, bytes: u64) {
+        let entries = self.recent_entries.fetch_add(1, Ordering::Relaxed) + 1;
+        let bytes = self.recent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if entries >= CHECKPOINT_ENTRIES
+            || bytes >= CHECKPOINT_LOG_BYTES
+            || KvStore::should_flush_early()
+        {
+            self.request_checkpoint();
         }
-        Ok(())
+    }
+
+    fn request_checkpoint(&self) {
+        self.recent_entries.store(0, Ordering::Relaxed);
+        self.recent_bytes.store(0, Ordering::Relaxed);
+        if !self.shared.is_checkpoint_requested.swap(true, Ordering::AcqRel) {
+            // If the thread has stopped, the next write reports why.
+            let _ = self.checkpoint_requests.send(());
+        }
     }
 
     /// Returns the value of `key`.
@@ -208,17 +218,18 @@ impl StateStore {
     /// # Panics
     /// Panics if RocksDB fails to read, because treating the key as absent would be a guess.
     pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        expect_open(&self.db()).get(key)
+        self.shared.cache.get(expect_open(&self.db()), key)
     }
 
-    /// Calls `visit` for each key in `from..to` in ascending order, until it returns `false`.
-    pub fn scan(&self, from: &[u8], to: &[u8], visit: impl FnMut(&[u8], &[u8]) -> bool) {
-        expect_open(&self.db()).scan(from, to, visit);
+    /// Calls `visit` for each key in `from..to` in ascending order, until it returns `false`. The
+    /// scan is not a snapshot: it may see entries that are applied while it runs.
+    pub fn scan(&self, from: &[u8], to: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> bool) {
+        self.shared.cache.scan(expect_open(&self.db()), (from, to), &mut visit);
     }
 
     /// Returns the last key in `from..to` (`to` exclusive) and its value.
     pub fn last(&self, from: &[u8], to: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-        expect_open(&self.db()).last(from, to)
+        self.shared.cache.last(expect_open(&self.db()), from, to)
     }
 
     /// Returns the segment manifest.
@@ -238,63 +249,96 @@ impl StateStore {
 
     /// Returns an empty batch whose running hash continues from `state_hash`.
     pub fn batch(&self, state_hash: u64) -> Batch {
-        Batch { state_hash, ..Batch::default() }
+        Batch::new(state_hash)
     }
 
-    /// Writes `batch` and the applied `position` atomically. Blocks while the disk is full.
+    /// Makes `batch` and the applied `position` visible atomically. If the cache is full, this first
+    /// blocks for a checkpoint, which [`Self::wait_for_capacity`] avoids.
+    ///
+    /// # Errors
+    /// Fails if a checkpoint has failed for another reason than a full disk.
     pub fn write(&self, mut batch: Batch, position: LogPosition) -> io::Result<Applied> {
+        if let Some(failure) = self.shared.failure.get() {
+            return Err(io::Error::other(failure.clone()));
+        }
+        if self.is_full() {
+            retry_on_disk_full(self.waiting_for_space(), || self.checkpoint())?;
+        }
         let changes = std::mem::take(&mut batch.manifest_changes);
         manifest::write(self.manifest(), changes, &mut batch);
-        let Batch { state_hash, open_segment, .. } = batch;
+        let (state_hash, open_segment) = (batch.state_hash(), batch.open_segment);
         let OpenSegment { first_index, bytes } = open_segment;
         let applied = [position.term, position.index, state_hash, first_index, bytes];
-        batch.writes.put(APPLIED_KEY, applied.map(u64::to_be_bytes).as_flattened());
-        retry_on_disk_full(&self.is_waiting_for_space, || {
-            expect_open(&self.db()).write(&batch.writes)
-        })?;
+        let applied = applied.map(u64::to_be_bytes);
+        batch.add_unhashed(Operation::Put, APPLIED_KEY, applied.as_flattened());
+        if self.shared.cache.write(&batch) >= CHECKPOINT_DIRTY_BYTES {
+            self.request_checkpoint();
+        }
         Ok(Applied { position: Some(position), state_hash, open_segment })
     }
 
-    /// Returns whether the store accepts writes. After a flush fails on a full disk,
-    /// [`Self::write`] blocks.
-    pub(crate) fn is_writable(&self) -> bool {
-        let disk_full = expect_open(&self.db())
-            .write(&KvBatch::default())
-            .is_err_and(|error| is_disk_full(&error));
-        self.is_waiting_for_space.store(disk_full, Ordering::Relaxed);
-        !disk_full
+    fn is_full(&self) -> bool {
+        self.shared.cache.bytes() >= DIRTY_BYTES_MAX
+    }
+
+    /// Waits until [`Self::write`] does not block.
+    pub(crate) async fn wait_for_capacity(&self) {
+        let must_wait = || self.is_full() && self.shared.failure.get().is_none();
+        while must_wait() {
+            let ended = self.shared.checkpoint_ended.notified();
+            if must_wait() {
+                ended.await;
+            }
+        }
+    }
+
+    /// Returns the flag that is set while a write is blocked on a full disk.
+    pub(crate) fn waiting_for_space(&self) -> &AtomicBool {
+        &self.shared.is_waiting_for_space
+    }
+
+    /// Writes all applied changes to RocksDB, where they become durable with its next flush.
+    pub fn checkpoint(&self) -> io::Result<()> {
+        self.shared.checkpoint(|_| Ok(())).map(drop)
     }
 
     /// Creates a consistent, hard-linked copy in the new directory `to`. Entries are applied
     /// concurrently, so this returns the applied position and membership of the copy.
-    pub(crate) fn checkpoint(&self, to: &Path) -> io::Result<(Applied, StoredMembership)> {
-        let db = self.db();
+    pub(crate) fn copy_to(&self, to: &Path) -> io::Result<(Applied, StoredMembership)> {
+        let values = self.shared.checkpoint(|db| db.checkpoint(to, &[APPLIED_KEY, MEMBERSHIP_KEY]));
         // The store may be closed, because Raft's shutdown does not wait for a snapshot build.
-        let db = db.as_ref().ok_or_else(|| io::Error::other("the node is stopping"))?;
-        let mut values = db.checkpoint(to, &[APPLIED_KEY, MEMBERSHIP_KEY])?.into_iter();
+        let mut values =
+            values?.ok_or_else(|| io::Error::other("the node is stopping"))?.into_iter();
         let mut next = || values.next().flatten();
         Ok((decode_applied(next()), decode_membership(next())?))
     }
 
-    /// Returns the approximate memory usage of RocksDB.
+    /// Returns the approximate memory usage of the cache and of RocksDB.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        expect_open(&self.db()).memory_bytes()
+        self.shared.cache.bytes() as u64 + expect_open(&self.db()).memory_bytes()
     }
 
-    /// Flushes all writes to disk.
+    /// Makes all applied changes durable.
     pub fn flush(&self) -> io::Result<()> {
-        expect_open(&self.db()).flush()
+        self.shared.checkpoint(KvStore::flush).map(drop)
     }
 
-    /// Closes the database. Later reads panic.
+    /// Closes the database, and discards the changes since the last checkpoint. Later reads panic.
     pub(crate) fn close(&self) {
-        drop(self.db.write().take());
+        drop(self.switch_to(None));
     }
 
     fn db(&self) -> RwLockReadGuard<'_, Option<KvStore>> {
         // A scan callback may read other keys. A non-recursive `read` would then deadlock with a
         // `replace` that is waiting for the scan.
-        self.db.read_recursive()
+        self.shared.db.read_recursive()
+    }
+}
+
+impl Drop for StateStore {
+    /// Closes RocksDB now, because the checkpoint thread may end later.
+    fn drop(&mut self) {
+        self.close();
     }
 }
 
@@ -350,7 +394,7 @@ mod tests {
 
     /// Only a `CorruptStateStore` panic makes the process restart itself and rebuild the store.
     #[test]
-    fn checkpoint_reports_a_missing_sst_file_as_corruption() {
+    fn copy_reports_a_missing_sst_file_as_corruption() {
         let directory = tempfile::tempdir().unwrap();
         let store = StateStore::open(&directory.path().join("state")).unwrap();
         let mut batch = store.batch(0);
@@ -364,7 +408,7 @@ mod tests {
             }
         }
         let to = directory.path().join("snapshot");
-        let result = catch_unwind(AssertUnwindSafe(|| store.checkpoint(&to).is_ok()));
+        let result = catch_unwind(AssertUnwindSafe(|| store.copy_to(&to).is_ok()));
         assert!(result.unwrap_err().is::<CorruptStateStore>());
     }
 
@@ -384,6 +428,38 @@ mod tests {
         store.write(batch, LogPosition { term: 1, index: 0 }).unwrap();
         let values = [1, 2, 3, 4, 5, 6].map(|key| store.get(&[key]).map(|value| value[0]));
         assert_eq!(values, [None, None, Some(100), None, Some(99), Some(100)]);
+    }
+
+    #[test]
+    fn reopened_store_continues_at_the_last_checkpoint() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = StateStore::open(directory.path()).unwrap();
+        let write = |index: u64| {
+            let mut batch = store.batch(0);
+            batch.append(&[1], &[index as u8]);
+            store.write(batch, LogPosition { term: 1, index }).unwrap()
+        };
+        let flushed = write(0);
+        store.flush().unwrap();
+        write(1);
+        drop(store);
+        let store = StateStore::open(directory.path()).unwrap();
+        assert_eq!((store.applied(), store.get(&[1])), (flushed, Some(vec![0])));
+    }
+
+    #[tokio::test]
+    async fn full_cache_blocks_applying_until_a_checkpoint_ends() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = StateStore::open(directory.path()).unwrap();
+        {
+            let _stalled_checkpoint = store.shared.checkpoint_lock.lock();
+            let mut batch = store.batch(0);
+            batch.put(&[1], &vec![0; DIRTY_BYTES_MAX]);
+            store.write(batch, LogPosition { term: 1, index: 0 }).unwrap();
+            assert!(futures::FutureExt::now_or_never(store.wait_for_capacity()).is_none());
+        }
+        store.wait_for_capacity().await;
+        assert_eq!(store.shared.cache.bytes(), 0);
     }
 
     #[test]

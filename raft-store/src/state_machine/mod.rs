@@ -129,7 +129,7 @@ impl<M: Apply + ?Sized> Replica<M> {
         snapshot: &SnapshotFiles,
     ) -> io::Result<()> {
         let shared = &self.shared;
-        files::retry_on_disk_full(&shared.store.is_waiting_for_space, || {
+        files::retry_on_disk_full(shared.store.waiting_for_space(), || {
             shared.restore(snapshots, &snapshots.store_as_current(snapshot)?)
         })?;
         self.machine.load(&shared.store);
@@ -147,7 +147,7 @@ impl<M: Apply + ?Sized> Replica<M> {
             }
             EntryPayload::Normal(Body { commands, seals, .. }) => {
                 let bytes = (FRAME_HEADER_BYTES + commands.len()) as u64;
-                shared.store.record_entry(bytes)?;
+                shared.store.record_entry(bytes);
                 let seals_at_ms = seals.then(|| self.machine.time_ms(&commands));
                 batch.add_entry(position.index, bytes, seals_at_ms);
                 let mut write = |batch| written = Some(shared.write(batch, position));
@@ -253,10 +253,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let (Some(log), Some((last, _))) = (&self.log, entries.last()) {
                 log.wait_flushed(last.log_id.index).await;
             }
-            // Wait for disk space here: waiting in `Apply::apply` would block readers too.
-            while !self.shared.store.is_writable() {
-                tokio::time::sleep(files::DISK_FULL_RETRY_INTERVAL).await;
-            }
+            // Wait here: waiting in `Apply::apply` would block readers too.
+            self.shared.store.wait_for_capacity().await;
             self.apply_chunk(&mut *self.replica.lock().await, entries)?;
         }
         Ok(())

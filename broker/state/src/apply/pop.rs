@@ -202,7 +202,13 @@ impl ApplyContext<'_> {
         delivery: Delivery,
     ) {
         let key = keys::offset_key(table::INFLIGHT, (ids, queue_id), offset);
-        self.batch.put(&key, &delivery.to_record().encode_to_vec());
+        let value = delivery.to_record().encode_to_vec();
+        let cursor = self.state.cursor(ids, queue_id);
+        if cursor.is_some_and(|cursor| cursor.inflight.contains_key(&offset)) {
+            self.batch.put(&key, &value);
+        } else {
+            self.batch.insert(&key, &value);
+        }
         self.state.put_delivery(ids, queue_id, offset, delivery);
     }
 

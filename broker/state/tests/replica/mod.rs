@@ -7,6 +7,7 @@ pub mod commands;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use raftmq_raft_store::commit_log::LogPosition;
@@ -24,12 +25,17 @@ pub struct Replica {
     pub applied: Applied,
     /// The term that `apply` assigns to new entries.
     pub term: u64,
+    /// The number of entries between checkpoints. It differs between replicas, so that comparing
+    /// them shows that the state does not depend on it.
+    checkpoint_interval: u64,
     /// Entry bodies by log index. The map stands in for the commit log.
     bodies: HashMap<u64, Bytes>,
     /// Declared last so that it is dropped last: the state store retries for a second if it is
     /// closed after its directory was deleted.
     _directory: tempfile::TempDir,
 }
+
+static REPLICA_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 impl Replica {
     pub fn new() -> Self {
@@ -44,6 +50,7 @@ impl Replica {
             applier,
             applied: Applied::default(),
             term: 1,
+            checkpoint_interval: [7, 2, 31][REPLICA_COUNT.fetch_add(1, Ordering::Relaxed) % 3],
             bodies: HashMap::new(),
             _directory: directory,
         }
@@ -104,6 +111,9 @@ impl Replica {
         let mut write = |batch| applied = Some(self.store.write(batch, position).unwrap());
         let reply = self.applier.apply(position, &body, &self.store, batch, &mut write);
         self.applied = applied.unwrap();
+        if position.index.is_multiple_of(self.checkpoint_interval) {
+            self.store.checkpoint().unwrap();
+        }
         *reply.0.unwrap().downcast().unwrap()
     }
 }
