@@ -69,6 +69,7 @@ pub mod snapshot;
 mod start_clock;
 pub mod state;
 pub mod state_machine;
+pub mod timer;
 mod types;
 
 pub use commit_log::FlushMode;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
+use tokio::sync::watch;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use crate::types::{Membership, Node, NodeId};
@@ -48,6 +49,8 @@ struct Entries {
     heartbeat_period: Option<(Instant, Instant)>,
     /// The members that were last logged as unreachable.
     logged_unreachable: BTreeSet<NodeId>,
+    /// Signals the events that [`AddressBook::next_change`] waits for.
+    changes: watch::Sender<()>,
 }
 
 impl AddressBook {
@@ -66,6 +69,8 @@ impl AddressBook {
         let recorded: BTreeMap<NodeId, Node> =
             membership.nodes().map(|(node_id, node)| (*node_id, node.clone())).collect();
         let mut entries = self.0.write();
+        // The voters or the leader may have changed even if no record has.
+        entries.changes.send_replace(());
         if entries.recorded == recorded {
             return;
         }
@@ -91,14 +96,37 @@ impl AddressBook {
     }
 
     pub(crate) fn record_response(&self, node_id: NodeId) {
-        self.0.write().last_response.insert(node_id, (Instant::now(), false));
+        let (now, mut entries) = (Instant::now(), self.0.write());
+        let previous = entries.last_response.insert(node_id, (now, false));
+        if previous.is_none_or(|(at, is_refused)| is_refused || now - at > UNREACHABLE_TIMEOUT) {
+            entries.changes.send_replace(());
+        }
     }
 
     /// Records that a member's host refused a connection. No process listens there, so the member
     /// is unreachable without waiting for `UNREACHABLE_TIMEOUT`.
     pub(crate) fn record_refusal(&self, node_id: NodeId) {
         let mut entries = self.0.write();
-        entries.last_response.entry(node_id).and_modify(|(_, is_refused)| *is_refused = true);
+        if let Some((_, is_refused)) = entries.last_response.get_mut(&node_id)
+            && !std::mem::replace(is_refused, true)
+        {
+            entries.changes.send_replace(());
+        }
+    }
+
+    /// Returns a future that completes once the membership, [`Self::unreachable`] or the leader's
+    /// [`Self::draining`] may have changed since this call.
+    pub(crate) fn next_change(&self) -> impl Future<Output = ()> + use<> {
+        let entries = self.0.read();
+        let mut changes = entries.changes.subscribe();
+        let responses = entries.last_response.values().map(|(at, _)| (*at, UNREACHABLE_TIMEOUT));
+        let timeouts = responses.chain(entries.draining.map(|(_, since)| (since, STOP_TIMEOUT)));
+        let earliest = timeouts.filter_map(|(at, timeout)| timeout.checked_sub(at.elapsed())).min();
+        // A member is still reachable at the instant at which its timeout ends.
+        let wait = earliest.map_or(Duration::MAX, |remaining| remaining + Duration::from_millis(1));
+        async move {
+            let _ = tokio::time::timeout(wait, changes.changed()).await;
+        }
     }
 
     /// Returns the time since a member last responded to this node.
@@ -125,7 +153,9 @@ impl AddressBook {
 
     /// Records that this node, as leader, has approved the stop of a node.
     pub(crate) fn record_draining(&self, node_id: NodeId) {
-        self.0.write().draining = Some((node_id, Instant::now()));
+        let mut entries = self.0.write();
+        entries.draining = Some((node_id, Instant::now()));
+        entries.changes.send_replace(());
     }
 
     /// Returns the node that is being drained.
@@ -214,6 +244,26 @@ mod tests {
         address_book.update_membership(&membership([4, 5]));
         assert_eq!(address_book.get(2), Some(node_at(5)));
         assert_eq!(address_book.get(3), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reachability_changes_are_signalled_and_routine_responses_are_not() {
+        use futures::FutureExt;
+
+        let address_book = AddressBook::default();
+        let is_signalled = |event: fn(&AddressBook, NodeId)| {
+            let change = address_book.next_change();
+            event(&address_book, 2);
+            change.now_or_never().is_some()
+        };
+        assert!(is_signalled(AddressBook::record_response));
+        assert!(!is_signalled(AddressBook::record_response));
+        assert!(is_signalled(AddressBook::record_refusal));
+        assert!(!is_signalled(AddressBook::record_refusal));
+        assert!(is_signalled(AddressBook::record_response));
+        assert!(is_signalled(AddressBook::record_draining));
+        // Silence raises no event, so the wait ends with the member's timeout.
+        tokio::time::timeout(2 * UNREACHABLE_TIMEOUT, address_book.next_change()).await.unwrap();
     }
 
     #[test]

@@ -36,6 +36,7 @@ use crate::group_id::new_group_id;
 use crate::network::probe::{fetch_statuses, is_empty_node, node_from_status};
 use crate::network::{TargetIdentity, peer_client};
 use crate::start_clock::StartClock;
+use crate::timer::until_aligned;
 use crate::types::{self, Node, NodeId};
 use raftmq_env::time::Instant;
 use tonic::Status;
@@ -86,7 +87,7 @@ pub(super) async fn maintain_membership(member: Arc<Member>) {
             if !clock.is_compared {
                 compare_clocks(&member, &mut clock, &fetch_peer_statuses(&member).await);
             }
-            POLL_INTERVAL
+            until_aligned(POLL_INTERVAL)
         } else if !member.is_member() && member.is_admitted() && member.has_leader_contact() {
             // This node is catching up as a learner.
             FAST_POLL_INTERVAL

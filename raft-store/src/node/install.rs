@@ -53,7 +53,7 @@ impl Installation {
 /// Deletes the files of an uninstalled snapshot once this node has applied up to its last entry.
 pub(super) async fn remove_obsolete_snapshots(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(CLEANUP_INTERVAL).await;
+        crate::timer::sleep_aligned(CLEANUP_INTERVAL).await;
         let applied = member.applied().index();
         let incoming = member.incoming.clone();
         let is_overtaken = move || incoming.is_obsolete(applied);

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
@@ -27,6 +28,7 @@ use crate::network::probe::{
     node_from_status, request_status,
 };
 use crate::node::recovery::startup_log_server::volume_from_error;
+use crate::timer::sleep_aligned;
 use crate::types::{Node, NodeId};
 use crate::{feature_level, types};
 
@@ -475,9 +477,15 @@ fn check_idle(metrics: &Metrics, except: NodeId) -> Result<(), ChangeError> {
 
 /// On the leader, advances pending membership changes, even if an earlier leader started them.
 pub(super) async fn reconcile(member: Arc<Member>) {
-    let mut last_indexes = VecDeque::new();
+    let (mut last_indexes, mut server_metrics) = (VecDeque::new(), member.raft.server_metrics());
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        while member.server_metrics().state != ServerState::Leader {
+            last_indexes.clear();
+            if WatchReceiver::changed(&mut server_metrics).await.is_err() {
+                return;
+            }
+        }
+        sleep_aligned(POLL_INTERVAL).await;
         let Ok((_guard, metrics)) = member.begin_change().await else {
             last_indexes.clear();
             continue;

@@ -22,6 +22,7 @@ mod recovery;
 mod server;
 mod start;
 mod status;
+mod ticker;
 mod tiering;
 mod watchdog;
 
@@ -186,6 +187,8 @@ pub struct Member {
     /// Wakes the task that publishes leadership on changes that Raft's metrics do not show. The
     /// metrics of a removed node, for example, no longer change.
     leadership_notify: tokio::sync::Notify,
+    /// Wakes the task that transfers leadership away from a slow disk.
+    slow_disk_notify: tokio::sync::Notify,
     /// The problems shown in the node status, by reporting component.
     problems: Mutex<BTreeMap<String, String>>,
     /// The reason why the group rejected this node, which must then exit.
@@ -310,11 +313,13 @@ impl RaftGroup {
             max_peer_position: Mutex::default(),
             reported_leadership: Mutex::default(),
             leadership_notify: tokio::sync::Notify::new(),
+            slow_disk_notify: tokio::sync::Notify::new(),
             problems: Mutex::default(),
             exit_reason,
             transfer_subscriber: Mutex::default(),
             stopping: Mutex::default(),
         });
+        member.runtime.spawn(ticker::run(member.clone()));
         let leadership = leadership::watch(member.clone());
         runtime.spawn(bootstrap::maintain_membership(member.clone()));
         runtime.spawn(unverified_tail::verify_tail(member.clone()));
@@ -349,7 +354,9 @@ impl RaftGroup {
                 .http2_max_pending_accept_reset_streams(Some(STREAMS_MAX as usize))
                 .initial_stream_window_size(8 << 20)
                 .initial_connection_window_size(16 << 20)
-                .http2_keepalive_interval(Some(Duration::from_secs(2)))
+                // The server pings idle connections too, and only to free the resources of a peer
+                // that has vanished. A caller detects a dead server with its own, faster pings.
+                .http2_keepalive_interval(Some(Duration::from_secs(15)))
                 .http2_keepalive_timeout(Some(Duration::from_secs(3)))
                 .add_routes(extra_services)
                 .add_service(raftmq_env::net::bind_service_to_node(service))
@@ -540,9 +547,10 @@ impl Member {
     /// # Errors
     /// Fails if Raft stops first.
     pub async fn wait_for_index(&self, index: u64) -> Result<(), String> {
-        let wait = self.raft.wait(None);
-        let applied = wait.applied_index_at_least(Some(index), "the read index is applied").await;
-        applied.map(drop).map_err(|error| error.to_string())
+        // Raft's metrics would also wake the caller for every heartbeat.
+        let mut progress = self.raft.watch_apply_progress();
+        let applied = progress.wait_until(move |last| last.is_some_and(|id| id.index >= index));
+        applied.await.map(drop).map_err(|_| "raft has stopped".to_owned())
     }
 
     /// Transfers leadership if this node is the leader and there is another voter. Logs a failure.

@@ -36,7 +36,7 @@ pub struct MemberInfo {
 impl Member {
     /// Returns this node's view of the members, ordered by node id.
     pub fn members(&self) -> Vec<MemberInfo> {
-        let metrics = self.metrics();
+        let metrics = self.server_metrics();
         let membership = metrics.membership_config.membership();
         let unreachable = match metrics.state {
             ServerState::Leader => self.address_book.unreachable(),
@@ -62,6 +62,17 @@ impl Member {
                 replaces: node.replaces,
             })
             .collect()
+    }
+
+    /// Returns a future that completes once the result of [`Self::members`] on the leader may have
+    /// changed since this call. It can also complete without a change.
+    pub fn next_members_change(&self) -> impl Future<Output = ()> + use<> {
+        self.address_book.next_change()
+    }
+
+    /// Returns whether this node is ready, that is, whether `not_ready` in its status is empty.
+    pub fn is_ready(&self) -> bool {
+        self.not_ready_reason(&self.metrics()).is_empty()
     }
 
     /// Returns the time since a member last responded to this node, or `None` if it never has. Only

@@ -15,9 +15,11 @@ use raftmq_env::{fs, task};
 use super::Member;
 use crate::ballast;
 use crate::network::probe::request_status;
+use crate::timer::sleep_aligned;
 use crate::types::NodeId;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The minimum interval between two attempts to transfer leadership.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The typical flush latency from which a disk is slow. It is well above a healthy latency.
 const SLOW_FLUSH_LATENCY: Duration = Duration::from_millis(200);
 /// The age from which a single unflushed append counts as a stall. Healthy disks pause for less.
@@ -28,14 +30,27 @@ const LATENCY_RATIO_MIN: u32 = 3;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Wakes [`watch_disk`] if the disk is slow. The leader calls this function with each heartbeat, which
+/// saves a separate timer.
+pub(super) fn check_flush_latency(member: &Member) {
+    if flush_latency(member) >= SLOW_FLUSH_LATENCY {
+        member.slow_disk_notify.notify_one();
+    }
+}
+
+/// Returns the typical flush latency, or the duration of a stall if that is longer.
+fn flush_latency(member: &Member) -> Duration {
+    let oldest = member.effective_flush_latency(member.log.oldest_unflushed());
+    let typical = member.log.typical_flush_latency();
+    if oldest < STALL_THRESHOLD { typical } else { typical.max(oldest) }
+}
+
+/// Transfers leadership whenever [`check_flush_latency`] finds the disk slow and the peers' faster.
 pub(super) async fn watch_disk(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let oldest = member.log.oldest_unflushed();
-        metrics::gauge!("raftmq_log_oldest_unflushed_seconds").set(oldest.as_secs_f64());
-        let oldest = member.effective_flush_latency(oldest);
-        let typical = member.log.typical_flush_latency();
-        let latency = if oldest < STALL_THRESHOLD { typical } else { typical.max(oldest) };
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        member.slow_disk_notify.notified().await;
+        let latency = flush_latency(&member);
         let is_leader = member.server_metrics().state == ServerState::Leader;
         if !is_leader || latency < SLOW_FLUSH_LATENCY {
             continue;
@@ -70,10 +85,12 @@ async fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
 }
 
 /// Deletes the ballast (a file that reserves disk space) when a write blocks on a full disk, and
-/// reports the full disk in the node status.
+/// reports the full disk in the node status. Also updates the gauge of the oldest unflushed append.
 pub(super) async fn watch_free_space(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(FREE_SPACE_INTERVAL).await;
+        sleep_aligned(FREE_SPACE_INTERVAL).await;
+        let oldest = member.log.oldest_unflushed();
+        metrics::gauge!("raftmq_log_oldest_unflushed_seconds").set(oldest.as_secs_f64());
         let full = member.disk_full_message();
         if full.is_some() {
             let directory = member.config.directory.clone();

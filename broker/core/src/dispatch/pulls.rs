@@ -75,7 +75,11 @@ impl UnnoticedResets {
 
 /// Offset commits from pull requests that are not in the log yet.
 #[derive(Debug, Default)]
-pub(crate) struct PullCommitBuffer(Mutex<BTreeMap<GroupTopic, BufferedOffsets>>);
+pub(crate) struct PullCommitBuffer {
+    pending: Mutex<BTreeMap<GroupTopic, BufferedOffsets>>,
+    /// Signals that the buffer is no longer empty.
+    filled: Notify,
+}
 
 /// The pending offset commits of one consumer group in one topic.
 #[derive(Debug, Default)]
@@ -95,7 +99,10 @@ impl PullCommitBuffer {
         queue_id: QueueId,
         offset: QueueOffset,
     ) {
-        let mut all = self.0.lock();
+        let mut all = self.pending.lock();
+        if all.is_empty() {
+            self.filled.notify_one();
+        }
         let pending = all.entry(ids).or_default();
         if pending.reset_at != reset_at {
             *pending = BufferedOffsets { reset_at, offsets: BTreeMap::new() };
@@ -103,19 +110,26 @@ impl PullCommitBuffer {
         pending.offsets.insert(queue_id, offset);
     }
 
+    /// Waits until the buffer is not empty. Only one task may wait at a time.
+    pub(crate) async fn wait_for_commit(&self) {
+        while self.pending.lock().is_empty() {
+            self.filled.notified().await;
+        }
+    }
+
     /// Discards the pending commit of one queue.
     pub(crate) fn discard(&self, ids: GroupTopic, queue_id: QueueId) {
-        if let Some(pending) = self.0.lock().get_mut(&ids) {
+        if let Some(pending) = self.pending.lock().get_mut(&ids) {
             pending.offsets.remove(&queue_id);
         }
     }
 
     pub fn take(&self, ids: GroupTopic) -> Option<BufferedOffsets> {
-        self.0.lock().remove(&ids)
+        self.pending.lock().remove(&ids)
     }
 
     pub(crate) fn take_all(&self) -> BTreeMap<GroupTopic, BufferedOffsets> {
-        std::mem::take(&mut self.0.lock())
+        std::mem::take(&mut self.pending.lock())
     }
 }
 

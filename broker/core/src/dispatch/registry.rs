@@ -166,6 +166,11 @@ impl Dispatchers {
         recent.map(|(_, receipt)| *receipt).collect()
     }
 
+    /// Returns whether any delivery that this node recorded as sent may await its first renewal.
+    pub(crate) fn has_unrenewed(&self) -> bool {
+        !self.awaiting_renewal.lock().is_empty()
+    }
+
     /// Returns about `count` deliveries that were confirmed at least `age` ago, are still in flight
     /// with automatic renewal and were never renewed. Scans at most `16 * count` deliveries, and
     /// stops tracking the scanned ones that it does not return, unless this node has not applied

@@ -67,8 +67,6 @@ pub(crate) const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a new leader waits for the client lists of all nodes, including unreachable ones.
 /// Every live node has contacted the leader by then.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
-/// The interval at which the leader checks whether a broker name has moved to another node.
-pub(crate) const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The context shared by all components of a broker node. Cheap to clone.
 #[derive(Clone)]
@@ -251,13 +249,19 @@ impl Node {
         (0..BROKER_NAME_COUNT).map(|index| remoting::route::address(&route, index)).collect()
     }
 
-    /// Waits until [`Self::remoting_addresses`] differs from `previous`. A node becomes unreachable
-    /// through a timeout, which raises no event, so this function polls.
+    /// Waits until [`Self::remoting_addresses`] differs from `previous`. Only the leader notices
+    /// every change.
     pub(crate) async fn wait_for_address_change(&self, previous: &[String]) {
+        let mut leadership = self.leadership.clone();
         loop {
-            tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
+            leadership.mark_unchanged();
+            let members_change = self.raft.next_members_change();
             if self.remoting_addresses() != previous {
                 return;
+            }
+            tokio::select! {
+                () = members_change => (),
+                Ok(()) = leadership.changed() => (),
             }
         }
     }

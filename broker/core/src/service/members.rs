@@ -19,6 +19,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use raftmq_env::sync::Mutex;
 use raftmq_raft_store::Leadership;
+use raftmq_raft_store::timer::sleep_aligned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::Service;
 use crate::clients::{ClientKind, FilterLookup, Profile};
 use crate::consume;
-use crate::node::{ADDRESS_POLL_INTERVAL, Node};
+use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 
 /// The time that a stopping node waits for a new leader in order to send its client list. If the
@@ -45,6 +46,11 @@ const DELIVERY_BATCH_MAX: usize = 1024;
 const DELIVERY_REPORT_AGE: Duration = Duration::from_secs(1);
 /// The interval between a follower's checks for deliveries to report.
 const DELIVERY_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// The time in which the followers are expected to respond to a new leader. Until they do, the
+/// leader takes them for unreachable.
+const FIRST_RESPONSE_DELAY: Duration = Duration::from_millis(100);
+/// The time in which the leader is expected to register changed addresses with the name servers.
+const REGISTRATION_DELAY: Duration = Duration::from_millis(150);
 /// The minimum interval between change notifications, which coalesces the joins and departures of
 /// many clients.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
@@ -214,7 +220,9 @@ pub async fn run(service: Service, stop: CancellationToken) {
 /// Reports the deliveries that this node has sent to its clients, whenever it is a follower.
 async fn report_deliveries(service: &Service) {
     loop {
-        tokio::time::sleep(DELIVERY_REPORT_INTERVAL).await;
+        // A delivery that is sent during the longer sleep is not due before that sleep ends.
+        let is_idle = !service.node.dispatchers.has_unrenewed();
+        sleep_aligned(if is_idle { DELIVERY_REPORT_AGE } else { DELIVERY_REPORT_INTERVAL }).await;
         if service.node.leading_term().is_none() {
             Box::pin(report_unrenewed(service, DELIVERY_REPORT_AGE)).await;
         }
@@ -257,10 +265,10 @@ async fn watch_addresses(node: &Node) {
     let mut addresses = node.remoting_addresses();
     loop {
         node.wait_for_leadership().await;
+        tokio::time::sleep(FIRST_RESPONSE_DELAY).await;
         node.wait_for_address_change(&addresses).await;
         addresses = node.remoting_addresses();
-        // Let the registrar notice the change too and update the name servers.
-        tokio::time::sleep(ADDRESS_POLL_INTERVAL * 3 / 2).await;
+        tokio::time::sleep(REGISTRATION_DELAY).await;
         node.clients.mark_changed(node.clients.rebalancing_groups());
     }
 }

@@ -6,23 +6,51 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use raftmq_raft_store::MemberInfo;
+use raftmq_raft_store::commit_log::LogPosition;
+use raftmq_raft_store::timer::sleep_aligned;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::disk::DiskUsage;
 use crate::node::Node;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the leader measures the followers' disks while the log does not grow and
+/// none of these disks is low on space.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout of a status request. A follower that misses it is ignored: either the quorum does
 /// not need that follower, or the group has no quorum anyway.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The leader's measurement of the disks of the other voters.
+struct FollowerDisks {
+    /// The disks of the voters that responded.
+    disks: Vec<DiskUsage>,
+    voter_count: usize,
+    /// The leader's last applied entry before the measurement.
+    applied: Option<LogPosition>,
+    measured_at: Instant,
+}
+
+impl FollowerDisks {
+    /// Returns whether the next check can use this measurement, if the leader's last applied entry
+    /// is then `applied`.
+    fn is_reusable(&self, applied: Option<LogPosition>) -> bool {
+        self.applied == applied
+            && self.measured_at.elapsed() < IDLE_POLL_INTERVAL
+            && self.disks.len() + 1 == self.voter_count
+            && !self.disks.iter().any(is_low)
+    }
+}
+
 /// Checks the disks periodically until `stop` is cancelled.
 pub async fn watch(node: Node, stop: CancellationToken) {
+    let mut followers = None;
     loop {
-        check_disks(&node).await;
+        check_disks(&node, &mut followers).await;
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(POLL_INTERVAL) => (),
+            () = sleep_aligned(POLL_INTERVAL) => (),
         }
     }
 }
@@ -30,11 +58,15 @@ pub async fn watch(node: Node, stop: CancellationToken) {
 /// Returns whether the free space on the local disk is less than twice the reserve, the free space
 /// at which the broker rejects sends.
 pub(super) fn is_low_on_space(node: &Node) -> bool {
-    let local = DiskUsage::from_status(node.raft.status());
-    local.spare_bytes() < local.reserve_bytes()
+    is_low(&DiskUsage::from_status(node.raft.status()))
 }
 
-async fn check_disks(node: &Node) {
+fn is_low(disk: &DiskUsage) -> bool {
+    disk.spare_bytes() < disk.reserve_bytes()
+}
+
+/// Updates the disk budget. `last` holds the most recent measurement of the followers' disks.
+async fn check_disks(node: &Node, last: &mut Option<FollowerDisks>) {
     // The budget subtracts all later writes from the measured free space. Read this before
     // measuring, so that a concurrent write is counted twice instead of being missed.
     let finished_bytes = node.disk_budget.written_bytes();
@@ -42,7 +74,13 @@ async fn check_disks(node: &Node) {
     if node.leading_term().is_none() {
         return node.disk_budget.update(local, finished_bytes);
     }
-    let (followers, needed) = follower_disks(node).await;
+    let measured = match last.take() {
+        Some(measured) if measured.is_reusable(node.raft.applied().position) => measured,
+        _ => follower_disks(node).await,
+    };
+    // This many followers form a quorum with this node.
+    let (followers, needed) = (measured.disks.clone(), measured.voter_count / 2);
+    *last = Some(measured);
     let successor = choose_successor(&local, &followers, needed);
     let fullest = fullest_in_quorum(local, followers, needed);
     if let Some(successor) = successor {
@@ -60,17 +98,17 @@ async fn check_disks(node: &Node) {
     node.disk_budget.update(fullest, finished_bytes);
 }
 
-/// Returns the disk usage of the other reachable voters, and the number of followers that form a
-/// quorum with this node.
-async fn follower_disks(node: &Node) -> (Vec<DiskUsage>, usize) {
+/// Requests the disk usage of the other voters.
+async fn follower_disks(node: &Node) -> FollowerDisks {
+    let (applied, measured_at) = (node.raft.applied().position, Instant::now());
     let voters: Vec<MemberInfo> =
         node.raft.members().into_iter().filter(|member| member.voter).collect();
-    let needed = voters.len() / 2;
     let others = voters.iter().filter(|member| member.node_id != node.config.node_id);
     let requests =
         others.map(|member| node.peers.peer_status(&member.peer_address, STATUS_TIMEOUT));
     let responses = futures::future::join_all(requests).await;
-    (responses.into_iter().flatten().map(DiskUsage::from_status).collect(), needed)
+    let disks = responses.into_iter().flatten().map(DiskUsage::from_status).collect();
+    FollowerDisks { disks, voter_count: voters.len(), applied, measured_at }
 }
 
 /// Returns the fullest disk in the best quorum: the leader and the `needed` followers with the most
@@ -121,6 +159,20 @@ mod tests {
         assert_eq!(fullest(&[0, 6 * GIB]), 1, "two nodes have free space");
         assert_eq!(fullest(&[0, 4 * GIB]), 3, "the follower with more free space counts");
         assert_eq!(fullest(&[0]), 2, "node 3 is unreachable");
+    }
+
+    #[test]
+    fn follower_disks_are_measured_again_unless_the_group_is_idle_and_has_space() {
+        let measured = |free: &[u64]| FollowerDisks {
+            disks: (2..).zip(free).map(|(id, free)| disk(id, *free)).collect(),
+            voter_count: 3,
+            applied: None,
+            measured_at: Instant::now(),
+        };
+        assert!(measured(&[5 * GIB, 5 * GIB]).is_reusable(None));
+        assert!(!measured(&[5 * GIB, 5 * GIB]).is_reusable(Some(LogPosition::default())));
+        assert!(!measured(&[5 * GIB, GIB]).is_reusable(None), "node 3 is low on space");
+        assert!(!measured(&[5 * GIB]).is_reusable(None), "node 3 did not respond");
     }
 
     #[test]

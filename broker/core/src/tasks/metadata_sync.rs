@@ -23,6 +23,7 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::definitions_client::DefinitionsClient;
 use raftmq_proto::raftmq::definitions_server::Definitions;
+use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_raft_store::{Leadership, ProposeError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -81,7 +82,7 @@ pub async fn run(node: Node, stop: CancellationToken) {
 async fn sync_periodically(node: &Node) {
     let mut merged = MergedVersions::default();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        sleep_aligned(POLL_INTERVAL).await;
         let outcome = match node.leading_term() {
             Some(_) => merged.sync(node).await,
             None => Ok(()),
@@ -110,12 +111,12 @@ async fn sync_when_elected(node: &Node) {
         }
         // A restarted node reports its last known leader before any contact, so also require
         // readiness.
-        if has_leader && node.raft.status().not_ready.is_empty() {
+        if has_leader && node.raft.is_ready() {
             had_leader_at = Some(Instant::now());
         }
         tokio::select! {
             Ok(()) = leadership.changed() => (),
-            () = tokio::time::sleep(LIVENESS_INTERVAL) => (),
+            () = sleep_aligned(LIVENESS_INTERVAL) => (),
         }
     }
 }

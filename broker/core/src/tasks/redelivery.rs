@@ -18,6 +18,7 @@ use futures::future::join_all;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::timer::sleep_aligned;
 use tokio_util::sync::CancellationToken;
 
 use crate::consume::{ack, flush_buffered_commits, lite_topics};
@@ -30,8 +31,12 @@ use raftmq_state::{
     RENEWAL_MS, Topic,
 };
 
+/// The interval between scans while there is work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A poll interval that takes longer than this indicates that the process was paused.
+/// The maximum interval between scans. It must not exceed `FIRST_RENEWAL_DELAY`, because confirming
+/// a delivery does not end the wait.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A wait between scans that takes longer than this indicates that the process was paused.
 const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
 /// The maximum number of deliveries per action in one scan, so that a flood does not block other
 /// work. Renewals get twice this limit, to cover both expiring and overdue deliveries.
@@ -89,13 +94,44 @@ async fn run_deliveries(node: &Node) {
         let term = node.wait_for_leadership().await;
         if !process_due(node, term, &mut next).await {
             let started = Instant::now();
-            tokio::time::sleep(POLL_INTERVAL).await;
+            wait_for_next_scan(node).await;
             let pause = started.elapsed();
             if pause > PROCESS_PAUSE_THRESHOLD {
                 node.clients.compensate_stall(pause);
             }
         }
         flush_buffered_commits(node).await;
+    }
+}
+
+/// Waits until `POLL_INTERVAL` after there is work, but at most for `IDLE_INTERVAL`.
+async fn wait_for_next_scan(node: &Node) {
+    let busy = async {
+        wait_for_work(node).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    tokio::select! {
+        () = busy => (),
+        () = sleep_aligned(IDLE_INTERVAL) => (),
+    }
+}
+
+/// Returns as soon as a scan may have work to do within `IDLE_INTERVAL`.
+async fn wait_for_work(node: &Node) {
+    // Read the position before the state, which then reflects at least this entry.
+    let next_index = node.raft.applied().position.map_or(0, |position| position.index + 1);
+    let has_work = {
+        let state = node.state.read();
+        let until_ms = clock::not_before(state.time_ms) + IDLE_INTERVAL.as_millis() as u64;
+        state.has_garbage() || state.consumer_states.ids_due_in(0..until_ms + 1).next().is_some()
+    };
+    if has_work || node.dispatchers.has_unrenewed() {
+        return;
+    }
+    tokio::select! {
+        // Any entry may set an earlier deadline. An error means that Raft has stopped.
+        _ = node.raft.wait_for_index(next_index) => (),
+        () = node.pull_commits.wait_for_commit() => (),
     }
 }
 
@@ -138,7 +174,7 @@ async fn renew(
 async fn sweep(node: &Node) {
     let (mut leading, mut reported) = ((0, Instant::now()), 0);
     loop {
-        tokio::time::sleep(SWEEP_INTERVAL).await;
+        sleep_aligned(SWEEP_INTERVAL).await;
         node.clients.mark_changed(node.clients.sweep());
         node.throughput.sample();
         if let Some(term) = node.leading_term() {
@@ -506,6 +542,24 @@ pub(crate) mod tests {
             node.proposer.propose(&command).await.unwrap();
         }
         term
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn idle_leader_waits_for_a_log_entry_or_a_buffered_commit() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let timeout = Duration::from_secs(30);
+        node.wait_for_leadership().await;
+        let mut work = Box::pin(wait_for_work(&node));
+        assert!(futures::FutureExt::now_or_never(&mut work).is_none());
+        create(&node, 1).await;
+        tokio::time::timeout(timeout, work).await.unwrap();
+
+        let mut work = Box::pin(wait_for_work(&node));
+        assert!(futures::FutureExt::now_or_never(&mut work).is_none());
+        let ids = GroupTopic { group: GroupId(1), topic: TopicId(1) };
+        node.pull_commits.record(ids, Default::default(), QueueId(0), QueueOffset(1));
+        tokio::time::timeout(timeout, work).await.unwrap();
+        raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

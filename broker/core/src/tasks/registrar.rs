@@ -18,6 +18,8 @@ use std::time::Duration;
 use raftmq_env::net::Channel;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::{GroupRoute, RegisterRequest, RegisterResponse};
+use raftmq_raft_store::timer::sleep_aligned;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Response, Status};
 
@@ -55,17 +57,18 @@ pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
             .map(|error| format!("failed to register with name server {name_server}: {error}"));
         node.raft.set_problem(&name_server, warning.unwrap_or_default());
         let topic_count = node.state.read().topics.len() as u32;
-        let pause = HEARTBEAT_INTERVAL.min(PAUSE_PER_TOPIC * topic_count);
+        let pause_end = Instant::now() + HEARTBEAT_INTERVAL.min(PAUSE_PER_TOPIC * topic_count);
         let changed = async {
-            tokio::time::sleep(pause).await;
-            metadata.changed().await
+            let changed = metadata.changed().await;
+            tokio::time::sleep_until(pause_end).await;
+            changed
         };
         tokio::select! {
             () = stop.cancelled() => return,
             Ok(()) = leadership.changed() => (),
             Ok(()) = changed => (),
             () = node.wait_for_address_change(&addresses), if node.leading_term().is_some() => (),
-            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => (),
+            () = sleep_aligned(HEARTBEAT_INTERVAL) => (),
         }
     }
 }

@@ -35,6 +35,7 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::manifest::SegmentRecord;
 use raftmq_raft_store::state::{StateStore, manifest};
+use raftmq_raft_store::timer::until_aligned;
 use raftmq_raft_store::{LogIndex, RecordLocation};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -102,7 +103,7 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
     }
     let next = Instant::now() + node.config.retention_interval;
     while Instant::now() < next {
-        tokio::time::sleep_until(next.min(Instant::now() + URGENT_INTERVAL)).await;
+        tokio::time::sleep_until(next.min(Instant::now() + until_aligned(URGENT_INTERVAL))).await;
         if has_more || node.disk_budget.shortfall_bytes() > 0 {
             return;
         }

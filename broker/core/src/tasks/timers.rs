@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::timer::until_aligned;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -78,7 +79,7 @@ async fn sleep_until_due(next_due_ms: u64, now_ms: u64) {
 /// from the clock that timestamps log entries: only that clock advances while the machine is
 /// suspended, and follows wall clock changes.
 fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
-    Duration::from_millis(next_due_ms - now_ms).min(POLL_INTERVAL)
+    Duration::from_millis(next_due_ms - now_ms).min(until_aligned(POLL_INTERVAL))
 }
 
 async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, HandleError> {
@@ -124,9 +125,9 @@ mod tests {
     #[test]
     fn sleep_is_capped_for_distant_timers() {
         const DAY_MS: u64 = 86_400_000;
-        assert_eq!(pause(DAY_MS + 5, DAY_MS), Duration::from_millis(5));
-        assert_eq!(pause(10 * DAY_MS, DAY_MS), POLL_INTERVAL);
-        assert_eq!(pause(u64::MAX, DAY_MS), POLL_INTERVAL);
+        assert!(pause(DAY_MS + 5, DAY_MS) <= Duration::from_millis(5));
+        assert!(pause(10 * DAY_MS, DAY_MS) <= POLL_INTERVAL);
+        assert!(pause(u64::MAX, DAY_MS) <= POLL_INTERVAL);
     }
 
     #[tokio::test(flavor = "multi_thread")]

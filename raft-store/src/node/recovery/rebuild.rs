@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_env::task;
+use raftmq_env::time::Instant;
 use raftmq_proto::checksum::Checksummed as _;
 use raftmq_proto::raftmq as wire;
 use tokio::sync::watch;
@@ -21,10 +22,14 @@ use crate::node::server::snapshot::{ChunkStream, guarded_stream};
 use crate::node::{Member, install};
 use crate::segments::{CHUNK_BYTES, Peers, Sources};
 use crate::snapshot::Incoming;
+use crate::timer::sleep_aligned;
 use crate::types::{self, NodeId};
 
 /// The interval between two comparisons, and between two attempts to rebuild.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between two comparisons while all members have the same state and apply no entries.
+/// A member whose state changes during that time compares it at once.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum wait for this node to reach a peer's applied index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The key under which this module reports problems in the node status.
@@ -32,9 +37,28 @@ const PROBLEM_SOURCE: &str = "state";
 /// The subdirectory into which a running node downloads a snapshot to rebuild its state.
 pub(crate) const REBUILD_DIR: &str = "rebuild";
 
+/// The applied index and state hash that all members had in a comparison, and the time of it.
+struct Agreement {
+    state: (u64, u64),
+    compared_at: Instant,
+}
+
+impl Agreement {
+    fn is_current(&self, member: &Member) -> bool {
+        self.state == local_state(member) && self.compared_at.elapsed() < IDLE_INTERVAL
+    }
+}
+
+/// Returns this node's applied index and state hash.
+fn local_state(member: &Member) -> (u64, u64) {
+    let applied = member.applied();
+    (applied.index(), applied.state_hash)
+}
+
 /// Verifies the state until shutdown. `corruption` carries the error if this node, after a follower
 /// rejected its snapshot, found its own copy of the files corrupt.
 pub(crate) async fn verify_forever(member: Arc<Member>, mut corruption: watch::Receiver<String>) {
+    let mut agreement: Option<Agreement> = None;
     loop {
         let verdict = match corruption.has_changed() {
             Ok(true) if member.log.can_rejoin() => {
@@ -42,12 +66,13 @@ pub(crate) async fn verify_forever(member: Arc<Member>, mut corruption: watch::R
                     format!("its state store is corrupt ({})", *corruption.borrow_and_update());
                 Some((reason, peer_addresses(&member)))
             }
-            _ => compare(&member).await,
+            _ if agreement.as_ref().is_some_and(|agreement| agreement.is_current(&member)) => None,
+            _ => compare(&member, &mut agreement).await,
         };
         if let Some((reason, sources)) = verdict {
             quarantine(&member, &reason, &sources).await;
         }
-        tokio::time::sleep(INTERVAL).await;
+        sleep_aligned(INTERVAL).await;
     }
 }
 
@@ -56,8 +81,12 @@ fn peer_addresses(member: &Member) -> Vec<String> {
 }
 
 /// Compares state hashes once. If a quorum agrees on a different state, returns a description and
-/// the addresses of nodes that have that state.
-async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
+/// the addresses of nodes that have that state. Sets `agreement` if every member has this node's
+/// current state, and clears it otherwise.
+async fn compare(
+    member: &Member,
+    agreement: &mut Option<Agreement>,
+) -> Option<(String, Vec<String>)> {
     let membership = member.server_metrics().membership_config;
     let (own_id, group_id) = (member.config.node_id, member.broker_group_id());
     let others = membership.nodes().filter(|(id, _)| **id != own_id && member.is_member());
@@ -78,6 +107,10 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
     let compared: BTreeMap<_, _> = compared.into_iter().flatten().collect();
     *member.matching_peers.lock() =
         compared.iter().filter(|(_, comparison)| comparison.0).map(|(id, _)| *id).collect();
+    let state = local_state(member);
+    let is_unanimous = compared.len() + 1 == membership.nodes().count()
+        && compared.values().all(|(_, status)| (status.applied_index, status.state_hash) == state);
+    *agreement = is_unanimous.then(|| Agreement { state, compared_at: Instant::now() });
 
     let voters = membership.voter_ids().collect::<Vec<_>>();
     // A peer's `same_state_as` lists the nodes that matched it in its last comparison. The list may
