@@ -8,7 +8,7 @@ use bytes::Buf;
 use prost::{Message, Name};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codec::{DecodeBuf, Decoder, EncodeBody};
+use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBody};
 use tonic::codegen::http::Response;
 use tonic::codegen::tokio_stream;
 use tonic_prost::{ProstDecoder, ProstEncoder};
@@ -16,6 +16,16 @@ use tonic_prost::{ProstDecoder, ProstEncoder};
 use crate::limits::{MessageLimits, RejectedRequest};
 use crate::v2::Code;
 use crate::{limits, v2};
+
+/// The initial size in bytes of the two buffers that tonic allocates for each call. They grow as
+/// needed. With its default of 8 KiB, most of each buffer stays unused.
+const BUFFER_BYTES: usize = 2 << 10;
+/// The size in bytes at which the buffered messages of a stream are sent. It is tonic's default.
+const STREAM_CHUNK_BYTES: usize = 32 << 10;
+
+fn buffer_settings() -> BufferSettings {
+    BufferSettings::new(BUFFER_BYTES, STREAM_CHUNK_BYTES)
+}
 
 /// The gRPC codec of all services. It encodes `T` and decodes `U`, enforcing [`limits`] if `U` is a
 /// request.
@@ -39,13 +49,13 @@ where
     type Decoder = CheckedDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::default()
+        ProstEncoder::new(buffer_settings())
     }
 
     fn decoder(&mut self) -> Self::Decoder {
         CheckedDecoder {
             limits: limits::for_request(&U::full_name()),
-            decoder: ProstDecoder::default(),
+            decoder: ProstDecoder::new(buffer_settings()),
         }
     }
 }

@@ -255,7 +255,15 @@ impl FieldLimits {
     }
 }
 
+#[inline]
 fn varint(bytes: &mut &[u8]) -> Result<usize, RejectedRequest> {
+    // Most keys and lengths have one byte.
+    if let Some((&byte, rest)) = bytes.split_first()
+        && byte < 128
+    {
+        *bytes = rest;
+        return Ok(byte.into());
+    }
     prost::decode_length_delimiter(bytes).map_err(|_| malformed_request())
 }
 

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use hyper::body::{Frame, SizeHint};
 use hyper::{Request, Response};
 use parking_lot::Mutex;
@@ -37,12 +38,12 @@ const SMALL_REQUEST_BYTES: usize = 16 << 10;
 pub struct BytesByOwner<K> {
     /// The total number of bytes of all owners.
     pub bytes: usize,
-    per_owner: HashMap<K, usize>,
+    per_owner: HashMap<K, usize, RandomState>,
 }
 
 impl<K> Default for BytesByOwner<K> {
     fn default() -> Self {
-        Self { bytes: 0, per_owner: HashMap::new() }
+        Self { bytes: 0, per_owner: HashMap::default() }
     }
 }
 
@@ -55,11 +56,13 @@ impl<K: Clone + Eq + Hash> BytesByOwner<K> {
     /// Records that an allocation of `owner` changed from `before` to `after` bytes.
     pub fn update(&mut self, owner: &K, before: usize, after: usize) {
         self.bytes = self.bytes + after - before;
-        let owner_bytes = self.get(owner) + after - before;
-        if owner_bytes == 0 {
-            self.per_owner.remove(owner);
-        } else {
-            self.per_owner.insert(owner.clone(), owner_bytes);
+        if let Some(owner_bytes) = self.per_owner.get_mut(owner) {
+            *owner_bytes = *owner_bytes + after - before;
+            if *owner_bytes == 0 {
+                self.per_owner.remove(owner);
+            }
+        } else if after > 0 {
+            self.per_owner.insert(owner.clone(), after);
         }
     }
 }
@@ -163,7 +166,9 @@ impl RequestPermit {
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        self.clear();
+        if !self.is_empty() {
+            self.clear();
+        }
     }
 }
 

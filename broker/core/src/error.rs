@@ -454,7 +454,9 @@ pub(crate) fn validate_label(text: &str) -> Result<(), InvalidLabel> {
 /// Returns whether `text` contains a Unicode control character. The remoting protocol uses two of
 /// them as separators in message properties.
 pub fn has_control_chars(text: &str) -> bool {
-    text.chars().any(char::is_control)
+    // Almost all text is printable ASCII. This loop has no early exit, so the compiler vectorizes it.
+    let is_printable = text.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    !is_printable && text.chars().any(char::is_control)
 }
 
 impl RequestError {

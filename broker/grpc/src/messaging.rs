@@ -110,15 +110,13 @@ impl MessagingService {
         }
         let access = request.extensions().get::<AuthContext>().cloned().unwrap_or_default();
         node.clients.touch(client_id, access.user.as_deref())?;
-        let connection = request.extensions().get::<ConnectionInfo>();
-        let address =
-            connection.map_or_else(String::new, |connection| connection.address.to_string());
+        let connection = request.extensions().get::<ConnectionInfo>().map(|info| info.address);
         Ok(RequestContext {
             client_id: client_id.to_owned(),
             language: language(metadata).to_owned(),
             namespace: header(metadata, names::NAMESPACE_HEADER).to_owned(),
-            response_permit: node.memory.response_permit(client_id, &address),
-            address,
+            response_permit: node.memory.response_permit_on(connection, client_id),
+            address: connection.map_or_else(String::new, |address| address.to_string()),
             deadline: Instant::now() + timeout(metadata),
             access: AuthContext { request: RequestName::Method(method), ..access },
             awaited_request_id: None,
@@ -169,12 +167,12 @@ impl MessagingService {
         request: v2::SendMessageRequest,
     ) -> Result<v2::SendMessageResponse, RequestError> {
         let node = &self.service.node;
-        let record = |sent: v2::Message| {
+        let mut messages = Vec::with_capacity(request.messages.len());
+        for sent in request.messages {
             let topic = qualified_name(caller, sent.topic.as_ref());
-            message::from_client(sent, topic, &caller.address, &node.config.client_advertise)
-        };
-        let messages: Vec<Record> =
-            request.messages.into_iter().map(record).collect::<Result<_, _>>()?;
+            let store_host = &node.config.client_advertise;
+            messages.push(message::from_client(sent, topic, &caller.address, store_host)?);
+        }
         let is_half = |message: &Record| {
             message.message_type() == raftmq_proto::raftmq::MessageType::Transaction
         };

@@ -8,21 +8,24 @@ mod held_sends;
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Buf;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::remoting::route::address_at;
-use raftmq_proto::remoting::{Frame, read_frame};
+use raftmq_proto::remoting::{Frame, read_buffered_frame, read_frame};
 use raftmq_proto::signature::SignedRequest;
 use raftmq_transport::{Connection, TRANSFER_TIMEOUT};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf};
+use tokio::io::{
+    AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadHalf, WriteHalf,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::codes::RemotingError;
@@ -50,8 +53,11 @@ const SENDS_MAX: usize = 512;
 const MESSAGE_OVERHEAD_BYTES: usize = 224;
 /// The maximum number of responses queued for writing.
 const RESPONSES_MAX: usize = 1024;
-/// The number of send responses after which the write buffer is flushed even if more are queued.
-const UNFLUSHED_SENDS_MAX: usize = 64;
+/// The maximum number of responses that are written and flushed together.
+const RESPONSE_BATCH_MAX: usize = 64;
+/// The size in bytes up to which responses are copied into one buffer before they are written. It is
+/// also the capacity that the buffer keeps.
+const WRITE_BUFFER_BYTES: usize = 16 << 10;
 /// The maximum number of queued notifications. Further ones are dropped, because clients also poll
 /// periodically.
 const NOTIFICATIONS_MAX: usize = 256;
@@ -271,6 +277,68 @@ fn advertised_address(config: &Config, broker_index: u32, local_address: SocketA
     })
 }
 
+/// Reads the next frame and charges it to `reservation`, or returns `None` if the client has closed
+/// the connection. Fails if `idle` expires before the first byte arrives.
+async fn wait_for_frame(
+    reader: &mut BufReader<impl AsyncRead + Unpin>,
+    idle: Pin<&mut Sleep>,
+    reservation: &RequestPermit,
+) -> io::Result<Option<Frame>> {
+    if reader.buffer().is_empty() {
+        tokio::select! {
+            biased;
+            filled = reader.fill_buf() => filled.map(drop)?,
+            () = idle => return Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+    let reserve = |bytes| reservation.add(bytes);
+    if let Some(frame) = read_buffered_frame(reader, reserve)? {
+        return Ok(Some(frame));
+    }
+    tokio::time::timeout(TRANSFER_TIMEOUT, read_frame(reader, reserve)).await?
+}
+
+/// Writes and flushes `responses`, and returns the sends that they complete. `buffer` is scratch
+/// space, and is empty before and after a successful call.
+async fn write_responses(
+    writer: &mut (impl AsyncWrite + Unpin),
+    buffer: &mut Vec<u8>,
+    responses: impl Iterator<Item = PendingResponse>,
+) -> io::Result<Vec<TrackedSend>> {
+    let mut sends = Vec::new();
+    for PendingResponse { frame, permit, send } in responses {
+        sends.extend(send);
+        let start = buffer.len();
+        frame.encode_head(buffer);
+        permit.resize_unless_small(buffer.len() - start + frame.body.len());
+        if buffer.len() + frame.body.len() <= WRITE_BUFFER_BYTES {
+            buffer.extend_from_slice(&frame.body);
+        } else {
+            write_buffer(writer, buffer, &frame.body).await?;
+        }
+    }
+    write_buffer(writer, buffer, &[]).await?;
+    tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await??;
+    Ok(sends)
+}
+
+/// Writes `buffer` and then `body` with vectored writes, and clears `buffer`.
+async fn write_buffer(
+    writer: &mut (impl AsyncWrite + Unpin),
+    buffer: &mut Vec<u8>,
+    body: &[u8],
+) -> io::Result<()> {
+    let mut rest = Buf::chain(&buffer[..], body);
+    while rest.has_remaining() {
+        if tokio::time::timeout(WRITE_TIMEOUT, writer.write_buf(&mut rest)).await?? == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+    }
+    buffer.clear();
+    buffer.shrink_to(WRITE_BUFFER_BYTES);
+    Ok(())
+}
+
 impl Session {
     async fn read(
         self: Arc<Self>,
@@ -279,8 +347,7 @@ impl Session {
         responses: mpsc::Sender<PendingResponse>,
         stop: &CancellationToken,
     ) -> io::Result<()> {
-        // The buffer is small because there can be many connections. Large frames bypass the read
-        // and write buffers.
+        // The buffer is small because there can be many connections. Large frames bypass it.
         let mut reader = BufReader::new(reader);
         let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
         let sends = Arc::new(Semaphore::new(SENDS_MAX));
@@ -291,33 +358,34 @@ impl Session {
         let cancel_polls = self.disconnected.clone().drop_guard();
         let mut stopped = pin!(wait_for_drain(stop, &requests, &sends));
         let mut closed = pin!(responses.closed());
+        // Postponing one timer is cheaper than starting and cancelling a timer for each request.
+        let mut idle = pin!(tokio::time::sleep(read_timeout));
         let mut coalescer = SendCoalescer::new(&self, &responses);
         loop {
             let reservation = self.service.node.memory.request_permit(Some(self.peer_address));
-            let next = async {
-                let mut reading = pin!(async {
-                    if reader.buffer().is_empty() {
-                        tokio::time::timeout(read_timeout, reader.fill_buf()).await??;
+            let mut frame = read_buffered_frame(&mut reader, |bytes| reservation.add(bytes))?;
+            if frame.is_none() {
+                idle.as_mut().reset(Instant::now() + read_timeout);
+                let next = async {
+                    let mut reading =
+                        pin!(wait_for_frame(&mut reader, idle.as_mut(), &reservation));
+                    if !coalescer.requests.is_empty() {
+                        match futures::poll!(&mut reading) {
+                            Poll::Ready(frame) => return frame,
+                            Poll::Pending => coalescer.flush(),
+                        }
                     }
-                    let frame = read_frame(&mut reader, |bytes| reservation.add(bytes));
-                    tokio::time::timeout(TRANSFER_TIMEOUT, frame).await?
-                });
-                if !coalescer.requests.is_empty() {
-                    match futures::poll!(&mut reading) {
-                        Poll::Ready(frame) => return frame,
-                        Poll::Pending => coalescer.flush(),
+                    reading.await
+                };
+                frame = tokio::select! {
+                    frame = next => frame?,
+                    () = &mut closed => return Ok(()),
+                    () = &mut stopped => {
+                        cancel_polls.disarm();
+                        return Ok(());
                     }
-                }
-                reading.await
-            };
-            let frame = tokio::select! {
-                frame = next => frame?,
-                () = &mut closed => return Ok(()),
-                () = &mut stopped => {
-                    cancel_polls.disarm();
-                    return Ok(());
-                }
-            };
+                };
+            }
             let Some(frame) = frame else { return Ok(()) };
             if !frame.is_response() && request_name(frame.code).lookup_permission().is_some() {
                 // At its connection limit, the listener evicts only connections that are not
@@ -336,7 +404,7 @@ impl Session {
                 self.handle_client_response(&frame);
                 continue;
             }
-            if stop.is_cancelled() && !is_send(frame.code) {
+            if !is_send(frame.code) && stop.is_cancelled() {
                 // The node is stopping. The client retries the request after the connection is
                 // reset.
                 continue;
@@ -402,46 +470,32 @@ impl Session {
         mut responses: mpsc::Receiver<PendingResponse>,
         mut notifications: mpsc::Receiver<QueuedNotification>,
     ) -> io::Result<()> {
-        let mut writer = BufWriter::new(writer);
-        let mut unflushed_sends = Vec::new();
+        let (mut batch, mut buffer) = (Vec::new(), Vec::new());
         loop {
-            let (frame, permit) = tokio::select! {
-                response = responses.recv() => match response {
-                    Some(PendingResponse { frame, permit, send }) => {
-                        unflushed_sends.extend(send);
-                        (frame, permit)
-                    }
-                    None => break,
+            tokio::select! {
+                count = responses.recv_many(&mut batch, RESPONSE_BATCH_MAX) => if count == 0 {
+                    break;
                 },
-                Some((notification, permit)) = notifications.recv() => match members::notification(self, notification) {
-                    Some(frame) => (frame, permit),
-                    None => continue,
-                },
-            };
+                Some((notification, permit)) = notifications.recv() => {
+                    let Some(frame) = members::notification(self, notification) else { continue };
+                    batch.push(PendingResponse { frame, permit, send: None });
+                }
+            }
             // A task that was just woken runs before all others (tokio's LIFO slot). Yielding lets
-            // other ready requests finish first, so that their responses share one write.
-            if writer.buffer().is_empty() {
+            // other ready requests finish first, so that their responses share one write. It costs
+            // a system call, so skip it if no request is in progress and only `read` has a sender.
+            if batch.len() < RESPONSE_BATCH_MAX && responses.sender_strong_count() > 1 {
                 tokio::task::yield_now().await;
+                let queued = std::iter::from_fn(|| responses.try_recv().ok());
+                batch.extend(queued.take(RESPONSE_BATCH_MAX - batch.len()));
             }
-            let bytes = frame.encode();
-            permit.resize_unless_small(bytes.len());
-            let mut rest = &bytes[..];
-            while !rest.is_empty() {
-                let written = tokio::time::timeout(WRITE_TIMEOUT, writer.write(rest)).await??;
-                rest = &rest[written..];
-            }
-            let is_idle = responses.is_empty() && notifications.is_empty();
-            if is_idle || unflushed_sends.len() >= UNFLUSHED_SENDS_MAX {
-                tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await??;
-                unflushed_sends.drain(..).for_each(|send| self.complete_send(send));
+            for send in write_responses(writer, &mut buffer, batch.drain(..)).await? {
+                self.complete_send(send);
             }
         }
-        if !self.service.node.stop.is_cancelled() {
-            return writer.shutdown().await;
-        }
-        // The node is stopping and may have ignored some requests. Skip the graceful shutdown, so
+        // A node that is stopping may have ignored some requests. It skips the graceful shutdown, so
         // that the connection is reset.
-        tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await?
+        if self.service.node.stop.is_cancelled() { Ok(()) } else { writer.shutdown().await }
     }
 
     /// Handles a request and returns its response, or `None` if no response must be sent.
@@ -677,7 +731,7 @@ async fn dispatch_other(request: &ClientRequest<'_>) -> Result<Frame, RemotingEr
             route::topic_route(request)
         }
         codes::GET_BROKER_CLUSTER_INFO => route::cluster_info(request),
-        _ => admin::dispatch(request).await,
+        _ => Box::pin(admin::dispatch(request)).await,
     }
 }
 
@@ -754,6 +808,7 @@ mod tests {
     use raftmq_proto::remoting::record::{BatchMessage, Record, encode_batch};
 
     use super::*;
+    use raftmq_core::admission::memory::MemoryBudget;
     use raftmq_core::clients::notification::Notification;
     use raftmq_core::clients::{ClientKind, test_profile};
     use raftmq_core::node::Node;
@@ -782,6 +837,48 @@ mod tests {
             let ((), took_ms) = tokio::join!(sending, draining);
             assert!((ends_ms..ends_ms + 5).contains(&took_ms), "{took_ms}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_timeout_applies_only_between_frames() {
+        let memory = MemoryBudget::default();
+        let reservation = memory.request_permit(None);
+        let (mut client, server) = tokio::io::duplex(1 << 10);
+        let (mut reader, request) = (BufReader::new(server), Frame::request(1));
+        let (bytes, mut idle) = (request.encode(), pin!(tokio::time::sleep(TRANSFER_TIMEOUT / 4)));
+        let sending = async {
+            client.write_all(&bytes[..9]).await.unwrap();
+            tokio::time::sleep(TRANSFER_TIMEOUT / 2).await;
+            client.write_all(&bytes[9..]).await.unwrap();
+        };
+        let ((), read) =
+            tokio::join!(sending, wait_for_frame(&mut reader, idle.as_mut(), &reservation));
+        assert_eq!((read.unwrap(), memory.request_bytes()), (Some(request), bytes.len() - 4));
+        let error = wait_for_frame(&mut reader, idle, &reservation).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn small_and_large_responses_are_written_in_order() {
+        let memory = Arc::new(MemoryBudget::default());
+        let frames = [0, 100, WRITE_BUFFER_BYTES, 1, 4 * WRITE_BUFFER_BYTES, 0]
+            .map(|bytes| Frame::request(1).with_body(vec![7; bytes]));
+        let responses = frames.iter().map(|frame| PendingResponse {
+            frame: frame.clone(),
+            permit: memory.response_permit("c", ""),
+            send: None,
+        });
+        // The small capacity causes partial writes.
+        let ((mut client, mut server), mut buffer) = (tokio::io::duplex(999), Vec::new());
+        let reading = async {
+            for frame in &frames {
+                assert_eq!(read_frame(&mut client, |_| true).await.unwrap().as_ref(), Some(frame));
+            }
+        };
+        let (written, ()) =
+            tokio::join!(write_responses(&mut server, &mut buffer, responses), reading);
+        assert!(written.is_ok() && buffer.is_empty());
+        assert_eq!(memory.response_bytes(), 0);
     }
 
     #[test]

@@ -89,25 +89,39 @@ pub(super) struct IncomingMessage<'a> {
     pub(super) responder_node_id: u64,
 }
 
+/// The names and values of a sent message's properties, which borrow from the request. If a name
+/// occurs several times, its last value counts.
+///
+/// Most properties become typed fields, so this list avoids building a map of them.
+struct SentProperties<'a>(Vec<(&'a str, &'a str)>);
+
+impl<'a> SentProperties<'a> {
+    fn get(&self, name: &str) -> Option<&'a str> {
+        self.0.iter().rfind(|(other, _)| *other == name).map(|(_, value)| *value)
+    }
+
+    fn remove(&mut self, name: &str) -> Option<&'a str> {
+        let value = self.get(name)?;
+        self.0.retain(|(other, _)| *other != name);
+        Some(value)
+    }
+}
+
 /// Converts a producer's message to a log record.
 pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
-    let mut properties = properties::parse(sent.properties);
+    let mut properties = SentProperties(properties::pairs(sent.properties).collect());
     let applied = properties.remove(names::ALREADY_APPLIED).unwrap_or_default();
     let applied = applied.split_once('=').unwrap_or_default();
     let is_half = take_transaction(&mut properties, &sent, applied);
     let delay = take_delay(&mut properties, applied).filter(|_| !is_half && !sent.is_dead_letter);
     let due = delay.map(|(name, number)| delivery_time(name, number));
-    if let Some((name, number)) = delay.filter(|(name, _)| *name != DELIVER_MS) {
-        // The typed fields do not record how the producer specified a relative delay.
-        properties.insert(name.to_owned(), number.to_string());
-    }
     let mut take = |name: &str| properties.remove(name).filter(|value| !value.is_empty());
     // `RETRY_TOPIC` is honored only when a client sends a message to a retry topic itself.
     // Elsewhere it could name a topic that the client may not write to. If the message were
     // dead-lettered and then redriven (returned to its original topic), it would end up there.
     let original_topic =
         take("RETRY_TOPIC").filter(|_| sent.topic.starts_with(names::RETRY_PREFIX));
-    let topic = original_topic.unwrap_or_else(|| sent.topic.to_owned());
+    let topic = original_topic.unwrap_or(sent.topic).to_owned();
     let keys = take("KEYS").unwrap_or_default();
     let keys = keys.split(' ').filter(|key| !key.is_empty()).map(str::to_owned).collect();
     let check_after_s = take("CHECK_IMMUNITY_TIME_IN_SECONDS").and_then(|text| text.parse().ok());
@@ -127,10 +141,10 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let is_valid = |time_ms: &u64| (1..=TIME_MS_MAX).contains(time_ms);
     let mut message = wire::Message {
         topic,
-        message_id: take("UNIQ_KEY").unwrap_or_else(|| sent.fallback_id.to_string()),
+        message_id: take("UNIQ_KEY").map_or_else(|| sent.fallback_id.to_string(), str::to_owned),
         body: sent.body,
         body_encoding: encoding(sent.system_flag).into(),
-        tag: take("TAGS"),
+        tag: take("TAGS").map(str::to_owned),
         keys,
         deliver_at_ms,
         deliver_after_ms,
@@ -146,11 +160,17 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     };
     // The sharding key becomes the message group, which orders messages for gRPC consumers. In the
     // gRPC API, delayed and transactional messages cannot have one.
-    let is_message_group = |text: &String| text.len() <= MESSAGE_GROUP_BYTES_MAX && !is_half;
+    let is_message_group = |text: &str| text.len() <= MESSAGE_GROUP_BYTES_MAX && !is_half;
     if deliver_at_ms.is_none() && properties.get(SHARDING_KEY).is_some_and(is_message_group) {
-        message.message_group = properties.remove(SHARDING_KEY);
+        message.message_group = properties.remove(SHARDING_KEY).map(str::to_owned);
     }
-    message.properties = properties.into_iter().collect();
+    for (name, value) in properties.0 {
+        message.properties.insert(name.to_owned(), value.to_owned());
+    }
+    if let Some((name, number)) = delay.filter(|(name, _)| *name != DELIVER_MS) {
+        // The typed fields do not record how the producer specified a relative delay.
+        message.properties.insert(name.to_owned(), number.to_string());
+    }
     message.set_message_type(message_type(&message, is_half));
     // The content of a copy from `raftmq migrate` or `raftmq mirror` includes its position in the
     // source cluster, so equal content proves a retry. Consumers never get `COPY_BORN_MS`, so a copy
@@ -172,7 +192,7 @@ enum DeliveryTime {
 /// Removes the transaction property and returns whether the message is a half message. `applied` is
 /// the name and value in `ALREADY_APPLIED`.
 fn take_transaction(
-    properties: &mut BTreeMap<String, String>,
+    properties: &mut SentProperties<'_>,
     sent: &IncomingMessage<'_>,
     applied: (&str, &str),
 ) -> bool {
@@ -180,7 +200,7 @@ fn take_transaction(
         properties.remove(TRANSACTION).is_some_and(|text| text.eq_ignore_ascii_case("true"));
     // Clients derive the system flag from the property. Only a send in a transaction adds the
     // producer group, which consumers do not receive.
-    let is_inherited = applied.0 == TRANSACTION && !properties.contains_key(PRODUCER_GROUP);
+    let is_inherited = applied.0 == TRANSACTION && properties.get(PRODUCER_GROUP).is_none();
     let is_retry = sent.topic.starts_with(names::RETRY_PREFIX);
     (is_set || sent.system_flag & PREPARED != 0) && !is_inherited && !is_retry
 }
@@ -189,7 +209,7 @@ fn take_transaction(
 /// is the name and value in `ALREADY_APPLIED`. A value that is not an integer stays, so that
 /// [`invalid_delay`] finds it.
 fn take_delay(
-    properties: &mut BTreeMap<String, String>,
+    properties: &mut SentProperties<'_>,
     applied: (&str, &str),
 ) -> Option<(&'static str, u64)> {
     let (mut new, mut inherited_level) = (None, None);
@@ -198,13 +218,13 @@ fn take_delay(
         let Ok(number) = text.parse::<u64>() else {
             // A negative delay means no delay.
             if text.parse::<i64>().is_err() {
-                properties.insert(name.to_owned(), text);
+                properties.0.push((name, text));
             }
             continue;
         };
         let max = if name == DELAY_LEVEL { DELAY_LEVEL_SECS.len() as u64 } else { u64::MAX };
         let delay = (number > 0).then_some((name, number.min(max)));
-        if applied != (name, text.as_str()) {
+        if applied != (name, text) {
             new = new.or(delay);
         } else if name == DELAY_LEVEL {
             // RocketMQ applies a level again, unlike a timer. Applications rely on that when they
@@ -459,6 +479,14 @@ mod tests {
             (delivered.queue_id, delivered.queue_offset, delivered.flag, delivered.born_ms),
             (1, 7, 9, 5)
         );
+    }
+
+    #[test]
+    fn last_value_of_a_repeated_property_counts() {
+        let repeated = [("TAGS", "a"), ("own", "1"), ("TAGS", "b"), ("own", "2")];
+        let stored = from_client(sent(&properties::encode(repeated), 0));
+        assert_eq!(stored.tag.as_deref(), Some("b"));
+        assert_eq!(stored.properties, [("own".to_owned(), "2".to_owned())].into());
     }
 
     #[test]

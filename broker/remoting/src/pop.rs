@@ -34,6 +34,9 @@ use raftmq_core::request::{Resources, handle};
 
 /// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 32;
+/// The approximate number of bytes by which a message, with its `POP_CK` property, is larger in a
+/// response than in the log.
+const OVERHEAD_BYTES: usize = 256;
 /// The default invisible time. Clients also default to 60 s, and allow values from 5 s to 5
 /// minutes.
 const INVISIBLE_DEFAULT_MS: u64 = 60_000;
@@ -144,7 +147,9 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     }
     let caller = long_poll_context(request.caller, wait);
     let messages = request.session.service.call(&caller, &receive).await?;
-    let (now_ms, mut body) = (clock::now_ms(), Vec::new());
+    let bytes = |delivered: &Delivered| delivered.placed.message.bytes().len() + OVERHEAD_BYTES;
+    let (now_ms, mut body) =
+        (clock::now_ms(), Vec::with_capacity(messages.iter().map(bytes).sum()));
     let broker_index = request.broker_index().unwrap_or(0);
     let broker = broker_name(&request.node().config.broker_group, broker_index);
     for Delivered { placed, receipt_handle, attempt } in &messages {

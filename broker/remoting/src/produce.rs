@@ -3,7 +3,6 @@
 //! They mirror RocketMQ's `SendMessageProcessor`, `EndTransactionProcessor`,
 //! `RecallMessageProcessor` and `ReplyMessageProcessor`.
 
-use std::fmt::Write;
 use std::iter;
 use std::iter::Peekable;
 
@@ -64,6 +63,7 @@ impl<'a> SendHeader<'a> {
         Self { request, is_v2: !v1_codes.contains(&request.code) }
     }
 
+    #[inline]
     fn field(&self, name: &str, v2_name: &str) -> &'a str {
         self.request.field(if self.is_v2 { v2_name } else { name })
     }
@@ -208,7 +208,8 @@ pub(super) async fn send_merged(
     requests: &[Frame],
     tracked: &TrackedSend,
 ) -> Option<Vec<Result<Frame, RemotingError>>> {
-    let (mut messages, mut queues) = (Vec::<Record>::new(), Vec::new());
+    let mut messages = Vec::<Record>::with_capacity(requests.len());
+    let mut queues = Vec::with_capacity(requests.len());
     for (index, header) in requests.iter().map(SendHeader::new).enumerate() {
         let message =
             from_client(session, &header, header.message(), tracked.send_id(index), false);
@@ -372,10 +373,10 @@ fn send_response(
     let mut ids = String::new();
     for stored in stored {
         let position = PhysicalOffset::new(stored.topic_id, stored.queue_id, stored.offset);
-        let separator = if ids.is_empty() { "" } else { "," };
-        let id = record::offset_message_id(session.local_address, position.encode());
-        // Writing to a `String` cannot fail.
-        let _ = write!(ids, "{separator}{id}");
+        if !ids.is_empty() {
+            ids.push(',');
+        }
+        record::push_offset_message_id(&mut ids, session.local_address, position.encode());
     }
     let first = stored.first();
     // The message may have been stored in a different queue than the client chose.
@@ -384,19 +385,19 @@ fn send_response(
         first.map(|first| first.offset).filter(|offset| *offset != NO_OFFSET).unwrap_or_default();
     let mut frame = request
         .response(codes::SUCCESS)
-        .with("msgId", ids)
+        .with_text("msgId", &ids)
         .with("queueId", queue_id)
         .with("queueOffset", offset)
         // Go producers write message traces only if this field is set.
-        .with("TRACE_ON", true)
-        .with(message::REGION, message::DEFAULT_REGION);
+        .with_text("TRACE_ON", "true")
+        .with_text(message::REGION, message::DEFAULT_REGION);
     if let Some(half) = message.filter(|message| message.message_type() == MessageType::Transaction)
     {
         let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());
         frame = frame.with("transactionId", new_id.unwrap_or(&half.message_id));
     } else if let Some(message) = message.filter(|_| !SendHeader::new(request).is_batch()) {
         // RocketMQ returns the message ID in this field even outside a transaction.
-        frame = frame.with("transactionId", &message.message_id);
+        frame = frame.with_text("transactionId", &message.message_id);
     }
     if let (Some(first), Some(message)) =
         (first.filter(|stored| !stored.recall_handle.is_empty()), message)

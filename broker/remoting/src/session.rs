@@ -170,7 +170,8 @@ impl Session {
             Some(identity) => (identity.id.clone(), identity.language.clone()),
             None => (address.clone(), "unknown".to_owned()),
         };
-        let response_permit = self.service.node.memory.response_permit(&client_id, &address);
+        let response_permit =
+            self.service.node.memory.response_permit_on(Some(self.peer_address), &client_id);
         let (namespace, access) = Default::default();
         RequestContext {
             client_id,

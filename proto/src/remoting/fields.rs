@@ -15,19 +15,44 @@ const INITIAL_FIELD_COUNT: usize = 16;
 #[derive(Clone, Default)]
 pub struct Fields {
     text: String,
-    /// The byte offsets of each field in `text`: name start, value start and value end.
-    bounds: Vec<[usize; 3]>,
+    bounds: Vec<Bounds>,
+}
+
+/// The location of a field in [`Fields::text`], as byte offsets.
+#[derive(Clone, Copy)]
+struct Bounds {
+    /// The [`fingerprint`] of the name.
+    fingerprint: u32,
+    name: usize,
+    value: usize,
+    end: usize,
+}
+
+/// Summarizes a name by its length and its first and last byte, so that a lookup skips most other
+/// fields with one comparison.
+#[inline]
+fn fingerprint(name: &str) -> u32 {
+    let bytes = name.as_bytes();
+    let [first, last] = [bytes.first(), bytes.last()].map(|byte| byte.copied().unwrap_or(0));
+    u32::from_le_bytes([first, last, bytes.len() as u8, 0])
 }
 
 impl Fields {
     /// Returns the value of a field, or `None` if the field is absent.
+    #[inline]
     pub fn get(&self, name: &str) -> Option<&str> {
-        let [_, value, end] = self.bounds[self.position(name)?];
+        let Bounds { value, end, .. } = self.bounds[self.position(name)?];
         Some(&self.text[value..end])
     }
 
     /// Sets a field, replacing any previous value.
     pub fn set(&mut self, name: &str, value: impl Display) {
+        // Writing to a `String` cannot fail.
+        let _ = self.set_with(name, |text| write!(text, "{value}"));
+    }
+
+    /// Sets a field to the text that `append` appends to its argument.
+    pub(super) fn set_with<T>(&mut self, name: &str, append: impl FnOnce(&mut String) -> T) -> T {
         if let Some(earlier) = self.position(name) {
             self.bounds.remove(earlier);
         }
@@ -37,9 +62,10 @@ impl Fields {
         }
         let begin = self.text.len();
         self.text.push_str(name);
-        // Writing to a `String` cannot fail.
-        let _ = write!(self.text, "{value}");
-        self.bounds.push([begin, begin + name.len(), self.text.len()]);
+        let outcome = append(&mut self.text);
+        let (value, end) = (begin + name.len(), self.text.len());
+        self.bounds.push(Bounds { fingerprint: fingerprint(name), name: begin, value, end });
+        outcome
     }
 
     /// Returns the total size of all names and values in bytes, including replaced values.
@@ -52,19 +78,20 @@ impl Fields {
         self.iter().collect()
     }
 
+    #[inline]
     fn position(&self, name: &str) -> Option<usize> {
-        self.bounds.iter().position(|&[begin, value, _]| {
-            // Comparing with `==` would call `memcmp`, which is slower for very short names.
-            value - begin == name.len()
-                && self.text.as_bytes()[begin..value].iter().eq(name.as_bytes())
+        let fingerprint = fingerprint(name);
+        self.bounds.iter().position(|field| {
+            field.fingerprint == fingerprint
+                && self.text.as_bytes()[field.name..field.value] == *name.as_bytes()
         })
     }
 
     /// Iterates over the fields in insertion order.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
-        let texts =
-            |&[name, value, end]: &[usize; 3]| (&self.text[name..value], &self.text[value..end]);
-        self.bounds.iter().map(texts)
+        self.bounds.iter().map(|&Bounds { name, value, end, .. }| {
+            (&self.text[name..value], &self.text[value..end])
+        })
     }
 }
 
@@ -94,5 +121,16 @@ mod tests {
             .for_each(|(name, value)| fields.set(name, value));
         assert_eq!((fields.get("b"), fields.get("a")), (Some("second"), None));
         assert_eq!(Vec::from_iter(fields.sorted()), [("ab", "é"), ("b", "second")]);
+    }
+
+    #[test]
+    fn names_with_the_same_fingerprint_are_distinct() {
+        let mut fields = Fields::default();
+        fields.set("axb", 1);
+        fields.set("ayb", 2);
+        assert_eq!(
+            ["axb", "ayb", "azb"].map(|name| fields.get(name)),
+            [Some("1"), Some("2"), None]
+        );
     }
 }

@@ -20,13 +20,9 @@ use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use serde::de::{DeserializeSeed, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer};
 
-use super::{FIELDS_MAX, Fields, Frame, FrameError, SerializeType};
-
-/// The initial buffer capacity in bytes, which is enough for the header of a typical send or its
-/// response.
-const INITIAL_BYTES: usize = 512;
+use super::{FIELDS_MAX, Fields, Frame, FrameError, SerializeType, compact_json};
 
 /// The language names, indexed by their code in binary headers (`LanguageCode` in RocketMQ).
 const LANGUAGES: [&str; 14] = [
@@ -34,26 +30,23 @@ const LANGUAGES: [&str; 14] = [
     "OMS", "RUST", "NODE_JS",
 ];
 
-/// The JSON representation of a `RemotingCommand` header. It is generic so that it can borrow when
-/// serializing and own when deserializing.
-#[derive(Deserialize, Serialize)]
+/// The JSON representation of a `RemotingCommand` header.
+#[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct JsonHeader<Text, Map> {
+struct JsonHeader {
     code: i32,
     #[serde(default)]
-    language: Text,
+    language: String,
     #[serde(default)]
     version: i32,
     #[serde(default)]
     opaque: i32,
     #[serde(default)]
     flag: i32,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    remark: Option<Text>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    ext_fields: Option<Map>,
-    #[serde(rename = "serializeTypeCurrentRPC", skip_deserializing)]
-    form: &'static str,
+    #[serde(default)]
+    remark: Option<String>,
+    #[serde(default)]
+    ext_fields: Option<Fields>,
 }
 
 /// A field name, which is borrowed from the input unless it contains an escape sequence.
@@ -66,12 +59,6 @@ struct FieldsVisitor;
 /// A serde visitor that inserts one value into the map under the given name. It converts the
 /// numbers and booleans that some clients send to strings, and skips `null`.
 struct FieldValueVisitor<'a>(&'a mut Fields, &'a str);
-
-impl Serialize for Fields {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.iter())
-    }
-}
 
 impl<'de> Deserialize<'de> for Fields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -144,25 +131,13 @@ impl Visitor<'_> for FieldValueVisitor<'_> {
     }
 }
 
-pub(super) fn to_json(frame: &Frame) -> Vec<u8> {
-    let json = JsonHeader {
-        code: frame.code,
-        language: &frame.language,
-        version: frame.version,
-        opaque: frame.opaque,
-        flag: frame.flag,
-        remark: Some(&frame.remark).filter(|remark| !remark.is_empty()),
-        ext_fields: Some(&frame.fields).filter(|fields| fields.iter().len() > 0),
-        form: "JSON",
-    };
-    let mut header = Vec::with_capacity(INITIAL_BYTES);
-    // Serializing strings and numbers into a `Vec` cannot fail.
-    let _ = serde_json::to_writer(&mut header, &json);
-    header
+pub(super) fn from_json(header: &[u8]) -> Result<Frame, FrameError> {
+    compact_json::read(header).map_or_else(|| from_any_json(header), Ok)
 }
 
-pub(super) fn from_json(header: &[u8]) -> Result<Frame, FrameError> {
-    let json: JsonHeader<String, Fields> =
+/// Parses a header with the generic JSON parser, which defines the valid headers and the errors.
+pub(super) fn from_any_json(header: &[u8]) -> Result<Frame, FrameError> {
+    let json: JsonHeader =
         serde_json::from_slice(header).map_err(|error| FrameError(error.to_string()))?;
     Ok(Frame {
         code: json.code,
@@ -176,9 +151,9 @@ pub(super) fn from_json(header: &[u8]) -> Result<Frame, FrameError> {
     })
 }
 
-pub(super) fn to_binary(frame: &Frame) -> Vec<u8> {
+/// Appends the binary header of `frame` to `header`.
+pub(super) fn write_binary(frame: &Frame, header: &mut Vec<u8>) {
     let language = LANGUAGES.iter().position(|language| *language == frame.language).unwrap_or(7);
-    let mut header = Vec::new();
     header.put_i16(frame.code as i16);
     header.put_u8(language as u8);
     header.put_i16(frame.version as i16);
@@ -195,7 +170,6 @@ pub(super) fn to_binary(frame: &Frame) -> Vec<u8> {
     }
     header.put_u32(fields.len() as u32);
     header.put_slice(&fields);
-    header
 }
 
 pub(super) fn from_binary(mut header: Bytes) -> Result<Frame, FrameError> {

@@ -20,6 +20,7 @@
 //! handle the requests.
 
 pub mod codes;
+mod compact_json;
 mod fields;
 mod header;
 pub mod properties;
@@ -30,10 +31,10 @@ mod stream;
 
 use std::fmt::Display;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 
 pub use self::fields::Fields;
-pub use self::stream::read_frame;
+pub use self::stream::{read_buffered_frame, read_frame};
 
 /// The maximum size of a frame in bytes, excluding the length prefix. RocketMQ clients apply the
 /// same limit.
@@ -45,6 +46,9 @@ const HEADER_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of header fields. Requests have about twenty, and each lookup is a linear
 /// scan.
 const FIELDS_MAX: usize = 256;
+
+/// The buffer capacity in bytes that is enough for the header of a typical send or its response.
+const TYPICAL_HEADER_BYTES: usize = 512;
 
 /// The maximum length of a response's remark in bytes. Some remarks quote client input, which stays
 /// in memory if the client does not read its responses.
@@ -146,7 +150,14 @@ impl Frame {
         self
     }
 
+    /// Like [`Self::with`], but faster for a value that needs no formatting.
+    pub fn with_text(mut self, name: &str, value: &str) -> Self {
+        self.fields.set_with(name, |text| text.push_str(value));
+        self
+    }
+
     /// Returns the value of a header field, or an empty string if the field is absent.
+    #[inline]
     pub fn field(&self, name: &str) -> &str {
         self.fields.get(name).unwrap_or_default()
     }
@@ -187,16 +198,25 @@ impl Frame {
 
     /// Encodes the frame, including its length prefix.
     pub fn encode(&self) -> Bytes {
-        let header = match self.serialize_type {
-            SerializeType::Json => header::to_json(self),
-            SerializeType::Binary => header::to_binary(self),
-        };
-        let mut bytes = BytesMut::with_capacity(8 + header.len() + self.body.len());
-        bytes.put_u32((4 + header.len() + self.body.len()) as u32);
-        bytes.put_u32((self.serialize_type as u32) << 24 | header.len() as u32);
-        bytes.put_slice(&header);
+        let mut bytes = Vec::with_capacity(TYPICAL_HEADER_BYTES + self.body.len());
+        self.encode_head(&mut bytes);
         bytes.put_slice(&self.body);
-        bytes.freeze()
+        bytes.into()
+    }
+
+    /// Appends the part of the encoded frame that precedes the body: the lengths and the header.
+    pub fn encode_head(&self, bytes: &mut Vec<u8>) {
+        let start = bytes.len();
+        // This is a placeholder for the lengths, which are filled in at the end.
+        bytes.put_u64(0);
+        match self.serialize_type {
+            SerializeType::Json => compact_json::write(self, bytes),
+            SerializeType::Binary => header::write_binary(self, bytes),
+        }
+        let header_bytes = bytes.len() - start - 8;
+        let mut lengths = &mut bytes[start..];
+        lengths.put_u32((4 + header_bytes + self.body.len()) as u32);
+        lengths.put_u32((self.serialize_type as u32) << 24 | header_bytes as u32);
     }
 
     /// Decodes a frame whose length prefix has already been removed.
@@ -231,6 +251,7 @@ impl Frame {
 
 #[cfg(test)]
 mod tests {
+    use bytes::BytesMut;
     use proptest::prelude::*;
     use proptest::sample::Index;
 

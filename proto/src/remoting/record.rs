@@ -14,6 +14,8 @@ const MAGIC_LONG_TOPIC: i32 = -626_843_477;
 const BORN_HOST_V6: i32 = 0x10;
 /// The system flag for an IPv6 store host (`MessageSysFlag.STOREHOSTADDRESS_V6_FLAG`).
 const STORE_HOST_V6: i32 = 0x20;
+/// The size in bytes of an offset message ID with an IPv6 address, before its hex encoding.
+const ID_BYTES_MAX: usize = 28;
 
 /// A message in the format that consumers receive (`MessageExt` in RocketMQ).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,7 +154,7 @@ fn get_host(bytes: &mut Bytes, is_v6: bool) -> Option<SocketAddr> {
 
 /// Appends an address in canonical form. A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6
 /// addresses, from which Java clients would build a wrong message ID.
-fn put_host(bytes: &mut Vec<u8>, host: SocketAddr) {
+fn put_host(bytes: &mut impl BufMut, host: SocketAddr) {
     match host.ip().to_canonical() {
         IpAddr::V4(ip) => bytes.put_slice(&ip.octets()),
         IpAddr::V6(ip) => bytes.put_slice(&ip.octets()),
@@ -168,10 +170,24 @@ pub fn parse_host(text: &str) -> SocketAddr {
 /// Returns the offset message ID, which is the hex encoding of a broker address and a physical
 /// offset (`MessageDecoder.createMessageId` in RocketMQ).
 pub fn offset_message_id(host: SocketAddr, physical_offset: i64) -> String {
-    let mut bytes = Vec::with_capacity(32);
-    put_host(&mut bytes, host);
-    bytes.put_i64(physical_offset);
-    hex::encode_upper(bytes)
+    let mut id = String::new();
+    push_offset_message_id(&mut id, host, physical_offset);
+    id
+}
+
+/// Appends the result of [`offset_message_id`] to `text`.
+pub fn push_offset_message_id(text: &mut String, host: SocketAddr, physical_offset: i64) {
+    let mut bytes = [0; ID_BYTES_MAX];
+    let mut rest = &mut bytes[..];
+    put_host(&mut rest, host);
+    rest.put_i64(physical_offset);
+    let length = ID_BYTES_MAX - rest.len();
+    text.reserve(2 * length);
+    for byte in &bytes[..length] {
+        for digit in [byte >> 4, byte & 15] {
+            text.push(char::from(b"0123456789ABCDEF"[usize::from(digit)]));
+        }
+    }
 }
 
 /// The encoded size of an empty message in a batch, in bytes.

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use bytes::BytesMut;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 
 use super::{FRAME_BYTES_MAX, Frame};
 
@@ -39,14 +39,38 @@ pub async fn read_frame(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if !try_reserve(read) {
-            return Err(io::Error::new(
-                io::ErrorKind::OutOfMemory,
-                "the memory budget for requests is exhausted",
-            ));
+            return Err(budget_exhausted());
         }
     }
-    let frame = Frame::decode(bytes.freeze());
-    frame.map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    decode(bytes.freeze()).map(Some)
+}
+
+/// Reads the next frame if the buffer of `reader` holds all of it. Otherwise returns `None` and
+/// consumes nothing. The caller needs no timeout, because this function never waits.
+///
+/// # Errors
+/// Returns `InvalidData` for a malformed frame, and `OutOfMemory` if `try_reserve` returns `false`
+/// for the size of the frame.
+pub fn read_buffered_frame(
+    reader: &mut BufReader<impl AsyncRead + Unpin>,
+    try_reserve: impl FnOnce(usize) -> bool,
+) -> io::Result<Option<Frame>> {
+    let Some((length, rest)) = reader.buffer().split_first_chunk::<4>() else { return Ok(None) };
+    let Some(bytes) = rest.get(..u32::from_be_bytes(*length) as usize) else { return Ok(None) };
+    if !try_reserve(bytes.len()) {
+        return Err(budget_exhausted());
+    }
+    let bytes = Bytes::copy_from_slice(bytes);
+    reader.consume(4 + bytes.len());
+    decode(bytes).map(Some)
+}
+
+fn decode(bytes: Bytes) -> io::Result<Frame> {
+    Frame::decode(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+fn budget_exhausted() -> io::Error {
+    io::Error::new(io::ErrorKind::OutOfMemory, "the memory budget for requests is exhausted")
 }
 
 #[cfg(test)]
@@ -65,6 +89,22 @@ mod tests {
         assert!(read_frame(&mut &bytes[..], |_| false).await.is_err());
         for invalid in [&[0, 0, 0, 2, 0, 0][..], &[1, 0, 0, 1, 0], &[0, 0, 0, 8, 0, 0, 0, 9, 1]] {
             assert!(read_frame(&mut &invalid[..], |_| true).await.is_err(), "{invalid:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn partly_buffered_frame_is_left_for_a_read_that_waits() {
+        let frame = Frame::request(105).with("topic", "t").with_body("body");
+        let bytes = frame.encode().repeat(2);
+        for capacity in bytes.len() / 2..bytes.len() {
+            let mut reader = BufReader::with_capacity(capacity, &bytes[..]);
+            reader.fill_buf().await.unwrap();
+            assert!(read_buffered_frame(&mut reader, |_| false).is_err());
+            let is_whole_frame = |size| size == bytes.len() / 2 - 4;
+            let first = read_buffered_frame(&mut reader, is_whole_frame).unwrap();
+            assert_eq!(read_buffered_frame(&mut reader, |_| true).unwrap(), None);
+            let second = read_frame(&mut reader, |_| true).await.unwrap();
+            assert_eq!([first.as_ref(), second.as_ref()], [Some(&frame); 2]);
         }
     }
 }

@@ -115,7 +115,15 @@ impl MemoryBudget {
         address: &str,
     ) -> Arc<ResponsePermit> {
         // Internal requests of a node have no address.
-        let connection = address.parse().ok();
+        self.response_permit_on(address.parse().ok(), client_id)
+    }
+
+    /// Like [`Self::response_permit`], for a caller that has the client's socket address.
+    pub fn response_permit_on(
+        self: &Arc<Self>,
+        connection: Option<SocketAddr>,
+        client_id: &str,
+    ) -> Arc<ResponsePermit> {
         let (client_id, bytes) = (client_id.to_owned(), AtomicUsize::new(0));
         Arc::new(ResponsePermit { memory: self.clone(), client_id, connection, bytes })
     }

@@ -20,13 +20,15 @@ const ENTRY_BYTES: usize = 112;
 /// bytes are passed on unchanged.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record {
-    message: wire::Message,
+    /// The message is boxed because it takes about 400 bytes, and records are moved often.
+    message: Box<wire::Message>,
     bytes: Bytes,
 }
 
 impl Record {
     /// Encodes `message`. A large message then shares its body with the encoding.
     pub fn new(message: wire::Message) -> Self {
+        let message = Box::new(message);
         let bytes = Bytes::from(message.encode_to_vec());
         if bytes.len() < LARGE_BYTES {
             return Self { message, bytes };
@@ -41,7 +43,7 @@ impl Record {
     /// # Errors
     /// Returns an error if `bytes` is not an encoded message.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let message = wire::Message::decode(bytes.clone())?;
+        let message = Box::<wire::Message>::decode(bytes.clone())?;
         Ok(Self { message, bytes })
     }
 
@@ -64,21 +66,21 @@ impl Record {
     ) -> impl Iterator<Item = T> {
         let clear = |item: &mut T| {
             let record = record(item);
-            (record.decoded_bytes() > 0).then(|| std::mem::take(&mut record.message)).is_some()
+            (record.decoded_bytes() > 0).then(|| std::mem::take(&mut *record.message)).is_some()
         };
         let cleared: Vec<_> = items.iter_mut().map(clear).collect();
         items.into_iter().zip(cleared).map(move |(mut item, is_cleared)| {
             let record = record(&mut item);
             if is_cleared {
                 // Decoding cannot fail, because the bytes are the encoding of a message.
-                record.message = wire::Message::decode(record.bytes.clone()).unwrap_or_default();
+                *record.message = wire::Message::decode(record.bytes.clone()).unwrap_or_default();
             }
             item
         })
     }
 
     pub(crate) fn into_message(self) -> wire::Message {
-        self.message
+        *self.message
     }
 }
 

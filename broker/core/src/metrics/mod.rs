@@ -7,10 +7,12 @@
 
 mod counters;
 mod page;
+mod requests;
 pub mod throughput;
 
 pub(crate) use self::counters::{Counters, SeriesKey};
 pub(crate) use self::page::MetricsPage;
+pub(crate) use self::requests::RequestLatencies;
 
 /// The maximum number of per-topic or per-group series in one metric. More would make Prometheus
 /// scrapes too slow.

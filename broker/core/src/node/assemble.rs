@@ -56,6 +56,7 @@ pub async fn assemble(
         rate_limiter: Arc::default(),
         throughput: Arc::default(),
         counters: Arc::default(),
+        request_latencies: Arc::default(),
         disk_budget: Arc::default(),
         memory,
         peers: Arc::new(PeerPool::new(raft.handle())),

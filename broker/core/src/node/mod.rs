@@ -49,8 +49,8 @@ use crate::dispatch::pulls::{PullCommitBuffer, UnnoticedResets, WaitingPulls};
 use crate::error::{HandleError, RequestError};
 use crate::log::proposer::Proposer;
 use crate::log::{Record, clock};
-use crate::metrics::Counters;
 use crate::metrics::throughput::Throughput;
+use crate::metrics::{Counters, RequestLatencies};
 use crate::peers::PeerPool;
 use raftmq_state as state;
 use raftmq_state::acl::AccessControl;
@@ -96,6 +96,7 @@ pub struct Node {
     pub(crate) rate_limiter: Arc<RateLimiter>,
     pub(crate) throughput: Arc<Throughput>,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) request_latencies: Arc<RequestLatencies>,
     pub(crate) disk_budget: Arc<DiskBudget>,
     /// The budgets for the memory of requests and responses.
     pub memory: Arc<MemoryBudget>,
@@ -148,14 +149,7 @@ impl Node {
         response: &'static str,
         latency: Duration,
     ) {
-        let mut labels = self.labels();
-        labels.extend([
-            Label::new("protocol_type", protocol),
-            Label::new("request_code", request),
-            Label::new("response_code", response),
-        ]);
-        metrics::histogram!("rocketmq_rpc_latency_milliseconds", labels)
-            .record(latency.as_secs_f64() * 1e3);
+        self.request_latencies.record([protocol, request, response], || self.labels(), latency);
     }
 
     /// Records that the client at `address` requested a topic that does not exist, and logs the

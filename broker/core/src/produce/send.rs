@@ -4,6 +4,7 @@
 //! The field lengths of a gRPC request are checked before decoding (`raftmq_proto::limits`). The
 //! proposer (`log::proposer`) batches commands into log entries.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -71,9 +72,11 @@ pub struct Stored {
     /// The queue offset, or [`raftmq_state::NO_OFFSET`] if the message is not in a queue yet.
     pub offset: QueueOffset,
     /// The handle for recalling a delayed message. Empty for other messages.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub recall_handle: String,
     /// The replacement id if the message's id already belonged to a different message. Empty
     /// otherwise.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub new_id: String,
 }
 
@@ -114,23 +117,22 @@ impl BrokerRequest for SendMessages {
     }
 
     fn validate(&self, node: &Node) -> Result<(), RequestError> {
-        let now_ms = clock::not_before(node.state.read().time_ms);
+        let now_ms = lazy_now_ms(node);
         let keys =
             self.messages.iter().map(|message| command::indexed_key_count(&message.keys)).sum();
         if keys > KEYS_MAX {
             return Err(InvalidMessage::ManyKeys(keys).into());
         }
         for message in &self.messages {
-            check_message(message, now_ms, node.config.delay_max)?;
-            if self.queue_id.is_some() {
-                names::validate_topic(&message.topic)
-                    .map_err(|error| RequestError::topic_name(&error))?;
-                continue;
+            check_message(message, || *now_ms, node.config.delay_max)?;
+            match (self.queue_id, message.topic == self.topic) {
+                // `Service` has validated the topic of the request.
+                (Some(_), true) => (),
+                (Some(_), false) => names::validate_topic(&message.topic)
+                    .map_err(|error| RequestError::topic_name(&error))?,
+                (None, true) => check_grpc_fields(message)?,
+                (None, false) => return Err(InvalidMessage::SeveralTopics.into()),
             }
-            if message.topic != self.topic {
-                return Err(InvalidMessage::SeveralTopics.into());
-            }
-            check_grpc_fields(message)?;
         }
         Ok(())
     }
@@ -200,7 +202,7 @@ async fn choose_queues(
     let names: BTreeSet<String> =
         send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
     let lite_ids = lite_topics::queue_ids(node, topic.id(), &names).await?;
-    let now_ms = clock::not_before(node.state.read().time_ms);
+    let now_ms = lazy_now_ms(node);
     let messages = send.messages.iter().enumerate().map(|(index, record)| {
         let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());
         // Messages are also ordered within a lite topic, and per key in a compacted topic.
@@ -228,7 +230,7 @@ async fn choose_queues(
                     key_hash: command::second_key_hash(key),
                     is_tombstone: message::deletes_key(record),
                 },
-                None => visibility(node, record, now_ms),
+                None => visibility(node, record, || *now_ms),
             },
             message_id: record.message_id.clone().into(),
             id_rule: if record.send_id == 0 { IdRule::Unique } else { IdRule::MustBeNew },
@@ -239,18 +241,24 @@ async fn choose_queues(
     Ok(messages.collect())
 }
 
+/// Returns the current Unix time in milliseconds, which is read on first use. Only delayed and half
+/// messages need it, and reading it takes the state lock.
+fn lazy_now_ms(node: &Node) -> LazyCell<u64, impl FnOnce() -> u64> {
+    LazyCell::new(move || clock::not_before(node.state.read().time_ms))
+}
+
 /// Returns when the message becomes visible to consumers.
-fn visibility(node: &Node, record: &Record, now_ms: u64) -> Visibility {
+fn visibility(node: &Node, record: &Record, now_ms: impl FnOnce() -> u64) -> Visibility {
     if record.message_type() == MessageType::Transaction {
         let check_after_ms = match record.check_after_ms {
             0 => node.config.transaction_timeout.as_millis() as u64,
             requested_ms => requested_ms,
         };
-        return Visibility::OnCommit(now_ms + check_after_ms);
+        return Visibility::OnCommit(now_ms() + check_after_ms);
     }
     match record.deliver_after_ms {
         0 => record.deliver_at_ms.map_or(Visibility::Immediate, Visibility::Delayed),
-        after_ms => Visibility::Delayed(now_ms.saturating_add(after_ms)),
+        after_ms => Visibility::Delayed(now_ms().saturating_add(after_ms)),
     }
 }
 
@@ -312,7 +320,7 @@ fn type_names(numbers: &[i32]) -> String {
 /// Returns the first violation found.
 fn check_message(
     message: &wire::Message,
-    now_ms: u64,
+    now_ms: impl FnOnce() -> u64,
     delay_max: Duration,
 ) -> Result<(), InvalidMessage> {
     if message.body.len() > BODY_BYTES_MAX {
@@ -332,8 +340,8 @@ fn check_message(
     if message.born_ms.is_some_and(|born_ms| born_ms > TIME_MS_MAX) {
         return Err(InvalidMessage::CreationTime);
     }
-    let latest_ms = now_ms.saturating_add(delay_max.as_millis() as u64).min(TIME_MS_MAX);
-    if message.deliver_at_ms.is_some_and(|due_ms| due_ms > latest_ms) {
+    let latest_ms = || now_ms().saturating_add(delay_max.as_millis() as u64).min(TIME_MS_MAX);
+    if message.deliver_at_ms.is_some_and(|due_ms| due_ms > latest_ms()) {
         return Err(InvalidMessage::DeliveryTime(delay_max.as_secs()));
     }
     let validate = |label: &Option<String>| label.as_deref().map_or(Ok(()), validate_label);
@@ -428,7 +436,7 @@ mod tests {
             ..Default::default()
         };
         change(&mut message);
-        check_grpc_fields(&message).and_then(|()| check_message(&message, NOW_MS, DAY)).err()
+        check_grpc_fields(&message).and_then(|()| check_message(&message, || NOW_MS, DAY)).err()
     }
 
     #[test]

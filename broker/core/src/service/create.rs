@@ -112,12 +112,19 @@ impl Service {
 
     /// Returns a creation request for the resources that this node does not have, if any.
     fn find_missing(&self, resources: Resources<'_>) -> Option<AutoCreate> {
-        let state = self.node.state.read();
-        let topic = resources.topic.filter(|name| state.topic(name).is_none());
-        let group = resources.group.filter(|name| state.group(name).is_none());
+        let Resources { topic, group } = missing_resources(&self.node, resources);
         let (topic, group) = (topic.map(str::to_owned), group.map(str::to_owned));
         let missing = AutoCreate { topic, group, queue_count: None };
         (missing.topic.is_some() || missing.group.is_some()).then_some(missing)
+    }
+}
+
+/// Returns those of `resources` that do not exist on this node.
+pub(super) fn missing_resources<'a>(node: &Node, resources: Resources<'a>) -> Resources<'a> {
+    let state = node.state.read();
+    Resources {
+        topic: resources.topic.filter(|name| state.topic(name).is_none()),
+        group: resources.group.filter(|name| state.group(name).is_none()),
     }
 }
 

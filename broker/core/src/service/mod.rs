@@ -278,18 +278,18 @@ async fn handle_unconfirmed<C: BrokerRequest>(
             .await;
     }
     if C::AUTO_CREATE != AutoCreation::Nothing {
-        let Resources { topic, group } = request.resources();
+        let Resources { topic, group } = create::missing_resources(node, request.resources());
+        // The futures are boxed, so that they do not enlarge the future of every request.
         if let Some(topic) = topic {
             if C::AUTO_CREATE == AutoCreation::ConsumerResources
                 && !names::is_broker_managed_topic(topic)
-                && node.state.read().topic(topic).is_none()
             {
                 return Err(RequestError::TopicNotFound(topic.to_owned()).into());
             }
-            create::ensure_topic(node, topic, None).await?;
+            Box::pin(create::ensure_topic(node, topic, None)).await?;
         }
         if let Some(group) = group {
-            create::ensure_group(node, group).await?;
+            Box::pin(create::ensure_group(node, group)).await?;
         }
     }
     proposer::for_client(&context.address, request.handle(node, context)).await
