@@ -62,6 +62,10 @@ pub const TEST_FEATURE_LEVEL: u32 = FEATURE_LEVEL + 1;
 const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
 /// The command kind of a send. In a busy broker group, sends make up most of the log.
 pub const SEND: u8 = 1;
+const POP: u8 = 6;
+const ACK: u8 = 7;
+const RENEW: u8 = 10;
+const COMMIT_OFFSETS: u8 = 32;
 const ENTRY_HEADER_BYTES: usize = 16;
 const COMMAND_HEADER_BYTES: usize = 8;
 const MESSAGE_HEADER_BYTES: usize = 36;
@@ -328,6 +332,26 @@ impl EncodedCommand {
         Self { changes, ..self }
     }
 
+    /// Returns whether the command only records the progress of consumers: it acknowledges or
+    /// renews deliveries, or commits offsets.
+    pub fn is_progress(&self) -> bool {
+        matches!(self.kind, ACK | RENEW | COMMIT_OFFSETS)
+    }
+
+    /// Decodes the command if it is a send whose topic satisfies `filter`. The record offsets are
+    /// relative to the command's body.
+    pub fn decode_send_if(&self, filter: impl FnOnce(TopicId) -> bool) -> Option<Send> {
+        if self.kind != SEND || !filter(TopicId(u32::from_le_bytes(*self.body.first_chunk()?))) {
+            return None;
+        }
+        decode_send(self.body.clone(), 0).ok()
+    }
+
+    /// Decodes the command if it is a pop.
+    pub fn decode_pop(&self) -> Option<wire::Pop> {
+        if self.kind == POP { message(self.body.clone()).ok() } else { None }
+    }
+
     /// Returns the feature level that introduced this kind of command.
     pub fn feature_level(&self) -> u32 {
         LAST_KINDS.partition_point(|last| *last < self.kind) as u32 + 1
@@ -342,11 +366,11 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::DeleteTopic(message) => (3, message.encode_to_vec().into()),
         Command::CreateGroup(message) => (4, message.encode_to_vec().into()),
         Command::DeleteGroup(message) => (5, message.encode_to_vec().into()),
-        Command::Pop(message) => (6, message.encode_to_vec().into()),
-        Command::Ack(message) => (7, message.encode_to_vec().into()),
+        Command::Pop(message) => (POP, message.encode_to_vec().into()),
+        Command::Ack(message) => (ACK, message.encode_to_vec().into()),
         Command::ChangeInvisible(message) => (8, message.encode_to_vec().into()),
         Command::DeadLetter(message) => (9, message.encode_to_vec().into()),
-        Command::Renew(message) => (10, message.encode_to_vec().into()),
+        Command::Renew(message) => (RENEW, message.encode_to_vec().into()),
         Command::ReleaseClient(message) => (11, message.encode_to_vec().into()),
         Command::Trim(message) => (12, message.encode_to_vec().into()),
         Command::SetOffsets(message) => (13, message.encode_to_vec().into()),
@@ -368,7 +392,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::PutUser(message) => (29, message.encode_to_vec().into()),
         Command::DeleteUser(message) => (30, message.encode_to_vec().into()),
         Command::Drain(message) => (31, message.encode_to_vec().into()),
-        Command::CommitOffsets(message) => (32, message.encode_to_vec().into()),
+        Command::CommitOffsets(message) => (COMMIT_OFFSETS, message.encode_to_vec().into()),
         Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
         Command::UpdateManifest(message) => (34, message.encode_to_vec().into()),
         Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
@@ -588,11 +612,11 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         3 => Command::DeleteTopic(message(body)?),
         4 => Command::CreateGroup(message(body)?),
         5 => Command::DeleteGroup(message(body)?),
-        6 => Command::Pop(message(body)?),
-        7 => Command::Ack(message(body)?),
+        POP => Command::Pop(message(body)?),
+        ACK => Command::Ack(message(body)?),
         8 => Command::ChangeInvisible(message(body)?),
         9 => Command::DeadLetter(message(body)?),
-        10 => Command::Renew(message(body)?),
+        RENEW => Command::Renew(message(body)?),
         11 => Command::ReleaseClient(message(body)?),
         12 => Command::Trim(message(body)?),
         13 => Command::SetOffsets(message(body)?),
@@ -614,7 +638,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         29 => Command::PutUser(message(body)?),
         30 => Command::DeleteUser(message(body)?),
         31 => Command::Drain(message(body)?),
-        32 => Command::CommitOffsets(message(body)?),
+        COMMIT_OFFSETS => Command::CommitOffsets(message(body)?),
         33 => Command::TrimQueues(message(body)?),
         34 => Command::UpdateManifest(message(body)?),
         35 => Command::SplitQueues(message(body)?),

@@ -252,7 +252,7 @@ impl QueueCursor {
     }
 
     /// Iterates over the offsets of a message group's deliveries that precede `offset`.
-    pub(crate) fn before_in_message_group(
+    pub fn before_in_message_group(
         &self,
         message_group_hash: u64,
         offset: QueueOffset,

@@ -80,7 +80,7 @@ impl<'a> Splits<'a> {
 impl Topic {
     /// Returns whether a consumer group must first consume earlier messages of this queue's message
     /// groups in an ancestor queue.
-    pub(crate) fn waits_for_parent(
+    pub fn waits_for_parent(
         &self,
         consumer_state: Option<&ConsumerState>,
         queue_id: QueueId,

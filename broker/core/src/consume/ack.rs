@@ -15,7 +15,7 @@ use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 use raftmq_state::command::Command;
-use raftmq_state::{CommandReply, RELEASE_BATCH_MAX, command};
+use raftmq_state::{CommandReply, Delivery, RELEASE_BATCH_MAX, State, command};
 
 /// A request to acknowledge deliveries. Each one succeeds or fails independently.
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,7 +50,12 @@ impl BrokerRequest for Ack {
             submitted.push(match decode_receipt(node, ids, receipt_handle) {
                 Ok(receipt) => {
                     let command = Command::Ack(wire::Ack { receipt: Some(receipt) });
-                    Ok(node.proposer.slot().await?.submit(&command))
+                    let slot = node.proposer.slot().await?;
+                    Ok(if holds_up_consumer(&node.state.read(), &receipt) {
+                        slot.submit_urgent(&command)
+                    } else {
+                        slot.submit(&command)
+                    })
                 }
                 Err(error) => Err(error),
             });
@@ -67,6 +72,20 @@ impl BrokerRequest for Ack {
         }
         Ok(outcomes)
     }
+}
+
+/// Returns whether later messages of the queue may be waiting for this acknowledgement, so that a
+/// delay would reduce the consumer's throughput. Simple consumers and FIFO consumers may
+/// acknowledge synchronously, whereas other push consumers do not wait for the response.
+fn holds_up_consumer(state: &State, receipt: &wire::Receipt) -> bool {
+    let topic = state.topics.get(&receipt.topic_id());
+    let queue = topic.and_then(|topic| topic.queue(receipt.queue_id()));
+    if queue.is_none_or(|queue| receipt.offset >= queue.max.get().saturating_sub(1)) {
+        return false;
+    }
+    let inflight = state.delivery(receipt).and_then(Delivery::inflight);
+    inflight.is_none_or(|inflight| inflight.client_id().is_none())
+        || state.groups.get(&receipt.group_id()).is_some_and(|group| group.fifo)
 }
 
 /// A request to change the time at which an in-flight message becomes visible again.
@@ -219,7 +238,30 @@ mod tests {
     use raftmq_proto::ids::{GroupId, TopicId};
 
     use super::*;
+    use crate::consume::fill;
+    use crate::dispatch::{new_pop, take_new};
     use crate::node::test_util::single_node_fixture;
+    use raftmq_state::command::NewMessage;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn acknowledgement_is_urgent_if_later_messages_may_wait_for_it() {
+        for (fifo, owner, expected) in [(false, "", true), (false, "c", false), (true, "c", true)] {
+            let (node, raft, _directory) = single_node_fixture().await;
+            let message =
+                |id: &'static str| NewMessage { message_id: id.into(), ..Default::default() };
+            fill(&node, fifo, vec![message("first"), message("last")]).await;
+            let pop = new_pop(vec![take_new(0, 0..2)], u64::MAX);
+            let pop = wire::Pop { renew_client_id: owner.to_owned(), ..pop };
+            node.proposer.propose(&Command::Pop(pop)).await.unwrap();
+            let is_urgent = [0, 1].map(|offset| {
+                let receipt =
+                    wire::Receipt { group_id: 1, topic_id: 1, offset, ..Default::default() };
+                holds_up_consumer(&node.state.read(), &receipt)
+            });
+            assert_eq!(is_urgent, [expected, false], "{fifo} {owner}");
+            raft.shutdown().await;
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn receipt_from_another_broker_group_is_rejected() {

@@ -10,6 +10,7 @@
 //!   from regular queues (module `queues`) or from lite topics (module `lite`).
 //! - `SelectQuery` describes a selection, and `SelectOutcome` is its outcome.
 //! - `IndexCache` and `FilterResults` cache index entries and filter results for one request.
+//! - `EarlyPops` delivers messages in the log entry that stores them, without a selection.
 //!
 //! Selection is synchronous and runs under the dispatcher's lock, so it never reads from disk or
 //! evaluates a SQL92 condition. If it needs either, it returns the missing work to the caller,
@@ -19,6 +20,7 @@
 //! The `consume` module implements long polling, reads the message bodies and delivers them.
 
 mod dispatcher;
+mod early_pops;
 mod filter_eval;
 mod index_cache;
 mod lite;
@@ -28,6 +30,7 @@ mod registry;
 mod selection;
 
 pub(crate) use self::dispatcher::{DeliveryProgress, Dispatcher, Selector};
+pub(crate) use self::early_pops::{Demand, EarlyRequest, Registration};
 pub(crate) use self::filter_eval::{FilterResults, PendingFilter, evaluate_all, is_quick};
 pub(crate) use self::index_cache::IndexCache;
 #[cfg(test)]

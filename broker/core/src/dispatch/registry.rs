@@ -18,6 +18,7 @@ use raftmq_proto::raftmq as wire;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::dispatcher::Dispatcher;
+use super::early_pops::EarlyPops;
 use super::filter_eval::SLOW_EVALUATIONS_MAX;
 use crate::error::{Limit, RequestError};
 use raftmq_filter::SHORT_BYTES_MAX;
@@ -44,6 +45,8 @@ pub(crate) fn long_filter_bytes(subscription: &wire::Subscription) -> usize {
 /// All dispatchers of the current leader term, and the budgets that they share.
 pub struct Dispatchers {
     registry: Mutex<Registry>,
+    /// The receive requests that can take the messages of the next log entry.
+    pub(crate) early_pops: EarlyPops,
     /// Limits concurrent slow filter evaluations across dispatchers. See
     /// [`Self::acquire_filter_permits`].
     filter_permits: Arc<Semaphore>,
@@ -62,8 +65,15 @@ impl Default for Dispatchers {
     fn default() -> Self {
         let [filter_permits, read_ahead_budget] =
             [SLOW_EVALUATIONS_MAX, READ_AHEAD_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        let (registry, awaiting_renewal, filter_bytes) = Default::default();
-        Self { registry, filter_permits, read_ahead_budget, awaiting_renewal, filter_bytes }
+        let (registry, early_pops, awaiting_renewal, filter_bytes) = Default::default();
+        Self {
+            registry,
+            early_pops,
+            filter_permits,
+            read_ahead_budget,
+            awaiting_renewal,
+            filter_bytes,
+        }
     }
 }
 

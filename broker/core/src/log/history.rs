@@ -6,7 +6,8 @@
 //!
 //! The replay does not see other messages. It therefore wrongly reports a delivery if the leader
 //! selected a FIFO message that the state machine then deferred (left for later delivery), because
-//! an earlier message of the same message group was still unconsumed.
+//! an earlier message of the same message group was still unconsumed. It does the same if the
+//! leader predicted the offsets of new messages for a pop, and the prediction failed.
 
 use std::collections::BTreeMap;
 
@@ -88,6 +89,9 @@ pub struct History {
 struct GroupState {
     /// The group's next offset in the queue, or `None` if it is unknown.
     cursor: Option<QueueOffset>,
+    /// The start of the pops with predicted offsets since the last other pop. Any of them may have
+    /// failed, so the cursor lies between this offset and `cursor`.
+    predicted_from: Option<QueueOffset>,
     delivery: Option<Delivery>,
 }
 
@@ -217,8 +221,13 @@ impl History {
         }
         // A pop that does not start at the group's cursor is stale, for example after a leader
         // change, and delivers no new messages.
-        let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset());
+        let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset())
+            || state
+                .predicted_from
+                .is_some_and(|from| (Some(from)..state.cursor).contains(&Some(part.from_offset())));
         if part.next_offset != part.from_offset && at_cursor {
+            let from = state.predicted_from.unwrap_or(part.from_offset());
+            state.predicted_from = (!part.predicted_tags.is_empty()).then_some(from);
             state.cursor = Some(part.next_offset());
             if (part.from_offset..part.next_offset).contains(&offset) {
                 let (kind, delivery) = if part.held.contains(&offset) {
@@ -456,6 +465,14 @@ mod tests {
             history.replay_entry(LogIndex(log_index), time_ms, &[(0, command)]);
         }
         history.into_events().iter().map(|event| (event.kind(), event.attempt)).collect()
+    }
+
+    #[test]
+    fn delivery_after_a_failed_prediction_is_reported() {
+        let predicted = wire::QueuePop { predicted_tags: vec![0], ..first_delivery(4, 5) };
+        let commands =
+            vec![(100, pop(predicted, 200, "")), (100, pop(first_delivery(4, 6), 200, ""))];
+        assert_eq!(replay(commands), [(Kind::HandedOut, 1)]);
     }
 
     #[test]

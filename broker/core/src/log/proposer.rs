@@ -4,13 +4,18 @@
 //! immediately. An entry costs far more CPU time on all nodes than an extra command in it, so
 //! entries are pipelined only after a large entry.
 //!
+//! Commands that only record the progress of consumers, such as acknowledgements, do not start an
+//! entry while sends are frequent. They wait briefly and join the entry of the next send. A small
+//! entry with only such commands does not delay the next entry.
+//!
 //! When the backlog exceeds one entry, clients are served by fair queuing, and large commands wait
 //! in a separate queue. A client that sends little therefore does not wait behind heavy senders.
 //!
 //! # Invariants
 //!
 //! - All pops (commands that deliver messages to a consumer) enter the log in submission order, and
-//!   so do the other small commands of one client.
+//!   so do the other small commands of one client. The pops that extend an entry ([`ExtendFn`]) are
+//!   not submitted; they take only messages of that entry.
 //! - An entry has at most `ENTRY_BYTES_MAX` bytes and makes at most `ENTRY_CHANGES_MAX` changes,
 //!   unless a single command exceeds these limits.
 //! - Entry timestamps never decrease within a term.
@@ -20,10 +25,12 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_raft_store::{ProposeError, RaftHandle, Reply};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::log::clock;
 use raftmq_state::command::{COMMANDS_MAX, Command, EncodedCommand};
@@ -50,9 +57,21 @@ const LARGE_BYTES: usize = 64 << 10;
 /// The head start, in bytes of cost, that fair queuing gives each client over commands without a
 /// client, such as pops and admin commands.
 const CLIENT_HEAD_START_BYTES: u64 = 16 << 10;
+/// The time after an entry with sends for which progress commands wait for the next entry. They
+/// wait only if such entries are on average less than half this time apart.
+const PROGRESS_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// The result of a proposal: the state machine's reply, or the reason why there is none.
 pub type ProposeResult = Result<CommandReply, ProposeError>;
+
+/// The commands to append to an entry, each with the channel for its result.
+pub type Extension = Vec<(EncodedCommand, oneshot::Sender<ProposeResult>)>;
+
+/// A callback that extends a small entry with sends. It must not block.
+///
+/// Its arguments are the entry's commands, its timestamp, and the number of changes that still fit
+/// into it. It is called only if the state contains the messages of all earlier entries.
+pub type ExtendFn = Box<dyn Fn(&[EncodedCommand], u64, usize) -> Extension + Send + Sync>;
 
 tokio::task_local! {
     /// The hash of the client address on whose behalf the current task submits commands.
@@ -73,6 +92,8 @@ struct Proposal {
     /// order.
     client: Option<u64>,
     command: EncodedCommand,
+    /// Whether the command starts an entry instead of waiting for the next send.
+    is_urgent: bool,
     reply: oneshot::Sender<ProposeResult>,
     _slot_permit: OwnedSemaphorePermit,
     _bytes_permit: Option<OwnedSemaphorePermit>,
@@ -105,7 +126,12 @@ impl Queue {
 
     async fn slot(&self) -> Result<Slot, ProposeError> {
         let permit = self.slots.clone().acquire_owned().await.map_err(|_| stopped())?;
-        Ok(Slot { permit, proposals: self.proposals.clone(), raft: self.raft.clone() })
+        Ok(Slot {
+            permit,
+            is_urgent: false,
+            proposals: self.proposals.clone(),
+            raft: self.raft.clone(),
+        })
     }
 
     /// Waits until the queue has capacity for `bytes` more bytes, and reserves it.
@@ -120,12 +146,14 @@ impl Queue {
 /// holding a lock.
 pub struct Slot {
     permit: OwnedSemaphorePermit,
+    is_urgent: bool,
     proposals: mpsc::UnboundedSender<Proposal>,
     raft: RaftHandle,
 }
 
 impl Slot {
-    /// Queues `command` and returns a handle to its result.
+    /// Queues `command` and returns a handle to its result. A command that only records the
+    /// progress of consumers may wait a few milliseconds for the next entry.
     pub fn submit(self, command: &Command) -> Submitted {
         let client = match command {
             // A pop continues at the queue offsets where earlier pops ended, including those of
@@ -136,17 +164,24 @@ impl Slot {
         self.send(client, command::encode(command), None)
     }
 
+    /// Like [`Self::submit`], for a progress command that must not wait for the next entry.
+    pub(crate) fn submit_urgent(self, command: &Command) -> Submitted {
+        Self { is_urgent: true, ..self }.submit(command)
+    }
+
     fn send(
         self,
         client: Option<u64>,
         command: EncodedCommand,
         bytes_permit: Option<OwnedSemaphorePermit>,
     ) -> Submitted {
+        let is_urgent = self.is_urgent || !command.is_progress();
         let (reply, receiver) = oneshot::channel();
         match self.raft.require_feature_level(command.feature_level()) {
             Ok(()) => {
                 let (_slot_permit, _bytes_permit) = (self.permit, bytes_permit);
-                let proposal = Proposal { client, command, reply, _slot_permit, _bytes_permit };
+                let proposal =
+                    Proposal { client, command, is_urgent, reply, _slot_permit, _bytes_permit };
                 // A failed send drops `reply`, so the receiver reports that the proposer has
                 // stopped.
                 let _ = self.proposals.send(proposal);
@@ -160,7 +195,8 @@ impl Slot {
     }
 }
 
-fn stopped() -> ProposeError {
+/// Returns the error for a command whose reply channel was dropped.
+pub(crate) fn stopped() -> ProposeError {
     ProposeError::Stopped("the proposer has stopped".to_owned())
 }
 
@@ -184,10 +220,15 @@ impl Submitted {
 
 impl Proposer {
     /// Spawns the task that proposes to `raft`. The task exits when the last handle is dropped.
-    pub fn start(raft: RaftHandle, state: Arc<SharedState>) -> Self {
+    pub fn start(raft: RaftHandle, state: Arc<SharedState>, extend: ExtendFn) -> Self {
         let (small, small_backlog) = Queue::new(raft.clone());
         let (large, large_backlog) = Queue::new(raft.clone());
-        raftmq_env::task::spawn(run(raft, state, Batcher::new(small_backlog, large_backlog)));
+        raftmq_env::task::spawn(run(
+            raft,
+            state,
+            extend,
+            Batcher::new(small_backlog, large_backlog),
+        ));
         Self { small, large }
     }
 
@@ -230,14 +271,22 @@ impl Proposer {
     }
 }
 
-async fn run(raft: RaftHandle, state: Arc<SharedState>, mut batcher: Batcher) {
+async fn run(raft: RaftHandle, state: Arc<SharedState>, extend: ExtendFn, mut batcher: Batcher) {
     let mut inflight = Vec::new();
+    // Whether the oldest entry in flight is a minor batch, which does not count towards the limit.
+    let mut is_oldest_minor = false;
     let mut last_ms = 0;
     loop {
-        let can_propose = inflight.len() < batcher.inflight_max;
+        let counted = inflight.len() - usize::from(is_oldest_minor);
+        let can_propose = counted < batcher.inflight_max;
+        let is_holding = inflight.is_empty() && !batcher.batch.proposals.is_empty();
+        let hold_until = batcher.hold_until();
         tokio::select! {
             biased;
-            () = wait_for_completion(&mut inflight), if !inflight.is_empty() => (),
+            () = wait_for_completion(&mut inflight), if !inflight.is_empty() => {
+                is_oldest_minor = false;
+                continue;
+            }
             first = batcher.next(), if can_propose => {
                 let Some(first) = first else { break };
                 // A task that was just woken runs before all others (Tokio's LIFO slot). Yielding
@@ -246,13 +295,28 @@ async fn run(raft: RaftHandle, state: Arc<SharedState>, mut batcher: Batcher) {
                 if batcher.was_batched {
                     tokio::task::yield_now().await;
                 }
-                let batch = batcher.next_batch(first);
-                last_ms = clock::not_before(state.read().time_ms.max(last_ms));
-                inflight.push(Box::pin(propose(&raft, last_ms, batch).await));
+                batcher.fill(first);
+                if batcher.batch.is_minor() && !batcher.is_backlogged {
+                    continue;
+                }
             }
+            () = wait_until(hold_until), if is_holding => (),
         }
+        let batch = batcher.next_batch(Instant::now());
+        is_oldest_minor |= inflight.is_empty() && batch.is_minor();
+        let extend = (counted == 0 && batch.has_sends && !batch.is_large()).then_some(&extend);
+        last_ms = clock::not_before(state.read().time_ms.max(last_ms));
+        inflight.push(Box::pin(propose(&raft, last_ms, batch, extend).await));
     }
     join_all(inflight).await;
+}
+
+/// Waits until `deadline`, if there is one. Tokio rounds even a past deadline up to the next
+/// millisecond.
+async fn wait_until(deadline: Option<Instant>) {
+    if let Some(deadline) = deadline.filter(|deadline| Instant::now() < *deadline) {
+        tokio::time::sleep_until(deadline).await;
+    }
 }
 
 /// Waits until at least one in-flight entry completes, and removes the completed ones.
@@ -323,26 +387,88 @@ impl FairQueue {
     }
 }
 
+/// The commands of one entry.
+#[derive(Default)]
+struct Batch {
+    proposals: Vec<Proposal>,
+    cost: usize,
+    size: usize,
+    changes: usize,
+    has_sends: bool,
+    /// Whether any command does more than record the progress of consumers.
+    has_other_than_progress: bool,
+    is_urgent: bool,
+}
+
+impl Batch {
+    fn fits(&self, command: &EncodedCommand) -> bool {
+        self.proposals.is_empty()
+            || self.cost + command.cost() <= ENTRY_BYTES_MAX
+                && self.changes + command.changes.max(1) <= ENTRY_CHANGES_MAX
+    }
+
+    fn push(&mut self, proposal: Proposal) {
+        let command = &proposal.command;
+        self.cost += command.cost();
+        self.size += command.size();
+        self.changes += command.changes.max(1);
+        self.has_sends |= command.kind == command::SEND;
+        self.has_other_than_progress |= !command.is_progress();
+        self.is_urgent |= proposal.is_urgent;
+        self.proposals.push(proposal);
+    }
+
+    fn is_full(&self) -> bool {
+        self.changes >= ENTRY_CHANGES_MAX || self.cost >= ENTRY_BYTES_MAX
+    }
+
+    fn is_large(&self) -> bool {
+        self.size >= LARGE_BYTES || self.changes >= ENTRY_CHANGES_MAX / 2
+    }
+
+    /// Returns whether the batch is small and has only progress commands. Such a batch waits until
+    /// no entry is in flight, and its own entry delays only the next batch of this kind.
+    fn is_minor(&self) -> bool {
+        !self.has_other_than_progress && !self.is_large()
+    }
+}
+
 /// Forms entries from the queues of small and large commands.
 struct Batcher {
     small: FairQueue,
     large: FairQueue,
+    /// The commands of the next entry. Between entries, it holds waiting progress commands.
+    batch: Batch,
     /// A command that did not fit into the previous entry.
     overflow: Option<Proposal>,
     /// Whether a large command goes next if both queues have commands.
     large_first: bool,
     /// Whether the previous entry was full, which enables fair queuing.
     is_backlogged: bool,
-    /// Whether the previous entry had several commands.
+    /// Whether several commands were queued when the batch was last filled.
     was_batched: bool,
     /// The current limit on entries in flight, based on the size of the previous entry.
     inflight_max: usize,
+    /// The time of the last entry with sends.
+    last_send: Option<Instant>,
+    /// The moving average of the interval between entries with sends.
+    send_interval: Duration,
 }
 
 impl Batcher {
     fn new(small: FairQueue, large: FairQueue) -> Self {
-        let (overflow, large_first, is_backlogged, was_batched) = Default::default();
-        Self { small, large, overflow, large_first, is_backlogged, was_batched, inflight_max: 1 }
+        Self {
+            small,
+            large,
+            batch: Batch::default(),
+            overflow: None,
+            large_first: false,
+            is_backlogged: false,
+            was_batched: false,
+            inflight_max: 1,
+            last_send: None,
+            send_interval: PROGRESS_DELAY_MAX,
+        }
     }
 
     /// Waits for the first command of the next entry. Returns `None` once all senders have been
@@ -370,31 +496,51 @@ impl Batcher {
         next
     }
 
-    /// Returns `first` and all queued commands that fit into the same entry. The first command that
-    /// does not fit is kept for the next entry.
-    fn next_batch(&mut self, first: Proposal) -> Vec<Proposal> {
+    /// Adds `first` and all queued commands that fit to the batch. The first command that does not
+    /// fit is kept for the next entry.
+    fn fill(&mut self, first: Proposal) {
         if self.is_backlogged {
             self.small.schedule_received();
             self.large.schedule_received();
         }
-        let (mut bytes, mut changes) = (first.command.cost(), first.command.changes.max(1));
-        let mut batch = vec![first];
-        while changes < ENTRY_CHANGES_MAX && bytes < ENTRY_BYTES_MAX {
-            let small = self.overflow.take().or_else(|| self.small.try_next());
-            let Some(proposal) = small.or_else(|| self.large.try_next()) else { break };
-            bytes += proposal.command.cost();
-            changes += proposal.command.changes.max(1);
-            if bytes > ENTRY_BYTES_MAX || changes > ENTRY_CHANGES_MAX {
+        let (held_count, mut next) = (self.batch.proposals.len(), Some(first));
+        self.is_backlogged = loop {
+            let Some(proposal) = next else { break false };
+            if !self.batch.fits(&proposal.command) {
+                // No command is overwritten: an earlier one has either been taken below, or has
+                // made the proposer end the previous batch, so that `first` fits.
                 self.overflow = Some(proposal);
-                break;
+                break true;
             }
-            batch.push(proposal);
+            self.batch.push(proposal);
+            if self.batch.is_full() {
+                break true;
+            }
+            let small = self.overflow.take().or_else(|| self.small.try_next());
+            next = small.or_else(|| self.large.try_next());
+        };
+        self.was_batched = self.batch.proposals.len() > held_count + 1;
+    }
+
+    /// Returns the time until which a minor batch waits for a send, or `None` if it does not wait.
+    /// Only sends predict a further entry: the pops of a consumer may be waiting for its
+    /// acknowledgements.
+    fn hold_until(&self) -> Option<Instant> {
+        let may_wait = !self.batch.is_urgent && self.send_interval < PROGRESS_DELAY_MAX / 2;
+        self.last_send.filter(|_| may_wait).map(|last_send| last_send + PROGRESS_DELAY_MAX)
+    }
+
+    /// Returns the batch for an entry that is proposed at `now`.
+    fn next_batch(&mut self, now: Instant) -> Batch {
+        let batch = std::mem::take(&mut self.batch);
+        self.inflight_max = if batch.is_large() { INFLIGHT_ENTRIES_MAX } else { 1 };
+        if batch.has_sends
+            && let Some(last_send) = self.last_send.replace(now)
+        {
+            // The cap lets the average recover from a long pause within a few entries.
+            let interval = (now - last_send).min(2 * PROGRESS_DELAY_MAX);
+            self.send_interval = (7 * self.send_interval + interval) / 8;
         }
-        self.is_backlogged = changes >= ENTRY_CHANGES_MAX || bytes >= ENTRY_BYTES_MAX;
-        self.was_batched = batch.len() > 1;
-        let size: usize = batch.iter().map(|proposal| proposal.command.size()).sum();
-        let is_large = size >= LARGE_BYTES || changes >= ENTRY_CHANGES_MAX / 2;
-        self.inflight_max = if is_large { INFLIGHT_ENTRIES_MAX } else { 1 };
         batch
     }
 }
@@ -403,11 +549,19 @@ impl Batcher {
 async fn propose(
     raft: &RaftHandle,
     time_ms: u64,
-    batch: Vec<Proposal>,
+    batch: Batch,
+    extend: Option<&ExtendFn>,
 ) -> impl Future<Output = ()> + Send + use<> {
-    metrics::histogram!("raftmq_commands_per_entry").record(batch.len() as f64);
-    let (commands, replies): (Vec<_>, Vec<_>) =
-        batch.into_iter().map(|Proposal { command, reply, .. }| (command, reply)).unzip();
+    let proposals = batch.proposals.into_iter();
+    let (mut commands, mut replies): (Vec<_>, Vec<_>) =
+        proposals.map(|Proposal { command, reply, .. }| (command, reply)).unzip();
+    if let Some(extend) = extend {
+        for (command, reply) in extend(&commands, time_ms, ENTRY_CHANGES_MAX - batch.changes) {
+            commands.push(command);
+            replies.push(reply);
+        }
+    }
+    metrics::histogram!("raftmq_commands_per_entry").record(commands.len() as f64);
     // Submit before the next batch is formed, so that the log preserves the order.
     let entry = raft.submit(command::encode_entry(time_ms, &commands)).await;
     async move {
@@ -505,17 +659,67 @@ mod tests {
         changes: usize,
     ) {
         let command = EncodedCommand { kind: number, body: vec![0; 504].into(), changes };
+        proposals.send(Proposal { client, ..proposal(command) }).unwrap();
+    }
+
+    fn proposal(command: EncodedCommand) -> Proposal {
         let (reply, _) = oneshot::channel();
         let _slot_permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        proposals
-            .send(Proposal { client, command, reply, _slot_permit, _bytes_permit: None })
-            .unwrap();
+        let is_urgent = !command.is_progress();
+        Proposal { client: None, command, is_urgent, reply, _slot_permit, _bytes_permit: None }
+    }
+
+    fn idle_batcher() -> Batcher {
+        let [small, large] = [(); 2].map(|()| FairQueue::new(mpsc::unbounded_channel().1));
+        Batcher::new(small, large)
+    }
+
+    fn ack() -> Proposal {
+        proposal(command::encode(&Command::Ack(wire::Ack::default())))
+    }
+
+    fn send() -> Proposal {
+        proposal(EncodedCommand { kind: command::SEND, body: Default::default(), changes: 1 })
+    }
+
+    #[test]
+    fn acknowledgements_join_the_entry_of_the_next_send_only_while_sends_are_frequent() {
+        let pop = || proposal(command::encode(&Command::Pop(wire::Pop::default())));
+        let (frequent, rare) = (1, 10);
+        for (is_send, interval_ms, waits) in
+            [(true, frequent, true), (true, rare, false), (false, frequent, false)]
+        {
+            let (mut batcher, mut now) = (idle_batcher(), Instant::now());
+            for _ in 0..20 {
+                now += Duration::from_millis(interval_ms);
+                batcher.fill(if is_send { send() } else { pop() });
+                batcher.next_batch(now);
+            }
+            batcher.fill(ack());
+            assert!(batcher.batch.is_minor());
+            assert_eq!(batcher.hold_until(), waits.then_some(now + PROGRESS_DELAY_MAX));
+            batcher.fill(Proposal { is_urgent: true, ..ack() });
+            assert!(batcher.batch.is_minor() && batcher.hold_until().is_none());
+            batcher.fill(send());
+            assert!(!batcher.batch.is_minor());
+            assert_eq!(batcher.next_batch(now).proposals.len(), 3);
+        }
+    }
+
+    #[tokio::test]
+    async fn command_that_fills_an_entry_does_not_join_waiting_acknowledgements() {
+        let mut batcher = idle_batcher();
+        batcher.fill(ack());
+        batcher.fill(proposal(send().command.with_changes(COMMANDS_MAX)));
+        assert!(batcher.is_backlogged && batcher.next_batch(Instant::now()).is_minor());
+        assert_eq!(next_entry(&mut batcher).await, [(None, command::SEND)]);
     }
 
     /// Returns the client and the number of each command in the next entry.
     async fn next_entry(batcher: &mut Batcher) -> Vec<(Option<u64>, u8)> {
         let first = batcher.next().await.unwrap();
-        let batch = batcher.next_batch(first);
+        batcher.fill(first);
+        let batch = batcher.next_batch(Instant::now()).proposals;
         batch.iter().map(|proposal| (proposal.client, proposal.command.kind)).collect()
     }
 

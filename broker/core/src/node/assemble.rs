@@ -15,7 +15,7 @@ use crate::clients::ClientRegistry;
 use crate::config::Config;
 use crate::dispatch::Dispatchers;
 use crate::dispatch::pulls::WaitingPulls;
-use crate::log::proposer::Proposer;
+use crate::log::proposer::{ExtendFn, Proposer};
 use crate::peers::PeerPool;
 
 /// Builds a node without binding any port. The node participates in Raft once the caller serves the
@@ -37,7 +37,8 @@ pub async fn assemble(
     let (metadata, next_due) = (applier.metadata(), applier.next_due());
     let acl = applier.acl();
     let raft = RaftGroup::start(raft_config(&config, on_fatal), state_machine(applier)).await?;
-    let proposer = Proposer::start(raft.handle(), state.clone());
+    let extend = extender(state.clone(), dispatchers.clone());
+    let proposer = Proposer::start(raft.handle(), state.clone(), extend);
     let memory = Arc::new(MemoryBudget::default());
     let node = Node {
         config,
@@ -69,6 +70,13 @@ pub async fn assemble(
         stop,
     };
     Ok((node, raft))
+}
+
+/// Returns the callback that adds the pops of waiting receives to a log entry with sends.
+fn extender(state: Arc<SharedState>, dispatchers: Arc<Dispatchers>) -> ExtendFn {
+    Box::new(move |commands, time_ms, changes_max| {
+        dispatchers.early_pops.extend_entry(&state, commands, time_ms, changes_max)
+    })
 }
 
 /// Returns the callback that wakes long-polling receives and pulls when messages are stored.

@@ -117,6 +117,32 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Returns whether the messages that a pop takes are as the leader has predicted them, if it
+    /// has. A send may have been rejected or deduplicated, or other messages may have been enqueued
+    /// before it.
+    fn is_as_predicted(&self, topic_id: TopicId, part: &wire::QueuePop) -> bool {
+        let (Some(topic), queue_id) = (self.state.topics.get(&topic_id), part.queue_id()) else {
+            return false;
+        };
+        let mut predicted = iter::zip(&part.taken, &part.predicted_tags).enumerate();
+        predicted.all(|(index, (offset, tag_hash))| {
+            let offset = QueueOffset(*offset);
+            let queue = topic.queue(queue_id).filter(|queue| queue.is_contiguous());
+            if !queue.is_some_and(|queue| (queue.min..queue.max).contains(&offset)) {
+                return false;
+            }
+            // Every replica has cached the messages of this log entry, and stored all earlier ones.
+            let cached = self.state.index_cache.get(topic, queue_id, offset);
+            let entry =
+                cached.or_else(|| crate::index_entry(self.store, topic_id, queue_id, offset));
+            let message_group_hash = part.taken_message_groups.get(index);
+            entry.is_some_and(|entry| {
+                entry.tag_hash == *tag_hash
+                    && message_group_hash.is_none_or(|hash| *hash == entry.message_group_hash)
+            })
+        })
+    }
+
     /// Pops or defers messages at the cursor, and advances it. The leader assigns consecutive
     /// offset ranges to its pops, so a pop that does not start at the cursor is stale, for example
     /// after a leader change, and delivers nothing.
@@ -127,7 +153,7 @@ impl ApplyContext<'_> {
         popped: &mut Vec<Popped>,
     ) {
         let ids = context.ids();
-        if part.next_offset() == part.from_offset() {
+        if part.next_offset() == part.from_offset() || !self.is_as_predicted(ids.topic, part) {
             return;
         }
         let cursor = self.state.consumer_state(ids).cursor_or_insert(part.queue_id());

@@ -87,6 +87,7 @@ impl Writer {
         self.write_queue_commands(group_id, topic_id).await;
         self.write_timers(topic_id).await;
         self.write_compacted().await;
+        self.write_early_pop(group_id).await;
         self.write_lite_topics(group_id, state).await;
         self.write_relocation(state).await;
         self.write_metadata().await;
@@ -125,6 +126,17 @@ impl Writer {
         ] {
             self.write_one(command).await;
         }
+    }
+
+    /// Writes an entry that sends a message and pops it at its predicted offset.
+    async fn write_early_pop(&mut self, group_id: u32) {
+        let topic_id = self.create(simple::topic("early", 1)).await;
+        let messages = vec![NewMessage { tag_hash: 7, ..simple::message("a") }];
+        let send = Command::Send(command::Send { topic_id: TopicId(topic_id), messages });
+        let part = wire::QueuePop { predicted_tags: vec![7], ..simple::new_messages(0, 1, &[0]) };
+        let pop = wire::Pop { group_id, topic_id, ..simple::pop(FAR_FUTURE_MS, vec![part]) };
+        let reply = self.write(&[send, Command::Pop(pop)]).await.remove(1);
+        assert_eq!(setup::expect_popped(reply).len(), 1);
     }
 
     /// Writes the subscription commands, and the lock, offset and trim commands for queue 1.

@@ -14,6 +14,7 @@ mod compacted;
 mod dead_letters;
 mod deletion;
 mod determinism;
+mod early_pops;
 mod every_kind;
 mod fifo;
 mod filters;

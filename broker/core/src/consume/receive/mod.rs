@@ -8,7 +8,7 @@
 //! 3. `deliver` reads the message bodies and builds the response.
 //!
 //! Before the second stage, `retries` checks for messages that remoting consumers of the group have
-//! sent back.
+//! sent back. Between two polls, `wait` lets the request take messages as they are sent.
 //!
 //! Invariant: no message is delivered before its pop is committed, so attempt counts and invisible
 //! times survive a leader change.
@@ -16,6 +16,7 @@
 mod deliver;
 mod pop;
 mod retries;
+mod wait;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,9 +29,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::wait::Wakeup;
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::ClientKind;
-use crate::dispatch::{DeliveryProgress, Dispatcher, FilterResults, Selector, long_filter_bytes};
+use crate::dispatch::{
+    DeliveryProgress, Demand, Dispatcher, FilterResults, Selector, long_filter_bytes,
+};
 use crate::node::Node;
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle,
@@ -117,7 +121,8 @@ impl BrokerRequest for Receive {
         caller: &RequestContext,
     ) -> Result<Vec<Delivered>, HandleError> {
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
-        let poll_deadline = Instant::now() + long_poll_timeout(caller, self.wait);
+        let started = Instant::now();
+        let poll_deadline = started + long_poll_timeout(caller, self.wait);
         let subscription = self.filter.subscription();
         let mut waiter_permit = None;
         let mut guard = EndGuard { client_id: &caller.client_id, selector: None };
@@ -162,11 +167,20 @@ impl BrokerRequest for Receive {
             let next_poll = poll_deadline.min(now + pause.unwrap_or(POLL_INTERVAL));
             // The final poll before the timeout is never skipped.
             let may_skip_poll = pause.is_none() && next_poll < poll_deadline;
-            is_idle = tokio::select! {
-                // A throttled request ignores wakeups, because it cannot take the message.
-                () = arrived, if pause.is_none() => false,
-                () = tokio::time::sleep_until(next_poll) => may_skip_poll,
-                () = node.wait_for_leadership_loss(term) => {
+            let event = async {
+                tokio::select! {
+                    // A throttled request ignores wakeups, because it cannot take the message.
+                    () = arrived, if pause.is_none() => Wakeup::Notified,
+                    () = tokio::time::sleep_until(next_poll) => Wakeup::Timer,
+                    () = node.wait_for_leadership_loss(term) => Wakeup::LeadershipLost,
+                }
+            };
+            let demand = pause.is_none().then_some(Demand::Waiting(started));
+            is_idle = match attempt.wait(demand, &notifier, event).await? {
+                (_, messages) if !messages.is_empty() => return Ok(messages),
+                (Wakeup::Notified, _) => false,
+                (Wakeup::Timer, _) => may_skip_poll,
+                (Wakeup::LeadershipLost, _) => {
                     return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
                 }
             };
@@ -565,6 +579,104 @@ pub(super) mod tests {
             received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
             [1]
         );
+        raft.shutdown().await;
+    }
+
+    fn send(message_id: u64) -> Command {
+        let message =
+            NewMessage { message_id: message_id.to_string().into(), ..Default::default() };
+        Command::Send(Send { topic_id: TopicId(1), messages: vec![message] })
+    }
+
+    /// Sends a message once `count` requests are registered for an early pop. Returns the log index
+    /// of its entry.
+    async fn send_to_waiting(node: &Node, count: usize, message_id: u64) -> u64 {
+        while node.dispatchers.early_pops.count() < count {
+            tokio::task::yield_now().await;
+        }
+        node.proposer.propose(&send(message_id)).await.unwrap();
+        let end = node.state.read().topics[&TopicId(1)].queues[0].max;
+        let entry = node.index_entry(TopicId(1), QueueId(0), end.saturating_sub(1)).await;
+        entry.unwrap().log_index.get()
+    }
+
+    /// Returns the offset of each message and the log index of its pop.
+    fn pops(received: Result<Vec<Delivered>, HandleError>) -> Vec<(u64, u64)> {
+        let received = received.unwrap();
+        let receipts = received.iter().map(|one| handle::decode(&one.receipt_handle).unwrap());
+        receipts
+            .map(|receipt| (receipt.offset, receipt.nonce / command::COMMANDS_MAX as u64))
+            .collect()
+    }
+
+    /// Creates topic `t` with the message 0, which the consumer groups `g` and `h` then receive.
+    /// Returns a long-polling request for each group.
+    async fn catch_up(node: &Node) -> [Receive; 2] {
+        fill(node, false, vec![NewMessage { message_id: "0".into(), ..Default::default() }]).await;
+        let group = wire::CreateGroup { name: "h".to_owned(), ..Default::default() };
+        node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
+        let (wait, invisible) = (Duration::from_secs(60), Duration::from_secs(600));
+        let receives = ["g", "h"].map(|group| Receive {
+            group: group.to_owned(),
+            wait,
+            invisible,
+            ..receive(32)
+        });
+        for receive in &receives {
+            assert_eq!(pops(receive.handle(node, &RequestContext::for_test(node)).await).len(), 1);
+        }
+        receives
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn message_for_waiting_consumers_takes_one_log_entry() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let [one, other] = catch_up(&node).await;
+        let mut indexes = Vec::new();
+        for offset in 1..=20 {
+            let caller = RequestContext::for_test(&node);
+            let (first, second, index) = tokio::join!(
+                one.handle(&node, &caller),
+                other.handle(&node, &caller),
+                send_to_waiting(&node, 2, offset),
+            );
+            assert_eq!([pops(first), pops(second)], [[(offset, index)]; 2]);
+            indexes.push(index);
+        }
+        // Raft may add a few entries of its own, such as a membership change.
+        assert!(indexes[19] - indexes[0] < 24, "{indexes:?}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn waiting_receive_continues_after_a_duplicate_send() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let ([receive, _], caller) = (catch_up(&node).await, RequestContext::for_test(&node));
+        let sends = async {
+            send_to_waiting(&node, 1, 0).await;
+            send_to_waiting(&node, 1, 1).await
+        };
+        let (received, index) = tokio::join!(receive.handle(&node, &caller), sends);
+        assert_eq!(pops(received), [(1, index)]);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cancelled_long_poll_takes_no_message() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let ([receive, _], caller) = (catch_up(&node).await, RequestContext::for_test(&node));
+        let registered = async {
+            while node.dispatchers.early_pops.count() == 0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            received = receive.handle(&node, &caller) => panic!("ended early: {received:?}"),
+            () = registered => (),
+        }
+        let index = send_to_waiting(&node, 0, 1).await;
+        let popped = pops(receive.handle(&node, &caller).await);
+        assert!(matches!(popped[..], [(1, pop_index)] if pop_index > index), "{popped:?}");
         raft.shutdown().await;
     }
 

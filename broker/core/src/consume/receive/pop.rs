@@ -10,12 +10,14 @@ use raftmq_raft_store::state::StateStore;
 use super::{Delivered, PopAttempt};
 use crate::consume::map_rejection;
 use crate::dispatch::{
-    FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery, is_quick,
+    Demand, FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery,
+    is_quick,
 };
 use crate::log::clock;
+use crate::log::proposer::ProposeResult;
 use crate::node::Node;
 use crate::request::HandleError;
-use raftmq_state::{CommandReply, IndexEntry, Topic};
+use raftmq_state::{CommandReply, IndexEntry, Popped, Topic};
 
 impl PopAttempt<'_> {
     /// Pops up to `count` messages that are available now, without waiting for new ones.
@@ -37,14 +39,19 @@ impl PopAttempt<'_> {
         if has_more && fifo {
             selector.wake_concurrent();
         }
-        let (entries, outcome) = selector.wait_for_outcome(pending).await;
-        let mut popped = match outcome? {
-            CommandReply::Popped(popped) => popped,
-            CommandReply::Rejected(rejection) => {
-                return Err(map_rejection(rejection, &receive.topic, &receive.group).into());
-            }
-            other => panic!("unexpected reply to a pop: {other:?}"),
-        };
+        // A response that has room also takes the messages that are sent in the entry of its pop.
+        let room = count.saturating_sub(pending.entries.len());
+        let first = pending.entries.keys().min().filter(|_| room > 0 && !has_more && !fifo);
+        let demand = first.map(|(queue_id, offset)| Demand::AfterPop(*queue_id, *offset));
+        let registration = demand.and_then(|demand| self.register(demand, room));
+        let (mut entries, outcome) = selector.wait_for_outcome(pending).await;
+        let mut popped = self.granted(outcome)?;
+        if let Some(mut registration) = registration
+            && !registration.withdraw()
+        {
+            let outcome = registration.outcome().await;
+            popped.extend(self.complete_early_pop(outcome, &mut entries).await?);
+        }
         if has_more || fifo {
             selector.wake_next(&caller.client_id);
         }
@@ -52,6 +59,17 @@ impl PopAttempt<'_> {
             popped.sort_by_key(|grant| std::cmp::Reverse(grant.queue_id));
         }
         Ok(self.deliver(&popped, &entries, filter_results).await?)
+    }
+
+    /// Returns the messages that a pop has granted.
+    pub(super) fn granted(&self, outcome: ProposeResult) -> Result<Vec<Popped>, HandleError> {
+        match outcome? {
+            CommandReply::Popped(popped) => Ok(popped),
+            CommandReply::Rejected(rejection) => {
+                Err(map_rejection(rejection, &self.receive.topic, &self.receive.group).into())
+            }
+            other => panic!("unexpected reply to a pop: {other:?}"),
+        }
     }
 
     /// Selects up to `count` messages and submits their pop. Returns `None` if no message is

@@ -26,14 +26,13 @@ use raftmq_raft_store::state::StateStore;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{Delivered, PopAttempt, Receive, ReceiveTarget};
-use crate::consume::map_rejection;
 use crate::dispatch::{Dispatcher, FilterResults, IndexEntries, evaluate_all, is_quick};
 use crate::log::clock;
 use crate::node::Node;
 use crate::request::HandleError;
 use raftmq_state as state;
 use raftmq_state::command::{self, Command};
-use raftmq_state::{CommandReply, DeliveryStatus, IndexEntry, State};
+use raftmq_state::{DeliveryStatus, IndexEntry, State};
 
 /// The only queue of a retry topic.
 const QUEUE: QueueId = QueueId(0);
@@ -148,13 +147,7 @@ impl PopAttempt<'_> {
             filter_hash: origin,
             ..Default::default()
         });
-        let popped = match node.proposer.propose(&pop).await? {
-            CommandReply::Popped(popped) => popped,
-            CommandReply::Rejected(rejection) => {
-                return Err(map_rejection(rejection, &receive.topic, &receive.group).into());
-            }
-            other => panic!("unexpected reply to a pop: {other:?}"),
-        };
+        let popped = self.granted(node.proposer.propose(&pop).await)?;
         drop(permit);
         let entries: IndexEntries =
             selected.into_iter().map(|(offset, entry)| ((QUEUE, offset), entry)).collect();

@@ -27,6 +27,7 @@ use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+pub(super) use self::select::INFLIGHT_MAX;
 use self::select::{Reservations, SelectContext};
 use super::filter_eval::PendingFilter;
 use super::index_cache::IndexCache;

@@ -31,7 +31,7 @@ use raftmq_state::{Candidate, CursorSnapshot, DeliveryStatus, IndexEntry, PopRea
 
 /// The maximum number of in-flight messages per queue, consumer group and filter. Expired
 /// deliveries do not count.
-const INFLIGHT_MAX: usize = 20_000;
+pub(crate) const INFLIGHT_MAX: usize = 20_000;
 /// The maximum number of in-flight, expired and deferred messages per queue and consumer group,
 /// across all filters. Only the first deferred message of each message group counts, because the
 /// others stay on disk. On every node, a deferred message takes about 100 bytes of memory, and any
@@ -216,6 +216,8 @@ impl Reservations {
             if reservation.advancing_pops == 0 {
                 (reservation.next, reservation.stale) = (queue.next_offset, false);
             }
+            // An early pop, which has no reservation, may have moved the cursor further.
+            reservation.next = reservation.next.max(queue.next_offset);
         }
         if self.ready_as_of != cursors.subscriptions_revision {
             // A message that was skipped for another filter may now match no filter.
@@ -727,6 +729,18 @@ mod tests {
         );
         reservations.end(&redelivery, false);
         assert!(!reservations.queues[0].stale, "a redelivery does not advance the cursor");
+    }
+
+    #[test]
+    fn selection_resumes_after_the_messages_of_an_early_pop() {
+        let mut cursors =
+            CursorSnapshot { queues: vec![Default::default()], ..CursorSnapshot::default() };
+        let mut reservations = Reservations::default();
+        reservations.sync_cursors(&cursors);
+        reservations.queues[0].advancing_pops = 1;
+        cursors.queues[0].next_offset = QueueOffset(5);
+        reservations.sync_cursors(&cursors);
+        assert_eq!(reservations.queues[0].next, QueueOffset(5));
     }
 
     /// Adds `INFLIGHT_MAX` in-flight deliveries with this filter to queue 0.

@@ -13,12 +13,14 @@ use super::rng::SeededRng;
 /// The events that must each occur at least once in the generated sequences. A pop *defers* a
 /// message when it moves past it and leaves it for later delivery. It *rereads* a message when a
 /// retried receive request gets the same delivery again.
-const EVENTS: [&str; 37] = [
+const EVENTS: [&str; 39] = [
     "a batch of several commands",
     "a pop reread messages for the same attempt ID",
     "a FIFO pop deferred a selected message",
     "a stale pop delivered nothing",
     "a pop selected several messages of one message group",
+    "a pop delivered a message of its own batch",
+    "a prediction failed",
     "a dead letter",
     "a delayed message was relocated",
     "a half message was relocated",
@@ -145,6 +147,18 @@ fn record_command_events(
         }
         (Command::Pop(pop), ModelReply::Popped(popped)) => {
             let parts = &pop.queues;
+            let queues = &before.topics[&pop.topic_id].queues;
+            let is_new = popped.iter().any(|(queue_id, offset, ..)| {
+                let message = queues[*queue_id as usize].messages.get(offset);
+                message.is_some_and(|message| message.enqueued_batch == before.batch)
+            });
+            record_event(counts, "a pop delivered a message of its own batch", is_new);
+            let has_failed = parts.iter().any(|part| {
+                let consumer = &after.consumer_states[&(pop.group_id, pop.topic_id)];
+                !part.predicted_tags.is_empty()
+                    && consumer.queues[part.queue_id as usize].cursor == part.from_offset
+            });
+            record_event(counts, "a prediction failed", has_failed);
             let rereads = parts.iter().any(|part| !part.reread.is_empty()) && !popped.is_empty();
             record_event(counts, "a pop reread messages for the same attempt ID", rereads);
             record_event(

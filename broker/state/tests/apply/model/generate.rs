@@ -21,9 +21,10 @@ use crate::replica::commands;
 type Generator = fn(&Model, &Model, &mut SeededRng) -> Option<Command>;
 
 /// The relative frequency of each command generator.
-const WEIGHTS: [(u64, Generator); 22] = [
+const WEIGHTS: [(u64, Generator); 23] = [
     (30, send),
     (40, pop),
+    (12, early_pop),
     (20, ack),
     (8, change_invisible),
     (8, dead_letter),
@@ -250,6 +251,35 @@ fn pop(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comman
         filter_hash: wanted_tag.map_or(0, |tag| tag + 1),
         imported_attempts: 0,
     }))
+}
+
+/// Pops the next messages of a queue at predicted offsets, including those that the same batch
+/// sends. Some predictions are wrong.
+fn early_pop(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
+    let ids = ids(applied, rng)?;
+    let topic = projected.topics.get(&ids.1)?;
+    let queue_id = rng.below(topic.queues.len() as u64) as usize;
+    let from_offset = projected.consumer_states.get(&ids)?.queues[queue_id].cursor;
+    let next_offset = from_offset + 1 + rng.below(3);
+    let taken: Vec<_> = (from_offset..next_offset).collect();
+    let mut part = wire::QueuePop {
+        queue_id: queue_id as u32,
+        from_offset,
+        next_offset,
+        ..Default::default()
+    };
+    for offset in &taken {
+        let message = topic.queues[queue_id].messages.get(offset).filter(|_| rng.chance(90));
+        part.predicted_tags.push(message.map_or(rng.below(3), |message| message.tag));
+        if applied.groups[&ids.0].fifo {
+            let hash = message.map_or(rng.below(3), |message| message.message_group);
+            part.taken_message_groups.push(hash);
+        }
+    }
+    let visible_at_ms = projected.time_ms + 1 + rng.below(60);
+    let pop = commands::pop(visible_at_ms, vec![wire::QueuePop { taken, ..part }]);
+    let (group_id, topic_id) = ids;
+    Some(Command::Pop(wire::Pop { group_id, topic_id, renew_client_id: client(rng), ..pop }))
 }
 
 /// Picks one of two client IDs, or the empty ID.

@@ -39,6 +39,8 @@ pub struct Queue {
     pub min: u64,
     pub max: u64,
     pub messages: BTreeMap<u64, Message>,
+    /// Whether a single message was ever removed.
+    pub has_holes: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -457,7 +459,8 @@ impl Model {
         let (now, delivery) = (self.time_ms, self.command);
         let mut popped = Vec::new();
         for part in &command.queues {
-            let messages = &self.topics[&ids.1].queues[part.queue_id as usize].messages;
+            let Queue { messages, has_holes, .. } =
+                &self.topics[&ids.1].queues[part.queue_id as usize];
             let consumer = self.consumer_states.get_mut(&ids).unwrap();
             let progress = &mut consumer.queues[part.queue_id as usize];
             let mut deliver =
@@ -516,6 +519,17 @@ impl Model {
                 }
             }
             if part.from_offset == part.next_offset || progress.cursor != part.from_offset {
+                continue;
+            }
+            let is_as_predicted = part.predicted_tags.iter().enumerate().all(|(index, tag)| {
+                let message_group = part.taken_message_groups.get(index);
+                messages.get(&part.taken[index]).is_some_and(|message| {
+                    !has_holes
+                        && message.tag == *tag
+                        && message_group.is_none_or(|hash| *hash == message.message_group)
+                })
+            });
+            if !is_as_predicted {
                 continue;
             }
             progress.cursor = part.next_offset;
@@ -887,6 +901,7 @@ impl Model {
     fn remove_message(&mut self, topic_id: u32, queue_id: u32, offset: u64) -> Option<Message> {
         let topic = self.topics.get_mut(&topic_id)?;
         let message = topic.queues[queue_id as usize].messages.remove(&offset)?;
+        topic.queues[queue_id as usize].has_holes = true;
         for (ids, consumer) in &mut self.consumer_states {
             if ids.1 == topic_id {
                 consumer.queues[queue_id as usize].inflight.remove(&offset);

@@ -1,0 +1,94 @@
+//! The wait of a long-polling receive request between two polls. The request is meanwhile
+//! registered for an early pop, which delivers messages in the log entry that stores them (see
+//! `dispatch::early_pops`).
+
+use futures::future::OptionFuture;
+use raftmq_state::Popped;
+use tokio::sync::Notify;
+
+use super::{Delivered, PopAttempt};
+use crate::dispatch::{Demand, EarlyRequest, FilterResults, IndexEntries, Registration};
+use crate::log::proposer::ProposeResult;
+use crate::request::HandleError;
+
+/// The event that ends a wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wakeup {
+    /// Messages may be available.
+    Notified,
+    /// The next poll is due.
+    Timer,
+    LeadershipLost,
+}
+
+impl PopAttempt<'_> {
+    /// Waits for `event` or, if `demand` is set, for an early pop. Returns the messages of that
+    /// pop, if any. `notifier` is the source of [`Wakeup::Notified`].
+    pub(super) async fn wait(
+        &self,
+        demand: Option<Demand>,
+        notifier: &Notify,
+        event: impl Future<Output = Wakeup>,
+    ) -> Result<(Wakeup, Vec<Delivered>), HandleError> {
+        let mut registration = demand.and_then(|demand| self.register(demand, self.receive.count));
+        let outcome = OptionFuture::from(registration.as_mut().map(Registration::outcome));
+        let (wakeup, mut outcome) = tokio::select! {
+            biased;
+            // Dropping `event` passes a notification that it has not reported to another request.
+            Some(outcome) = outcome => (Wakeup::Notified, Some(outcome)),
+            wakeup = event => (wakeup, None),
+        };
+        if let Some(mut registration) = registration
+            && outcome.is_none()
+            && !registration.withdraw()
+        {
+            if wakeup == Wakeup::Notified {
+                // The notification may concern messages that the early pop does not take.
+                self.selector.forward_wakeup(&self.caller.client_id, notifier);
+            }
+            outcome = Some(registration.outcome().await);
+        }
+        let Some(outcome) = outcome else { return Ok((wakeup, Vec::new())) };
+        let mut entries = IndexEntries::default();
+        let popped = self.complete_early_pop(outcome, &mut entries).await?;
+        Ok((wakeup, self.deliver(&popped, &entries, &FilterResults::default()).await?))
+    }
+
+    /// Registers the request for an early pop of up to `count` messages. Returns `None` if only the
+    /// regular selection can serve the request.
+    pub(super) fn register(&self, demand: Demand, count: usize) -> Option<Registration<'_>> {
+        let Self { node, caller, receive, target, .. } = *self;
+        let is_retry_topic = target.retry_ids == Some(target.ids);
+        if target.is_lite || is_retry_topic || receive.filter.needs_properties() {
+            return None;
+        }
+        let request = EarlyRequest {
+            filter: receive.filter.clone(),
+            count,
+            invisible_ms: receive.invisible.as_millis() as u64,
+            client_id: caller.client_id.clone(),
+            renew: receive.renew,
+            attempt_hash: receive.attempt_hash,
+            one_per_message_group: receive.one_per_message_group,
+            response_permit: caller.response_permit.clone(),
+        };
+        Some(node.dispatchers.early_pops.register(target.ids, demand, request))
+    }
+
+    /// Returns the messages that an early pop has granted. Adds their index entries to `entries`,
+    /// and charges all of `entries` to the response's memory budget.
+    pub(super) async fn complete_early_pop(
+        &self,
+        outcome: ProposeResult,
+        entries: &mut IndexEntries,
+    ) -> Result<Vec<Popped>, HandleError> {
+        let popped = self.granted(outcome)?;
+        for grant in &popped {
+            let entry = self.node.index_entry(self.target.ids.topic, grant.queue_id, grant.offset);
+            entries.extend(entry.await.map(|entry| ((grant.queue_id, grant.offset), entry)));
+        }
+        let bytes = entries.values().map(|entry| entry.length as usize).sum();
+        self.caller.response_permit.resize(bytes);
+        Ok(popped)
+    }
+}

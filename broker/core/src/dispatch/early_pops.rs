@@ -1,0 +1,494 @@
+//! Early pops, which deliver messages in the same log entry that stores them.
+//!
+//! A regular selection sees only applied messages, so its pop needs a second commit. A receive
+//! request that can take more messages therefore registers here. When the proposer has formed an
+//! entry with sends, the leader predicts the offsets of their messages, assigns them to registered
+//! requests, and appends a pop for each of those requests to the entry.
+//!
+//! A prediction fails if, for example, a message turns out to be a duplicate. The state machine
+//! checks each prediction and ignores a failed one. The regular selection delivers every message
+//! that no early pop has taken, so this module skips all cases that are rare or expensive.
+//!
+//! An early pop needs no reservation. It starts at the end of the applied queue, and is applied
+//! together with its messages, so no regular selection can see them before it has taken them.
+//!
+//! Lock order: the registry first, then the state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raftmq_env::sync::Mutex;
+use raftmq_filter::Filter;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::raftmq as wire;
+use raftmq_state::command::{self, Command, EncodedCommand, NewMessage, Visibility};
+use raftmq_state::{ConsumerState, QueueCursor, SharedState, State};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::queues::INFLIGHT_MAX;
+use crate::admission::memory::ResponsePermit;
+use crate::error::Restriction;
+use crate::log::proposer::{self, Extension, ProposeResult};
+
+/// The maximum number of (consumer group, topic) pairs that are examined for one log entry. It
+/// bounds the time by which the proposer delays the entry.
+const GROUPS_MAX: usize = 32;
+/// The maximum number of requests per consumer group and topic that are examined for one log entry.
+const REQUESTS_MAX: usize = 16;
+
+/// The reason why a request can take more messages. Requests are served in the order of this type.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Demand {
+    /// The request has submitted a regular pop that takes the message at this position, and has
+    /// room for more. It is served only by the entry with that pop, so its response is not delayed.
+    AfterPop(QueueId, QueueOffset),
+    /// The request, which arrived at this time, has found no message and is long-polling.
+    Waiting(Instant),
+}
+
+/// The parameters of a receive request that an early pop needs.
+pub(crate) struct EarlyRequest {
+    /// The request's filter, which must not be a SQL92 condition.
+    pub(crate) filter: Filter,
+    pub(crate) count: usize,
+    pub(crate) invisible_ms: u64,
+    pub(crate) client_id: String,
+    /// Whether the broker keeps the messages invisible while the client is alive.
+    pub(crate) renew: bool,
+    /// The hash of the attempt id, or 0 if the request has none.
+    pub(crate) attempt_hash: u64,
+    pub(crate) one_per_message_group: bool,
+    pub(crate) response_permit: Arc<ResponsePermit>,
+}
+
+/// The registered requests of one consumer group in one topic, each under a unique number.
+type Requests = BTreeMap<(Demand, u64), (EarlyRequest, oneshot::Sender<ProposeResult>)>;
+
+/// The receive requests that can take the messages of the next log entry. The limit on concurrent
+/// long polls bounds their number.
+#[derive(Default)]
+pub(crate) struct EarlyPops(Mutex<Registry>);
+
+#[derive(Default)]
+struct Registry {
+    next_number: u64,
+    /// No value of this map is empty.
+    requests: BTreeMap<(TopicId, GroupId), Requests>,
+}
+
+impl Registry {
+    fn groups(&self, topic_id: TopicId) -> impl Iterator<Item = GroupTopic> + '_ {
+        let groups = self.requests.range((topic_id, GroupId(0))..=(topic_id, GroupId::MAX));
+        groups.map(|((topic_id, group_id), _)| GroupTopic::new(*group_id, *topic_id))
+    }
+
+    /// Removes a request and returns the channel for the result of its pop.
+    fn remove(
+        &mut self,
+        ids: GroupTopic,
+        key: (Demand, u64),
+    ) -> Option<oneshot::Sender<ProposeResult>> {
+        let requests = self.requests.get_mut(&(ids.topic, ids.group))?;
+        let (_, reply) = requests.remove(&key)?;
+        if requests.is_empty() {
+            self.requests.remove(&(ids.topic, ids.group));
+        }
+        Some(reply)
+    }
+}
+
+/// A request's registration in [`EarlyPops`], which is withdrawn on drop.
+pub(crate) struct Registration<'a> {
+    registry: &'a EarlyPops,
+    ids: GroupTopic,
+    key: (Demand, u64),
+    result: oneshot::Receiver<ProposeResult>,
+}
+
+impl Registration<'_> {
+    /// Waits until an early pop for the request has been applied or has failed. It is cancel safe,
+    /// but must not be called again after it has returned.
+    pub(crate) async fn outcome(&mut self) -> ProposeResult {
+        (&mut self.result).await.unwrap_or_else(|_| Err(proposer::stopped()))
+    }
+
+    /// Withdraws the request. Returns `false` if an early pop was already proposed for it.
+    pub(crate) fn withdraw(&self) -> bool {
+        self.registry.0.lock().remove(self.ids, self.key).is_some()
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
+
+impl EarlyPops {
+    /// Registers a request for at most one early pop.
+    pub(crate) fn register(
+        &self,
+        ids: GroupTopic,
+        demand: Demand,
+        request: EarlyRequest,
+    ) -> Registration<'_> {
+        let (reply, result) = oneshot::channel();
+        let mut registry = self.0.lock();
+        registry.next_number += 1;
+        let key = (demand, registry.next_number);
+        registry.requests.entry((ids.topic, ids.group)).or_default().insert(key, (request, reply));
+        Registration { registry: self, ids, key, result }
+    }
+
+    /// Returns the number of registered requests.
+    #[cfg(test)]
+    pub(crate) fn count(&self) -> usize {
+        self.0.lock().requests.values().map(BTreeMap::len).sum()
+    }
+
+    /// Returns the early pops for an entry that has these `commands` and the timestamp `time_ms`.
+    /// Together they deliver at most `changes_max` messages.
+    pub(crate) fn extend_entry(
+        &self,
+        state: &SharedState,
+        commands: &[EncodedCommand],
+        time_ms: u64,
+        mut changes_max: usize,
+    ) -> Extension {
+        let mut registry = self.0.lock();
+        if registry.requests.is_empty() {
+            return Vec::new();
+        }
+        let sent = sent_messages(&registry, commands);
+        if sent.is_empty() {
+            return Vec::new();
+        }
+        let regular_pops: Vec<_> = commands.iter().filter_map(EncodedCommand::decode_pop).collect();
+        let groups = sent.keys().flat_map(|topic_id| registry.groups(*topic_id));
+        let groups: Vec<_> = groups.take(GROUPS_MAX).collect();
+        let (state, mut extension) = (state.read(), Vec::new());
+        for ids in groups {
+            let tails = Tails::new(&state, ids, &sent[&ids.topic], &regular_pops);
+            let Some(mut tails) = tails else { continue };
+            let requests = registry.requests[&(ids.topic, ids.group)].iter().take(REQUESTS_MAX);
+            let pops = requests.filter_map(|(key, (request, _))| {
+                let pop = tails.assign(key.0, request, time_ms, changes_max)?;
+                let pop = command::encode(&Command::Pop(pop));
+                changes_max -= pop.changes;
+                Some((*key, pop))
+            });
+            for (key, pop) in pops.collect::<Vec<_>>() {
+                extension.extend(registry.remove(ids, key).map(|reply| (pop, reply)));
+            }
+        }
+        extension
+    }
+}
+
+/// The messages that an entry is expected to append to the queues of one topic, in order.
+type SentMessages = BTreeMap<QueueId, Vec<NewMessage>>;
+
+/// Returns the messages that `commands` enqueue in topics with registered requests.
+fn sent_messages(
+    registry: &Registry,
+    commands: &[EncodedCommand],
+) -> BTreeMap<TopicId, SentMessages> {
+    let has_requests = |topic_id| registry.groups(topic_id).next().is_some();
+    let mut sent = BTreeMap::<TopicId, SentMessages>::new();
+    for send in commands.iter().filter_map(|command| command.decode_send_if(has_requests)) {
+        for message in send.messages {
+            if message.visibility == Visibility::Immediate {
+                let queues = sent.entry(send.topic_id).or_default();
+                queues.entry(message.queue_id).or_default().push(message);
+            }
+        }
+    }
+    sent
+}
+
+/// The unassigned messages of an entry in a queue whose earlier messages the group has all popped.
+struct Tail<'a> {
+    queue_id: QueueId,
+    cursor: &'a QueueCursor,
+    /// The predicted offset of the first of `messages`.
+    offset: QueueOffset,
+    messages: &'a [NewMessage],
+    /// The hashes of the message groups that earlier requests have been assigned a message of.
+    assigned_groups: Vec<u64>,
+}
+
+impl Tail<'_> {
+    /// Assigns up to `count` leading messages to `request`. Returns `None` if it may not have the
+    /// first one.
+    fn take(&mut self, request: &EarlyRequest, count: usize, fifo: bool) -> Option<wire::QueuePop> {
+        let (queue_id, from_offset) = (self.queue_id.get(), self.offset.get());
+        let mut part = wire::QueuePop { queue_id, from_offset, ..Default::default() };
+        for message in self.messages.iter().take(count) {
+            let hash = message.message_group_hash;
+            let is_blocked = fifo
+                && hash != 0
+                && (self.cursor.before_in_message_group(hash, self.offset).next().is_some()
+                    || self.assigned_groups.contains(&hash)
+                    || request.one_per_message_group && part.taken_message_groups.contains(&hash));
+            if is_blocked || !request.filter.may_match(message.tag_hash) {
+                break;
+            }
+            part.taken.push(self.offset.get());
+            part.predicted_tags.push(message.tag_hash);
+            part.taken_message_groups.extend(fifo.then_some(hash));
+            self.offset += 1;
+        }
+        part.next_offset = self.offset.get();
+        self.messages = &self.messages[part.taken.len()..];
+        self.assigned_groups.extend(&part.taken_message_groups);
+        (!part.taken.is_empty()).then_some(part)
+    }
+}
+
+/// The messages of an entry that early pops may deliver to one consumer group from one topic.
+struct Tails<'a> {
+    ids: GroupTopic,
+    fifo: bool,
+    consumer: &'a ConsumerState,
+    queues: Vec<Tail<'a>>,
+    /// The group's regular pops from the topic in this entry.
+    regular_pops: Vec<&'a wire::Pop>,
+    /// The attempt id hashes of the group's pops in this entry.
+    attempts: Vec<u64>,
+}
+
+impl<'a> Tails<'a> {
+    /// Returns `None` if the group may not get any message early.
+    fn new(
+        state: &'a State,
+        ids: GroupTopic,
+        sent: &'a SentMessages,
+        regular_pops: &'a [wire::Pop],
+    ) -> Option<Self> {
+        let (group, topic) = (state.groups.get(&ids.group)?, state.topics.get(&ids.topic)?);
+        let consumer = state.consumer_states.get(&ids)?;
+        // Only the regular selection charges the rate limit and compares the queues by priority.
+        if group.receive_rate_max != 0
+            || topic.is_priority_topic()
+            || Restriction::of_delivery(state, ids).is_some()
+        {
+            return None;
+        }
+        let fifo = group.fifo;
+        let regular_pops: Vec<_> = regular_pops.iter().filter(|pop| pop.ids() == ids).collect();
+        let queues = sent.iter().filter_map(|(&queue_id, messages)| {
+            let (queue, cursor) = (topic.queue(queue_id)?, consumer.cursor(queue_id)?);
+            // A regular pop of a FIFO group may take an earlier message of any message group.
+            let mut parts = regular_pops.iter().filter(|_| !fifo).flat_map(|pop| &pop.queues);
+            let is_caught_up = cursor.next_offset == queue.max
+                || parts.any(|part| part.queue_id() == queue_id && part.next_offset() == queue.max);
+            let popped = queue.max.get().saturating_sub(cursor.next_offset.get()) as usize;
+            let is_eligible = is_caught_up
+                && queue.is_contiguous()
+                && cursor.inflight.len() + popped + messages.len() <= INFLIGHT_MAX
+                && !(fifo && topic.waits_for_parent(Some(consumer), queue_id));
+            let (offset, assigned_groups) = (queue.max, Vec::new());
+            is_eligible.then_some(Tail { queue_id, cursor, offset, messages, assigned_groups })
+        });
+        let queues: Vec<_> = queues.collect();
+        let attempts = regular_pops.iter().map(|pop| pop.attempt_hash).collect();
+        (!queues.is_empty()).then_some(Self { ids, fifo, consumer, queues, regular_pops, attempts })
+    }
+
+    /// Assigns up to `count_max` messages to a request, and returns their pop.
+    fn assign(
+        &mut self,
+        demand: Demand,
+        request: &EarlyRequest,
+        time_ms: u64,
+        count_max: usize,
+    ) -> Option<wire::Pop> {
+        self.queues.retain(|tail| !tail.messages.is_empty());
+        if self.queues.is_empty() {
+            return None;
+        }
+        // As in a regular pop, only FIFO and auto-renewed deliveries record the attempt id.
+        let attempt_hash = if self.fifo || request.renew { request.attempt_hash } else { 0 };
+        let is_eligible = match demand {
+            Demand::AfterPop(queue_id, offset) => {
+                let mut parts = self.regular_pops.iter().flat_map(|pop| &pop.queues);
+                parts.any(|part| part.queue_id() == queue_id && part.taken.contains(&offset.get()))
+            }
+            // A retried request must get the messages of its attempt id again, and no others.
+            Demand::Waiting(_) => {
+                attempt_hash == 0
+                    || !(self.attempts.contains(&attempt_hash)
+                        || self.consumer.by_attempt_id.contains_key(&attempt_hash))
+            }
+        };
+        if !is_eligible || !request.response_permit.has_capacity() {
+            return None;
+        }
+        let (mut queues, mut count) = (Vec::new(), request.count.min(count_max));
+        for tail in &mut self.queues {
+            if let Some(part) = tail.take(request, count, self.fifo) {
+                count -= part.taken.len();
+                queues.push(part);
+            }
+        }
+        if queues.is_empty() {
+            return None;
+        }
+        self.attempts.push(attempt_hash);
+        Some(wire::Pop {
+            group_id: self.ids.group.get(),
+            topic_id: self.ids.topic.get(),
+            queues,
+            visible_at_ms: time_ms + request.invisible_ms,
+            renew_client_id: if request.renew { request.client_id.clone() } else { String::new() },
+            client_id: request.client_id.clone(),
+            attempt_hash,
+            filter_hash: request.filter.hash(),
+            imported_attempts: 0,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dispatch::{new_pop, take_new};
+    use crate::node::Node;
+    use crate::node::test_util::single_node_fixture;
+
+    const IDS: GroupTopic = GroupTopic::new(GroupId(1), TopicId(1));
+
+    /// Creates topic 1 with one queue, and subscribes group 1 to it.
+    async fn subscribe(node: &Node, fifo: bool) {
+        node.wait_for_leadership().await;
+        let topic =
+            wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
+        let group = wire::CreateGroup { name: "g".to_owned(), fifo, ..Default::default() };
+        let subscription = Some(Filter::All.subscription());
+        let subscribe =
+            wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first: true };
+        for command in [
+            Command::CreateTopic(topic),
+            Command::CreateGroup(group),
+            Command::Subscribe(subscribe),
+        ] {
+            node.proposer.propose(&command).await.unwrap().into_result().unwrap();
+        }
+    }
+
+    fn request(node: &Node, count: usize) -> EarlyRequest {
+        EarlyRequest {
+            filter: Filter::All,
+            count,
+            invisible_ms: 30_000,
+            client_id: "c".to_owned(),
+            renew: true,
+            attempt_hash: 0,
+            one_per_message_group: false,
+            response_permit: node.memory.response_permit("c", ""),
+        }
+    }
+
+    fn send(messages: impl IntoIterator<Item = NewMessage>) -> Command {
+        Command::Send(command::Send { topic_id: IDS.topic, messages: Vec::from_iter(messages) })
+    }
+
+    fn in_group(message_group_hash: u64) -> NewMessage {
+        NewMessage { message_group_hash, ..NewMessage::default() }
+    }
+
+    /// Registers the requests, and returns the offsets of each early pop for an entry.
+    fn assigned(
+        node: &Node,
+        demand: Demand,
+        requests: impl IntoIterator<Item = EarlyRequest>,
+        entry: &[Command],
+    ) -> Vec<Vec<u64>> {
+        let pops = EarlyPops::default();
+        let _registrations: Vec<_> =
+            requests.into_iter().map(|request| pops.register(IDS, demand, request)).collect();
+        let entry: Vec<_> = entry.iter().map(command::encode).collect();
+        let extension = pops.extend_entry(&node.state, &entry, 0, 5);
+        extension.iter().map(|(pop, _)| pop.decode_pop().unwrap().queues.remove(0).taken).collect()
+    }
+
+    fn waiting() -> Demand {
+        Demand::Waiting(Instant::now())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn visible_messages_are_split_among_the_requests_that_may_have_them() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        subscribe(&node, false).await;
+        let hidden = [Visibility::Delayed(u64::MAX), Visibility::OnCommit(1)]
+            .map(|visibility| NewMessage { visibility, ..NewMessage::default() });
+        let entry = [send(hidden), send([0; 9].map(in_group))];
+        let filter = Filter::parse(wire::FilterType::Tag, "other").unwrap();
+        let over_budget = node.memory.response_permit("slow", "");
+        over_budget.resize(32 << 20);
+        let requests = [
+            EarlyRequest { filter, ..request(&node, 32) },
+            EarlyRequest { response_permit: over_budget, ..request(&node, 32) },
+            EarlyRequest { attempt_hash: 7, ..request(&node, 2) },
+            EarlyRequest { attempt_hash: 7, ..request(&node, 1) },
+            request(&node, 32),
+            request(&node, 32),
+        ];
+        // The entry has room for five deliveries.
+        assert_eq!(assigned(&node, waiting(), requests, &entry), [vec![0, 1], vec![2, 3, 4]]);
+        assert!(assigned(&node, waiting(), [request(&node, 1)], &entry[..1]).is_empty());
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn message_group_goes_to_one_request_at_a_time() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        subscribe(&node, true).await;
+        let entry = [send([7, 8, 8, 7].map(in_group))];
+        let requests = [request(&node, 1), request(&node, 32), request(&node, 32)];
+        assert_eq!(assigned(&node, waiting(), requests, &entry), [vec![0], vec![1, 2]]);
+        let one_each = EarlyRequest { one_per_message_group: true, ..request(&node, 32) };
+        assert_eq!(assigned(&node, waiting(), [one_each], &entry), [[0, 1]]);
+
+        let part = wire::QueuePop { taken_message_groups: vec![8], ..take_new(0, 0..1) };
+        for command in [send([in_group(8)]), Command::Pop(new_pop(vec![part], u64::MAX))] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        assert_eq!(assigned(&node, waiting(), [request(&node, 32)], &entry), [[1]]);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_messages_do_not_overtake_the_backlog_of_their_queue() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        subscribe(&node, false).await;
+        node.proposer.propose(&send([in_group(0)])).await.unwrap();
+        let entry = [send([in_group(0)]), Command::Pop(new_pop(vec![take_new(0, 0..1)], 1))];
+        assert!(assigned(&node, waiting(), [request(&node, 1)], &entry[..1]).is_empty());
+        // A request whose regular pop is in another entry must not wait for this one.
+        for (offset, expected) in [(0, vec![vec![1]]), (9, Vec::new())] {
+            let demand = Demand::AfterPop(QueueId(0), QueueOffset(offset));
+            assert_eq!(assigned(&node, demand, [request(&node, 1)], &entry), expected);
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn paused_or_rate_limited_group_gets_no_early_pop() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        subscribe(&node, false).await;
+        for (paused, rate_max, pop_count) in [(true, 0, 0), (false, 9, 0), (false, 0, 1)] {
+            let update = wire::UpdateGroup {
+                name: "g".to_owned(),
+                paused: Some(paused),
+                receive_rate_max: Some(rate_max),
+                ..Default::default()
+            };
+            node.proposer.propose(&Command::UpdateGroup(update)).await.unwrap();
+            let pops = assigned(&node, waiting(), [request(&node, 1)], &[send([in_group(0)])]);
+            assert_eq!(pops.len(), pop_count);
+        }
+        raft.shutdown().await;
+    }
+}
