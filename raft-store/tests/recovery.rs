@@ -62,6 +62,17 @@ fn segments(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
+/// Returns the header and the frames of an intact segment, without the space after them.
+fn read_used(path: &Path) -> Vec<u8> {
+    let mut bytes = std::fs::read(path).unwrap();
+    let mut end = format::SEGMENT_HEADER_BYTES as usize;
+    while let Ok(length) = format::frame_length(&bytes[end..]) {
+        end += length;
+    }
+    bytes.truncate(end);
+    bytes
+}
+
 /// Waits until the writer thread of a dropped log has closed its files.
 fn wait_for_writer_exit(directory: &Path) {
     let directory = directory.canonicalize().unwrap();
@@ -99,7 +110,7 @@ async fn unacknowledged_torn_tail_is_truncated() {
     let directory = tempfile::tempdir().unwrap();
     write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
-    let mut bytes = std::fs::read(&path).unwrap();
+    let mut bytes = read_used(&path);
     let torn = entry(20).1;
     bytes.extend_from_slice(&torn[..torn.len() / 2]);
     std::fs::write(&path, bytes).unwrap();
@@ -182,7 +193,7 @@ async fn lost_acknowledged_frames_at_the_end_are_corruption_not_a_torn_tail() {
     let directory = tempfile::tempdir().unwrap();
     write_log(directory.path(), 5).await;
     let path = segments(directory.path()).pop().unwrap();
-    let length = std::fs::metadata(&path).unwrap().len();
+    let length = read_used(&path).len() as u64;
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.set_len(length - 10).unwrap();
     assert!(matches!(CommitLog::open(config(directory.path())), Err(OpenError::Lost(_))));
@@ -347,7 +358,7 @@ async fn torn_write_with_an_embedded_frame_is_not_corruption() {
     let directory = tempfile::tempdir().unwrap();
     write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
-    let mut bytes = std::fs::read(&path).unwrap();
+    let mut bytes = read_used(&path);
     let inner = [entry(20).1, entry(21).1, vec![0; 5000].into()].concat();
     let torn = format::encode_frame(1, 20, FrameKind::Normal, &inner);
     bytes.extend_from_slice(&torn[..torn.len() / 2]);
@@ -363,7 +374,7 @@ async fn unwritten_page_after_power_failure_is_not_corruption() {
     let directory = tempfile::tempdir().unwrap();
     write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
-    let mut whole = std::fs::read(&path).unwrap();
+    let mut whole = read_used(&path);
     let begin = whole.len();
     whole.extend_from_slice(&format::encode_frame(1, 20, FrameKind::Normal, &[7; 10_000]));
     whole.extend_from_slice(&entry(21).1);
@@ -384,12 +395,140 @@ async fn unwritten_page_after_power_failure_is_not_corruption() {
     }
 }
 
+/// Writes entries 0 to 39 with one flush each. Returns the file length after each flush.
+async fn file_lengths(config: LogConfig, body_bytes: usize) -> Vec<u64> {
+    let log = CommitLog::open(config.clone()).unwrap();
+    let mut lengths = Vec::new();
+    for index in 0..40 {
+        let frame = format::encode(1, index, FrameKind::Normal, index == 39, &vec![7; body_bytes]);
+        log.append(vec![(LogPosition { term: 1, index }, frame)], |_| ()).await.unwrap();
+        log.flush().await.unwrap();
+        lengths.push(segments(&config.directory)[0].metadata().unwrap().len());
+    }
+    append(&log, 40..41).await;
+    lengths
+}
+
+#[tokio::test]
+async fn only_small_synchronous_flushes_use_preallocated_space() {
+    let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let [small, large, unsynced] = directories.each_ref().map(|directory| config(directory.path()));
+    let unsynced = LogConfig { flush: FlushMode::Async, ..unsynced };
+    for (config, body_bytes) in [(large, 40_000), (unsynced, 1000)] {
+        let frame_bytes = (format::FRAME_HEADER_BYTES + body_bytes) as u64;
+        let used = (1..=40).map(|count| format::SEGMENT_HEADER_BYTES + count * frame_bytes);
+        assert_eq!(file_lengths(config, body_bytes).await, used.collect::<Vec<_>>());
+    }
+    let mut lengths = file_lengths(small, 1000).await;
+    lengths.dedup();
+    assert!(lengths.len() < 10, "most flushes must not extend the file: {lengths:?}");
+    assert_eq!(lengths[0], 4096, "a new log must stay small");
+    let closed = |number: usize| std::fs::read(&segments(directories[number].path())[0]).unwrap();
+    assert!(closed(0) == closed(2), "a closed segment must not depend on preallocation");
+}
+
+#[tokio::test]
+async fn zeros_are_unused_space_unless_they_replace_flushed_entries() {
+    let directory = tempfile::tempdir().unwrap();
+    write_log(directory.path(), 20).await;
+    let path = segments(directory.path()).pop().unwrap();
+    let (intact, end) = (std::fs::read(&path).unwrap(), read_used(&path).len());
+    assert!(intact.len() > end, "the segment has no preallocated space");
+    let corruptions = || inspect::inspect(directory.path(), |_| ()).unwrap();
+    assert_eq!(corruptions(), []);
+
+    let mut bytes = intact.clone();
+    bytes[end / 2] ^= 1;
+    std::fs::write(&path, &bytes).unwrap();
+    assert_eq!(corruptions().len(), 1, "the unused space after a corrupt entry is intact");
+
+    let mut bytes = intact.clone();
+    bytes[end - entry(19).1.len()..].fill(0);
+    std::fs::write(&path, &bytes).unwrap();
+    assert_eq!(corruptions().len(), 1);
+    assert!(matches!(CommitLog::open(config(directory.path())), Err(OpenError::Lost(_))));
+    assert!(std::fs::read(&path).unwrap() == bytes, "the file must not change");
+
+    std::fs::write(&path, intact).unwrap();
+    assert_holds(&CommitLog::open(config(directory.path())).unwrap(), 0..20);
+}
+
+/// The flush checkpoint is not synced, so it can lag behind after a power failure.
+#[tokio::test]
+async fn corruption_between_the_checkpoint_and_unused_space_is_detected() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = CommitLog::open(config(directory.path())).unwrap();
+    append(&log, 0..10).await;
+    let checkpoint = std::fs::read(directory.path().join("synced")).unwrap();
+    append(&log, 10..20).await;
+    drop(log);
+    wait_for_writer_exit(directory.path());
+    std::fs::write(directory.path().join("synced"), checkpoint).unwrap();
+    let path = segments(directory.path()).pop().unwrap();
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[read_used(&path).len() - entry(19).1.len() - 1] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    assert!(matches!(CommitLog::open(config(directory.path())), Err(OpenError::Lost(_))));
+}
+
+/// A new leader replaces a suffix of the log, and the power fails during a later flush, whose first
+/// body holds forged frames. Every subset of that flush's sectors must recover to a prefix of it.
+#[tokio::test]
+async fn any_subset_of_unflushed_sectors_recovers_without_old_or_forged_entries() {
+    const SECTOR_BYTES: usize = 512;
+    let directory = tempfile::tempdir().unwrap();
+    write_log(directory.path(), 30).await;
+    let log = CommitLog::open(config(directory.path())).unwrap();
+    let identity = Identity { is_member: true, has_peers: true, ..log.identity() };
+    log.store_identity(identity).await.unwrap();
+    log.truncate_after(Some(18)).await.unwrap();
+    append(&log, 19..20).await;
+    log.flush().await.unwrap();
+    let (path, synced) = (segments(directory.path()).remove(0), directory.path().join("synced"));
+    let (before, checkpoint) = (std::fs::read(&path).unwrap(), std::fs::read(&synced).unwrap());
+    let start = read_used(&path).len();
+
+    let frame = |index, body: &[u8]| format::encode_frame(2, index, FrameKind::Normal, body);
+    let forged = [frame(20, b"forged"), frame(21, b"forged")].concat().repeat(16);
+    let frames = [frame(20, &forged), frame(21, &[7; 600]), frame(22, &[7; 300])];
+    let positions = (20..).map(|index| LogPosition { term: 2, index });
+    log.append(positions.zip(frames.clone()).collect(), |_| ()).await.unwrap();
+    drop(log);
+    wait_for_writer_exit(directory.path());
+    let (after, end) = (std::fs::read(&path).unwrap(), read_used(&path).len());
+    assert!(end <= before.len(), "the flush must overwrite preallocated space");
+
+    let sectors = start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
+    for subset in 0..1_u32 << sectors.len() {
+        let mut bytes = before.clone();
+        for (_, sector) in sectors.clone().enumerate().filter(|(bit, _)| subset & (1 << bit) != 0) {
+            let range = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
+            bytes[range.clone()].copy_from_slice(&after[range]);
+        }
+        std::fs::write(&path, &bytes).unwrap();
+        std::fs::write(&synced, &checkpoint).unwrap();
+        let mut offset = start;
+        let complete = frames.iter().take_while(|frame| {
+            offset += frame.len();
+            bytes[..offset] == after[..offset]
+        });
+        let expected: Vec<_> = complete.cloned().collect();
+        let log = CommitLog::open(config(directory.path())).unwrap();
+        let recovered = log.read_range(0, u64::MAX, usize::MAX).unwrap();
+        let unflushed: Vec<_> = recovered[20..].iter().map(|(_, raw)| raw.clone()).collect();
+        assert_eq!((unflushed, log.identity()), (expected, identity), "sectors {subset:b}");
+        drop(log);
+        wait_for_writer_exit(directory.path());
+        assert_eq!(inspect::inspect(directory.path(), |_| ()).unwrap(), [], "sectors {subset:b}");
+    }
+}
+
 #[tokio::test]
 async fn body_that_ends_with_a_forged_footer_is_not_truncated() {
     let directory = tempfile::tempdir().unwrap();
     write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
-    let mut bytes = std::fs::read(&path).unwrap();
+    let mut bytes = read_used(&path);
     // A forged footer: an empty sparse index, the last log index and the footer offset.
     let end = (bytes.len() + format::FRAME_HEADER_BYTES + 100) as u64;
     let mut footer = [0, 5, end - 32].map(u64::to_le_bytes).concat();
@@ -424,7 +563,7 @@ async fn newer_format_version_is_not_reported_as_corruption() {
         let directory = tempfile::tempdir().unwrap();
         write_log(directory.path(), 5).await;
         let path = segments(directory.path()).pop().unwrap();
-        let mut bytes = std::fs::read(&path).unwrap();
+        let mut bytes = read_used(&path);
         change(&mut bytes);
         std::fs::write(&path, &bytes).unwrap();
         for can_rejoin in [false, true] {
@@ -476,7 +615,7 @@ async fn node_resets_its_identity_after_losing_entries_or_its_vote() {
     }
     fn truncate_newest(directory: &Path) {
         let file = std::fs::OpenOptions::new().write(true).open(newest(directory)).unwrap();
-        file.set_len(file.metadata().unwrap().len() - 10).unwrap();
+        file.set_len(read_used(&newest(directory)).len() as u64 - 10).unwrap();
     }
     let faults: [(&str, InjectFault); 8] = [
         ("the newest segment is gone", |directory| {

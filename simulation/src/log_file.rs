@@ -131,7 +131,15 @@ fn each_frame(segment: &[u8], mut visit: impl FnMut(usize, usize, (u64, u64))) {
     while let Some(rest) = segment.get(offset..).filter(|rest| !rest.is_empty()) {
         let Ok(length) = format::frame_length(rest) else { return };
         let Some(frame) = rest.get(..length) else { return };
-        visit(offset, length, format::frame_position(frame));
+        let (term, index) = format::frame_position(frame);
+        // A torn overwrite of preallocated space leaves a frame of full length with zeroed sectors.
+        let is_torn = format::has_zeroed_sector(rest, offset as u64)
+            && !was_flipped(index)
+            && format::decode_frame(&mut frame.to_vec().into()).is_err();
+        if is_torn {
+            return;
+        }
+        visit(offset, length, (term, index));
         offset += length;
     }
 }

@@ -193,9 +193,7 @@ pub(super) async fn corrupt_files(
     let description = match kind {
         Corruption::TornWrite => corruption::torn_write(&data, random)?,
         Corruption::Wiped => corruption::wipe(&data)?,
-        Corruption::FlippedBit => {
-            corruption::flip_bit(&corruption::newest_segment(&data)?, random)?
-        }
+        Corruption::FlippedBit => corruption::flip_bit(&data, random)?,
         Corruption::TruncatedTail => corruption::truncate_tail(&data, random)?,
     };
     let log_bytes = testbed.cluster.broker_log(broker)?.len();

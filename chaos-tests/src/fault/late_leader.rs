@@ -145,7 +145,7 @@ fn slow_down(testbed: &mut Testbed, broker: usize, sync_delay_ms: u64) -> anyhow
 /// Waits until `text` is written to the log in `data`. The flush may still be in progress.
 async fn wait_for_write(data: &Path, text: &str) -> anyhow::Result<()> {
     let (first, start) = (corruption::newest_segment(data)?, Instant::now());
-    let length = std::fs::metadata(&first)?.len();
+    let length = corruption::frames_end(&first)?;
     while start.elapsed() < REQUEST_TIMEOUT {
         let newest = corruption::newest_segment(data)?;
         let mut file = File::open(&newest)?;

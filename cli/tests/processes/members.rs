@@ -169,7 +169,9 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
         segments.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max();
     let (newest, bytes) = (newest.as_ref().unwrap(), std::fs::read(newest.as_ref().unwrap()));
     let bytes = bytes.unwrap();
-    std::fs::write(newest, &bytes[..bytes.len() - 100]).unwrap();
+    // Preallocated zeros follow the last entry.
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+    std::fs::write(newest, &bytes[..end - 100]).unwrap();
     cluster.run(leader);
     assert_ne!(cluster.nodes[leader].wait_for_exit(), Some(0));
     std::fs::write(newest, &bytes).unwrap();

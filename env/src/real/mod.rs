@@ -24,6 +24,11 @@ pub mod fs {
         Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
     }
 
+    /// Returns whether `path` is a regular file, not a symbolic link, and has no other hard link.
+    pub fn is_only_link(path: &Path) -> bool {
+        symlink_metadata(path).is_ok_and(|file| file.is_file() && file.nlink() == 1)
+    }
+
     /// Creates a file and reserves `bytes` of disk space for it with `fallocate`, without writing
     /// data.
     ///

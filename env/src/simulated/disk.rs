@@ -5,8 +5,8 @@
 //! ext4 and XFS.
 //!
 //! On power loss, a random prefix of the journal and a random subset of the dirty sectors survive,
-//! which includes torn writes. Of appended data, only a prefix survives, because those file systems
-//! extend a file's size as its data reaches the disk.
+//! so an overwrite in place can be torn at any sector, in any order. Of appended data, only a
+//! prefix survives, because those file systems extend a file's size as its data reaches the disk.
 //!
 //! Every modifying operation is counted, so that a crash can be injected between any two system
 //! calls. Flushes, directory operations and reads can be given a latency, which blocks the calling
@@ -303,6 +303,16 @@ impl Disk {
             node = found.ok_or_else(not_found)?;
         }
         Ok(node)
+    }
+
+    /// Returns the number of names of the file at `path`, or 0 if there is no such file.
+    pub(super) fn link_count(&self, path: &Path) -> usize {
+        let Ok(Inode::File(file)) = self.find(path) else { return 0 };
+        let mut count = 0;
+        each_file(&self.0.lock().root, Path::new(""), &mut |_, other| {
+            count += usize::from(Arc::ptr_eq(&file, other));
+        });
+        count
     }
 
     fn set(&self, changes: Vec<Change>) {

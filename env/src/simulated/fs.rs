@@ -76,7 +76,11 @@ pub fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {
     })
 }
 
-/// Does nothing, because the simulation does not model preallocation.
+pub fn is_only_link(path: &Path) -> bool {
+    locate(path).is_ok_and(|(process, path)| process.disk().link_count(path) == 1)
+}
+
+/// Does nothing, because the simulation does not model `fallocate`.
 pub fn allocate(_: &Path, _: u64) -> io::Result<()> {
     Ok(())
 }

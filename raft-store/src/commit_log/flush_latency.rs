@@ -25,35 +25,38 @@ pub(super) struct FlushLatency {
 impl CommitLog {
     /// Returns the age of the oldest pending append, or zero if there is none.
     pub fn oldest_unflushed(&self) -> Duration {
-        self.flush_latency.lock().pending.front().map_or(Duration::ZERO, Instant::elapsed)
+        self.shared.flush_latency.lock().pending.front().map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// Estimates the typical flush latency, damping outliers. Returns zero after 5 s without
     /// appends.
     pub fn typical_flush_latency(&self) -> Duration {
-        recent(self.flush_latency.lock().typical, TYPICAL_LATENCY_TTL)
+        recent(self.shared.flush_latency.lock().typical, TYPICAL_LATENCY_TTL, Instant::now())
     }
 
     /// Returns the maximum flush latency of about the last 10 s, including pending appends.
     pub fn max_flush_latency(&self) -> Duration {
-        let longest = self.flush_latency.lock().max;
-        recent(longest, MAX_LATENCY_TTL).max(self.oldest_unflushed())
+        let longest = self.shared.flush_latency.lock().max;
+        recent(longest, MAX_LATENCY_TTL, Instant::now()).max(self.oldest_unflushed())
     }
 }
 
 impl FlushLatency {
-    pub(super) fn complete_oldest(&mut self) {
+    /// Records that the oldest pending append completed at `now`.
+    pub(super) fn complete_oldest(&mut self, now: Instant) {
         let Some(started) = self.pending.pop_front() else { return };
-        let (wait, now) = (started.elapsed(), Instant::now());
-        let typical = recent(self.typical, TYPICAL_LATENCY_TTL).max(Duration::from_millis(1));
+        let wait = now.duration_since(started);
+        let typical = recent(self.typical, TYPICAL_LATENCY_TTL, now).max(Duration::from_millis(1));
         self.typical = Some((wait.clamp(typical / 2, typical * 2), now));
-        if wait >= recent(self.max, MAX_LATENCY_TTL) {
+        if wait >= recent(self.max, MAX_LATENCY_TTL, now) {
             self.max = Some((wait, now));
         }
     }
 }
 
 /// Returns the sampled latency, or zero if the sample is older than `ttl`.
-fn recent(sample: Option<(Duration, Instant)>, ttl: Duration) -> Duration {
-    sample.filter(|(_, ended)| ended.elapsed() < ttl).map_or(Duration::ZERO, |(wait, _)| wait)
+fn recent(sample: Option<(Duration, Instant)>, ttl: Duration, now: Instant) -> Duration {
+    sample
+        .filter(|(_, ended)| now.duration_since(*ended) < ttl)
+        .map_or(Duration::ZERO, |(wait, _)| wait)
 }

@@ -41,6 +41,8 @@
 //!
 //! Checksum, magic, version and length also have the same offsets in every frame version.
 //!
+//! In the active segment, zeros may follow the last frame. They are unused, preallocated space.
+//!
 //! Footer of a closed segment: 16 bytes per sparse index point (log index, file offset), then 32
 //! bytes: number of points (8), last log index (8), file offset of the footer (8), CRC32C of all
 //! preceding footer bytes (4), magic `RMFT` (4).
@@ -57,8 +59,8 @@ pub const FRAME_HEADER_BYTES: usize = 32;
 /// The maximum body size of an entry. Batches are far smaller; this only rejects corrupt lengths.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// The unit in which file systems write data to disk.
-const PAGE_BYTES: usize = 4096;
+/// The smallest unit that a disk writes atomically.
+const SECTOR_BYTES: usize = 512;
 const SEGMENT_MAGIC: [u8; 7] = *b"RMQSEG\0";
 const SEGMENT_VERSION: u8 = 1;
 const FRAME_MAGIC: [u8; 2] = *b"RM";
@@ -393,7 +395,7 @@ impl Footer {
 /// `bytes`.
 ///
 /// This distinguishes corruption from a torn write, which usually has nothing after it (see
-/// [`has_zeroed_page`] for the exception). A frame embedded in the body of the corrupt frame is
+/// [`has_zeroed_sector`] for the exception). A frame embedded in the body of the corrupt frame is
 /// message data and is ignored.
 pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
     candidate_offsets(bytes, frame_length(bytes).unwrap_or(1)).any(|at| {
@@ -442,21 +444,27 @@ pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Frames {
     }
 }
 
-/// Returns whether the first frame in `bytes`, at file offset `offset`, overlaps a zeroed page.
+/// Returns whether the first frame in `bytes`, at file offset `offset`, overlaps a zeroed sector.
 ///
-/// The pages of one flush reach the disk in any order, so a power failure can leave a zeroed page
-/// followed by intact but unacknowledged frames. A message body can also contain such a page.
-pub(super) fn has_zeroed_page(bytes: &[u8], offset: u64) -> bool {
+/// The sectors of one flush reach the disk in any order, so a power failure can leave a sector of
+/// zeros followed by intact but unacknowledged frames. A message body can also contain such a
+/// sector.
+pub fn has_zeroed_sector(bytes: &[u8], offset: u64) -> bool {
     let end = frame_length(bytes).unwrap_or(FRAME_HEADER_BYTES).min(bytes.len());
     let mut start = 0;
     while start < end {
-        let next = start + PAGE_BYTES - (offset as usize + start) % PAGE_BYTES;
-        if bytes[start..next.min(bytes.len())].iter().all(|byte| *byte == 0) {
+        let next = start + SECTOR_BYTES - (offset as usize + start) % SECTOR_BYTES;
+        if is_zeroed(&bytes[start..next.min(bytes.len())]) {
             return true;
         }
         start = next;
     }
     false
+}
+
+/// Returns whether `bytes` holds only zeros, like the unused space of a segment.
+pub(super) fn is_zeroed(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
 }
 
 /// Returns whether `bytes` starts with an intact frame of any format version.
@@ -507,7 +515,7 @@ mod tests {
             let bytes = Bytes::from(bytes);
             let _ = decode_frame(&mut bytes.clone());
             let _ = later_frame_follows(&bytes, 0);
-            let _ = has_zeroed_page(&bytes, 4000);
+            let _ = has_zeroed_sector(&bytes, 4000);
             if let Some(header) = bytes.first_chunk() {
                 let _ = SegmentHeader::decode(header);
             }

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use super::flush_checkpoint::FlushCheckpoint;
 use super::format::{
     FRAME_HEADER_BYTES, Frame, FrameError, FrameKind, HeaderError, SEGMENT_HEADER_BYTES,
     SegmentHeader,
 };
-use super::frames::{FrameReader, NextFrameError};
+use super::frames::{FrameReader, NextFrameError, read_at};
 use super::meta::Meta;
 use super::{Identity, OpenError, format, recovery, segment};
 use raftmq_env::fs::File;
@@ -112,6 +113,7 @@ pub fn inspect(
     let paths = segment::files(directory)?;
     let mut corruptions: Vec<_> = missing_file(directory, paths.last())?.into_iter().collect();
     let expected = expected_header(directory)?;
+    let checkpoint = FlushCheckpoint::load(directory).ok().flatten().unwrap_or_default();
     for (number, (first_index, path)) in paths.iter().enumerate() {
         corruptions.extend(check_header(path, expected)?);
         let (mut next_index, mut offset, mut gaps) =
@@ -124,8 +126,10 @@ pub fn inspect(
             offset = entry.offset + (FRAME_HEADER_BYTES + entry.body.len()) as u64;
             visit(entry);
         })?;
+        let is_flushed = checkpoint.covers(*first_index, offset + 1);
         match paths.get(number + 1) {
             Some((next, _)) if *next != next_index => gaps.push((offset..end, next_index..*next)),
+            None if !is_flushed && is_zeroed(path, offset..end) => (),
             None if offset < end => gaps.push((offset..end, next_index..next_index)),
             // No entry is missing. Any other bytes belong to the footer, which can be rebuilt.
             _ => (),
@@ -142,6 +146,13 @@ pub fn inspect(
         }
     }
     Ok(corruptions)
+}
+
+/// Returns whether `range` of the file is readable and holds only zeros, like preallocated space.
+fn is_zeroed(path: &Path, range: Range<u64>) -> bool {
+    let length = range.end.saturating_sub(range.start);
+    let bytes = File::open(path).and_then(|file| read_at(&file, range.start, length));
+    bytes.is_ok_and(|bytes| format::is_zeroed(&bytes))
 }
 
 /// Reports a missing or corrupt meta file, or a missing newest segment.

@@ -24,6 +24,7 @@ pub mod format;
 mod frames;
 pub mod inspect;
 mod meta;
+mod preallocate;
 mod read;
 mod recovery;
 pub(crate) mod segment;
@@ -42,18 +43,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use lru::LruCache;
 use raftmq_env::sync::{Mutex, RwLock};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use self::flush_checkpoint::CheckpointFile;
 use self::flush_latency::FlushLatency;
 use self::format::SegmentHeader;
 use self::meta::Meta;
+use self::preallocate::Spare;
 pub(crate) use self::recovery::{CORRUPT_COPY_EXTENSION, adopt};
 pub use self::segment::ReadError;
 use self::segment::Segment;
 pub(crate) use self::staged::StagedSegment;
 use self::view::View;
-use self::writer::{Operation, Writer};
+use self::writer::{Completion, Operation, Writer};
 use crate::VERSION;
 use crate::files::{retry_on_disk_full, with_path};
 use raftmq_env::time::Instant;
@@ -72,9 +74,9 @@ const PERMIT_BYTES: usize = 1 << 10;
 pub enum FlushMode {
     /// After `fdatasync` (the default), so an acknowledged entry is on the disks of a quorum.
     Sync,
-    /// After the write; the flush follows within 200 ms. If a quorum loses power, entries
-    /// acknowledged in that window can be lost, and a node that still has them later truncates
-    /// them.
+    /// After the write, so an acknowledged entry survives a crash of the process. The flush follows
+    /// within 200 ms. If a quorum loses power, entries acknowledged in that window can be lost, and
+    /// a node that still has them later truncates them.
     Async,
 }
 
@@ -210,9 +212,8 @@ pub struct CommitLog {
     shared: Arc<Shared>,
     operations: raftmq_env::task::Sender<Operation>,
     unflushed: Arc<Semaphore>,
-    flush_latency: Arc<Mutex<FlushLatency>>,
-    /// The index after the last entry whose append has completed.
-    flushed_next: Arc<watch::Sender<u64>>,
+    /// One permit per place in the writer's queue, so that sending to it never blocks the thread.
+    queue_slots: Arc<Semaphore>,
 }
 
 /// State shared between the readers and the writer thread.
@@ -221,6 +222,10 @@ struct Shared {
     view: RwLock<View>,
     /// The index after the last entry that has been written to a file.
     written_next: AtomicU64,
+    /// The index after the last entry whose append has completed.
+    flushed_next: watch::Sender<u64>,
+    flush_latency: Mutex<FlushLatency>,
+    spare: Mutex<Spare>,
     /// Recently read closed segments, keyed by first index.
     open_segments: Mutex<LruCache<u64, Arc<Segment>>>,
     /// The first indexes of complete segments whose footer (entry index) the writer must rebuild.
@@ -249,6 +254,9 @@ impl CommitLog {
         let shared = Arc::new(Shared {
             view: RwLock::new(view),
             written_next: AtomicU64::new(written_next),
+            flushed_next: watch::Sender::new(0),
+            flush_latency: Mutex::default(),
+            spare: Mutex::default(),
             open_segments: Mutex::new(LruCache::new(OPEN_SEGMENTS_MAX)),
             without_footer: Mutex::default(),
             has_unverified_tail: Arc::new(AtomicBool::new(has_unverified_tail)),
@@ -257,8 +265,8 @@ impl CommitLog {
         });
         let (operations, queue) = raftmq_env::task::queue(writer::QUEUE_LENGTH);
         let unflushed = Arc::new(Semaphore::new(UNFLUSHED_BYTES_MAX / PERMIT_BYTES));
-        let (flush_latency, flushed_next) = Default::default();
-        let log = Self { shared, operations, unflushed, flush_latency, flushed_next };
+        let queue_slots = Arc::new(Semaphore::new(writer::QUEUE_LENGTH));
+        let log = Self { shared, operations, unflushed, queue_slots };
         let last = match written_next.checked_sub(1) {
             // A purged entry may be absent, because the log can continue after a gap.
             Some(index) if purged.is_none_or(|purged| purged.index < index) => {
@@ -269,7 +277,7 @@ impl CommitLog {
         };
         log.shared.view.write().last = last.max(purged);
         log.shared.set_written_next(log.next_index());
-        log.flushed_next.send_replace(log.next_index());
+        log.shared.flushed_next.send_replace(log.next_index());
         queue.start("log-writer", Writer::new(log.shared.clone())?)?;
         Ok(log)
     }
@@ -351,10 +359,10 @@ impl CommitLog {
         in_file.or(in_memory).unwrap_or_else(|| view.next_index())
     }
 
-    /// Returns the total size of the segment files.
+    /// Returns the total size of the segment files, without preallocated space.
     pub fn disk_bytes(&self) -> u64 {
         let view = self.shared.view.read();
-        let closed: u64 = view.closed.values().sum();
+        let closed: u64 = view.closed.values().map(|file| file.bytes).sum();
         closed + view.active.as_ref().map_or(0, |active| active.frames_end())
     }
 
@@ -377,9 +385,9 @@ impl CommitLog {
 
     /// Waits until the append of the entry at `index` has completed; see [`FlushMode`].
     pub async fn wait_flushed(&self, index: u64) {
-        if *self.flushed_next.borrow() <= index {
+        if *self.shared.flushed_next.borrow() <= index {
             // This cannot fail, because `self` owns the sender.
-            let _ = self.flushed_next.subscribe().wait_for(|next| *next > index).await;
+            let _ = self.shared.flushed_next.subscribe().wait_for(|next| *next > index).await;
         }
     }
 
@@ -405,7 +413,8 @@ impl CommitLog {
     }
 
     /// Appends encoded frames, waiting while too many bytes are unflushed. The frames are readable
-    /// on return, and `done` runs once the append completes; see [`FlushMode`].
+    /// on return, and `done` runs once the append completes; see [`FlushMode`]. This never blocks
+    /// the calling thread.
     ///
     /// # Errors
     /// Returns an error if the frames do not follow the last entry.
@@ -419,8 +428,8 @@ impl CommitLog {
     ) -> io::Result<()> {
         let bytes: usize = frames.iter().map(|(_, frame)| frame.len()).sum();
         let permits = (bytes / PERMIT_BYTES + 1).min(UNFLUSHED_BYTES_MAX / PERMIT_BYTES) as u32;
-        let permit =
-            self.unflushed.clone().acquire_many_owned(permits).await.map_err(io::Error::other)?;
+        let permits =
+            [acquire(&self.unflushed, permits).await?, acquire(&self.queue_slots, 1).await?];
         {
             let mut view = self.shared.view.write();
             for (position, frame) in &frames {
@@ -432,25 +441,9 @@ impl CommitLog {
             }
             view.trim_tail(self.shared.written_next.load(Ordering::Acquire));
         }
-        self.flush_latency.lock().pending.push_back(Instant::now());
-        let flush_latency = self.flush_latency.clone();
-        let flushed_next = self.flushed_next.clone();
-        let next = frames.last().map(|(position, _)| position.index + 1);
-        let frames = frames.into_iter().map(|(position, frame)| (position.index, frame)).collect();
-        let done = move |result| {
-            flush_latency.lock().complete_oldest();
-            drop(permit);
-            if let (Some(next), Ok(())) = (next, &result) {
-                // The callbacks of one flush run newest first, so keep the highest index.
-                flushed_next.send_if_modified(|current| {
-                    let is_newer = next > *current;
-                    *current = next.max(*current);
-                    is_newer
-                });
-            }
-            done(result);
-        };
-        self.submit(Operation::Append { frames, done: Box::new(done) })
+        self.shared.flush_latency.lock().pending.push_back(Instant::now());
+        let completion = Completion { done: Box::new(done), permits };
+        self.submit(Operation::Append { frames, completion })
     }
 
     /// Durably removes all entries after `index`, or every entry for `None`. A follower does this
@@ -467,7 +460,10 @@ impl CommitLog {
         if self.last().is_none_or(|last| last.index < from_index) {
             return Ok(());
         }
-        let last = index.map(|index| self.position(index)).transpose()?;
+        let last = match index {
+            Some(index) => Some(self.fetch_position(index).await?),
+            None => None,
+        };
         {
             let mut view = self.shared.view.write();
             while let Some(frame) = view.tail.pop_back_if(|last| last.position.index >= from_index)
@@ -478,7 +474,7 @@ impl CommitLog {
         }
         self.perform(move |writer| writer.truncate(from_index)).await?;
         // All earlier appends have completed, and no later append has started.
-        self.flushed_next.send_replace(from_index);
+        self.shared.flushed_next.send_replace(from_index);
         Ok(())
     }
 
@@ -504,7 +500,7 @@ impl CommitLog {
         position: LogPosition,
         keep_before: u64,
     ) -> io::Result<()> {
-        if self.position(position.index).is_ok_and(|local| local == position) {
+        if self.fetch_position(position.index).await.is_ok_and(|local| local == position) {
             return self.purge(position).await;
         }
         {
@@ -514,7 +510,7 @@ impl CommitLog {
             view.last = Some(position);
         }
         self.perform(move |writer| writer.reset(position, keep_before)).await?;
-        self.flushed_next.send_replace(position.index + 1);
+        self.shared.flushed_next.send_replace(position.index + 1);
         Ok(())
     }
 
@@ -590,14 +586,26 @@ impl CommitLog {
         F: FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     {
         let (sender, receiver) = oneshot::channel();
-        // Sending fails only if the caller has been dropped.
-        let done = move |result| drop(sender.send(result));
+        let slot = acquire(&self.queue_slots, 1).await?;
+        let done = move |result| {
+            drop(slot);
+            // Sending fails only if the caller has been dropped.
+            drop(sender.send(result));
+        };
         self.submit(Operation::Change { change: Box::new(change), done: Box::new(done) })?;
         receiver.await.map_err(io::Error::other)?
     }
 
     fn submit(&self, operation: Operation) -> io::Result<()> {
         self.operations.send(operation).map_err(|_| io::Error::other("the commit log has failed"))
+    }
+}
+
+/// Takes `count` permits. Unlike tokio's method, it yields only if they are unavailable.
+async fn acquire(semaphore: &Arc<Semaphore>, count: u32) -> io::Result<OwnedSemaphorePermit> {
+    match semaphore.clone().try_acquire_many_owned(count) {
+        Ok(permit) => Ok(permit),
+        Err(_) => semaphore.clone().acquire_many_owned(count).await.map_err(io::Error::other),
     }
 }
 
@@ -619,6 +627,8 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::FileExt;
+
+    use futures::FutureExt;
 
     use super::*;
 
@@ -670,6 +680,26 @@ mod tests {
         drop(log);
         let log = open(directory.path());
         assert_eq!((log.next_index(), log.vote()), (1, Some(vote)));
+    }
+
+    #[tokio::test]
+    async fn append_waits_without_blocking_the_thread_while_the_queue_is_full() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = open(directory.path());
+        let (resume, resumed) = std::sync::mpsc::channel::<()>();
+        let stall = log.perform(move |_| resumed.recv().map_err(io::Error::other));
+        assert!(stall.now_or_never().is_none());
+        let append = |index| {
+            let frame = format::encode_frame(1, index, format::FrameKind::Blank, &[]);
+            log.append(vec![(LogPosition { term: 1, index }, frame)], |_| ())
+        };
+        while append(log.next_index()).now_or_never().is_some() {}
+        let next = log.next_index();
+        assert_eq!(next, writer::QUEUE_LENGTH as u64 - 1);
+        resume.send(()).unwrap();
+        append(next).await.unwrap();
+        log.wait_flushed(next).await;
+        assert_eq!(log.read_file(0, next + 1, usize::MAX).unwrap().len() as u64, next + 1);
     }
 
     /// The entry cache has a byte limit, so a cached frame must not keep a larger buffer alive.
@@ -780,11 +810,13 @@ mod tests {
         let log = open_with_entries(directory.path()).await;
         let identity = Identity { is_member: true, has_peers: true, ..log.identity() };
         log.store_identity(identity).await.unwrap();
-        let path = log.shared.active().unwrap().path.clone();
+        let active = log.shared.active().unwrap();
+        let path = active.path.clone();
         drop(log);
         let frame =
             |index, body: &[u8]| format::encode_frame(1, index, format::FrameKind::Normal, body);
         let mut bytes = std::fs::read(&path).unwrap();
+        bytes.truncate(active.frames_end() as usize);
         bytes.extend_from_slice(&frame(ENTRIES, &[0; 10_000]));
         *bytes.last_mut().unwrap() ^= 1;
         bytes.extend_from_slice(&frame(ENTRIES + 1, &[]));

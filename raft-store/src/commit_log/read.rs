@@ -72,7 +72,7 @@ impl CommitLog {
         bytes_max: usize,
     ) -> Result<Frames, ReadError> {
         let frames = self.read_tail(start, end, bytes_max)?;
-        if !frames.is_empty() {
+        if !frames.is_empty() || start >= end.min(self.next_index()) {
             return Ok(frames);
         }
         let log = self.clone();
@@ -89,15 +89,22 @@ impl CommitLog {
                 break;
             }
             bytes += frame.bytes.len();
-            frames.push(frame.bytes.clone());
+            // The checksum was computed or verified when the frame was encoded or received.
+            let decoded = format::decode_frame_without_checksum(&mut frame.bytes.clone());
+            frames.push((decoded.map_err(io::Error::other)?, frame.bytes.clone()));
         }
-        drop(view);
-        // The checksums were computed or verified when the frames were encoded or received.
-        let decode = |raw: Bytes| {
-            let frame = format::decode_frame_without_checksum(&mut raw.clone());
-            Ok((frame.map_err(io::Error::other)?, raw))
-        };
-        frames.into_iter().map(decode).collect()
+        Ok(frames)
+    }
+
+    /// Like [`Self::position`], but reads files on the blocking thread pool.
+    pub(super) async fn fetch_position(&self, index: u64) -> Result<LogPosition, ReadError> {
+        let cached = self.shared.view.read().tail_frame(index).map(|frame| frame.position);
+        if let Some(position) = cached {
+            return Ok(position);
+        }
+        let log = self.clone();
+        let read = raftmq_env::task::spawn_blocking(move || log.position(index));
+        read.await.map_err(io::Error::other)?
     }
 
     /// Returns the term and index of the entry at `index`.
@@ -180,20 +187,22 @@ fn is_inaccessible(error: &io::Error) -> bool {
 impl Shared {
     /// Returns the segment that holds `index`, opening it if necessary.
     pub(super) fn segment_of(&self, index: u64) -> Result<Option<SegmentWithRange>, ReadError> {
-        let range = {
+        let (range, users) = {
             let view = self.view.read();
             if let Some(active) = view.active.as_ref().filter(|active| active.first_index <= index)
             {
                 return Ok(Some((active.first_index..u64::MAX, active.clone())));
             }
             let Some(range) = view.closed_range_of(index) else { return Ok(None) };
-            range
+            // Count this reader before it opens the file, so that the file is not recycled.
+            let users = view.closed[&range.start].users.clone();
+            (range, users)
         };
         if let Some(segment) = self.open_segments.lock().get(&range.start) {
             return Ok(Some((range, segment.clone())));
         }
         let path = self.config.directory.join(segment::file_name(range.start));
-        match Segment::open(path.clone()) {
+        match Segment::open(path.clone(), users) {
             Ok((segment, has_footer)) => {
                 let group_id = self.view.read().meta.identity.group_id;
                 if let Ok(header) = recovery::read_header(&segment.file)?

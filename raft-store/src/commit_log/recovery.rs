@@ -6,6 +6,10 @@
 //! truncated. The *flush checkpoint*, a file that records up to which offset the active segment is
 //! durable, helps to tell a torn write from corruption.
 //!
+//! Frames overwrite only zeros (see `preallocate`), so a sector of an unflushed write that did not
+//! reach the disk reads as zeros. Zeros up to the end of the file are unused space, unless the
+//! flush checkpoint covers them. The file length does not show where the frames end.
+//!
 //! Any other data lost from the active segment may have counted toward a quorum, so the node must
 //! not vote or accept appends under its old identity, a random `volume_id` (Raft thesis, section
 //! 3.8). If it has peers, it rejoins its group with a new identity. Otherwise startup fails.
@@ -20,9 +24,9 @@ use super::format::{FrameError, HeaderError, SEGMENT_HEADER_BYTES, SegmentHeader
 use super::frames::{NextFrameError, read_at};
 use super::meta::Meta;
 use super::segment::{Extent, Segment};
-use super::view::View;
-use super::{DataLoss, Identity, LogConfig, LogPosition, OpenError, format, segment};
-use crate::files::{list_directory, with_path};
+use super::view::{ClosedFile, View};
+use super::{DataLoss, Identity, LogConfig, LogPosition, OpenError, format, preallocate, segment};
+use crate::files::{list_directory, remove_if_exists, with_path};
 use raftmq_env::fs::{self, File, FileExt, OpenOptions};
 
 /// The chunk size for rewriting the unsynced end of the active segment.
@@ -82,6 +86,7 @@ pub(super) fn recover(config: &LogConfig) -> Result<(View, bool), OpenError> {
     if let Some(active) = &active {
         rewrite_unsynced(active, &checkpoint)?;
     }
+    remove_if_exists(&preallocate::spare_path(config))?;
     // Also persist the directory entries of the active segment and the meta file.
     File::open(directory)?.sync_all()?;
     if meta.identity.is_member {
@@ -104,12 +109,12 @@ pub(crate) fn adopt(directory: &Path, group_id: u64, last: LogPosition) -> io::R
     Meta { vote: None, purged: Some(last), identity, newest_segment }.store(directory)
 }
 
-/// Returns the size of every segment file, keyed by first index.
-fn list(directory: &Path) -> io::Result<BTreeMap<u64, u64>> {
+/// Returns the segment files, keyed by first index.
+fn list(directory: &Path) -> io::Result<BTreeMap<u64, ClosedFile>> {
     let mut segments = BTreeMap::new();
     for (first_index, path) in segment::files(directory)? {
         let metadata = fs::metadata(&path).map_err(|error| with_path(&path, error))?;
-        segments.insert(first_index, metadata.len());
+        segments.insert(first_index, ClosedFile { bytes: metadata.len(), ..Default::default() });
     }
     Ok(segments)
 }
@@ -118,7 +123,7 @@ fn list(directory: &Path) -> io::Result<BTreeMap<u64, u64>> {
 fn find_missing_file(
     directory: &Path,
     meta: Option<Meta>,
-    segments: &BTreeMap<u64, u64>,
+    segments: &BTreeMap<u64, ClosedFile>,
 ) -> Option<DataLoss> {
     let path = match meta {
         None if segments.is_empty() => return None,
@@ -159,21 +164,24 @@ fn open_active(
         Err(NextFrameError::Io(error)) => return Err(error.into()),
         Err(NextFrameError::Frame(error)) => {
             let rest = read_at(&file, extent.frames_end, length - extent.frames_end)?;
-            let is_followed = format::later_frame_follows(&rest, extent.next_index);
+            let is_unused = format::is_zeroed(&rest);
+            let is_followed = !is_unused && format::later_frame_follows(&rest, extent.next_index);
             let torn = !checkpoint.covers(first_index, extent.frames_end + 1)
-                && (!is_followed || format::has_zeroed_page(&rest, extent.frames_end));
+                && (!is_followed || format::has_zeroed_sector(&rest, extent.frames_end));
             if torn && is_followed {
-                // Record that acknowledged entries may be lost. A zeroed page suggests a torn
+                // Record that acknowledged entries may be lost. A zeroed sector suggests a torn
                 // write, but the zeros may also be message data in a frame that was corrupted
                 // after a flush that the checkpoint does not cover yet.
                 FlushCheckpoint::invalidate(directory)?;
             }
             if torn {
-                tracing::warn!(
-                    path = %path.display(), offset = extent.frames_end,
-                    cut_bytes = length - extent.frames_end, %error,
-                    "truncating an unacknowledged torn write"
-                );
+                if !is_unused {
+                    tracing::warn!(
+                        path = %path.display(), offset = extent.frames_end,
+                        cut_bytes = length - extent.frames_end, %error,
+                        "truncating an unacknowledged torn write"
+                    );
+                }
                 file.set_len(extent.frames_end)?;
                 file.sync_data()?;
             } else {

@@ -2,13 +2,17 @@
 //!
 //! Only the last (active) segment accepts appends, until a frame flagged as its last seals it.
 //! Closing a segment writes its sparse index into a footer. Frames have consecutive indexes, reads
-//! verify checksums, and a deleted file stays readable through an existing [`Segment`].
+//! verify checksums, and a deleted file stays readable through an existing [`Segment`]. Only zeros
+//! follow the frames of the active segment; see `preallocate`.
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
+use super::LogPosition;
 use super::format::{
     self, FOOTER_TAIL_BYTES, Footer, Frame, FrameError, Frames, INDEX_INTERVAL_BYTES, IndexPoint,
     SEGMENT_HEADER_BYTES, SegmentHeader,
@@ -20,6 +24,19 @@ use raftmq_env::sync::RwLock;
 
 /// The error number that Linux returns for a bad sector.
 const EIO: i32 = 5;
+/// Consecutive frames are copied into one write of up to this size, to save system calls.
+const COMBINED_WRITE_BYTES_MAX: usize = 64 << 10;
+
+/// A reference count of the users of a segment file. A file that is in use is never recycled.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FileUsers(Arc<()>);
+
+impl FileUsers {
+    /// Returns whether no clone of this value exists.
+    pub(super) fn is_last(&self) -> bool {
+        Arc::strong_count(&self.0) == 1
+    }
+}
 
 /// An open segment file.
 #[derive(Debug)]
@@ -27,6 +44,10 @@ pub(super) struct Segment {
     pub(super) first_index: u64,
     pub(super) path: PathBuf,
     pub(super) file: File,
+    pub(super) users: FileUsers,
+    /// The file offset at which the preallocated zeros end, if that is after the last frame. Only
+    /// the writer uses it.
+    pub(super) zeros_end: AtomicU64,
     extent: RwLock<Extent>,
     /// Excludes reads during a truncation, after which an offset may hold a different frame.
     truncate_lock: RwLock<()>,
@@ -62,6 +83,8 @@ impl Segment {
             first_index,
             path,
             file,
+            users: FileUsers::default(),
+            zeros_end: AtomicU64::new(0),
             extent: RwLock::new(extent),
             truncate_lock: RwLock::default(),
         }
@@ -69,20 +92,20 @@ impl Segment {
 
     /// Opens a closed segment and returns whether its footer is intact. If it is not, the index is
     /// rebuilt by scanning up to the first corrupt frame.
-    pub(super) fn open(path: PathBuf) -> io::Result<(Self, bool)> {
+    pub(super) fn open(path: PathBuf, users: FileUsers) -> io::Result<(Self, bool)> {
         let file = OpenOptions::new().read(true).write(true).open(&path)?;
         let length = file.metadata()?.len();
         if let Some(Footer { sparse_index, last_index, frames_end }) = read_footer(&file, length)? {
             let next_index = last_index + 1;
             let extent = Extent { sparse_index, frames_end, next_index, is_sealed: false };
-            return Ok((Self::new(path, file, extent), true));
+            return Ok((Self { users, ..Self::new(path, file, extent) }, true));
         }
         tracing::warn!(path = %path.display(), "corrupt segment footer; scanning frames");
         let mut extent = Extent::empty(parse_first_index(&path).unwrap_or_default());
         if let Err(NextFrameError::Io(error)) = extent.scan(&file, length) {
             return Err(error);
         }
-        Ok((Self::new(path, file, extent), false))
+        Ok((Self { users, ..Self::new(path, file, extent) }, false))
     }
 
     pub(super) fn next_index(&self) -> u64 {
@@ -93,16 +116,34 @@ impl Segment {
         self.extent.read().frames_end
     }
 
+    pub(super) fn is_sealed(&self) -> bool {
+        self.extent.read().is_sealed
+    }
+
     /// Appends consecutive frames. The caller must sync the file.
-    pub(super) fn append(&self, frames: &[(u64, Bytes)]) -> io::Result<()> {
-        let mut offset = self.frames_end();
-        for (_, frame) in frames {
-            self.file.write_all_at(frame, offset)?;
-            offset += frame.len() as u64;
+    pub(super) fn append(&self, frames: &[(LogPosition, Bytes)]) -> io::Result<()> {
+        let (mut offset, mut rest) = (self.frames_end(), frames);
+        while let Some((_, first)) = rest.first() {
+            let (mut count, mut bytes) = (1, first.len());
+            while let Some((_, next)) = rest.get(count)
+                && bytes + next.len() <= COMBINED_WRITE_BYTES_MAX
+            {
+                count += 1;
+                bytes += next.len();
+            }
+            if count == 1 {
+                self.file.write_all_at(first, offset)?;
+            } else {
+                let mut combined = Vec::with_capacity(bytes);
+                rest[..count].iter().for_each(|(_, frame)| combined.extend_from_slice(frame));
+                self.file.write_all_at(&combined, offset)?;
+            }
+            offset += bytes as u64;
+            rest = &rest[count..];
         }
         let mut extent = self.extent.write();
-        for (index, frame) in frames {
-            extent.record_frame(*index, frame);
+        for (position, frame) in frames {
+            extent.record_frame(position.index, frame);
         }
         Ok(())
     }
@@ -113,30 +154,28 @@ impl Segment {
         !extent.is_sealed && extent.next_index == index
     }
 
-    /// Writes the footer, after which no frames may be appended. The caller must sync the file.
+    /// Replaces everything after the frames with the footer, after which no frames may be appended.
+    /// The caller must sync the file.
     pub(super) fn close(&self) -> io::Result<()> {
-        let extent = self.extent.read();
-        let footer = Footer {
-            sparse_index: extent.sparse_index.clone(),
-            last_index: extent.next_index - 1,
-            frames_end: extent.frames_end,
-        };
-        self.file.write_all_at(&footer.encode(), extent.frames_end)
+        let Extent { sparse_index, frames_end, next_index, .. } = self.extent.read().clone();
+        let footer = Footer { sparse_index, last_index: next_index - 1, frames_end };
+        self.set_len(frames_end)?;
+        self.file.write_all_at(&footer.encode(), frames_end)
     }
 
-    /// Rewrites the footer of a closed segment.
-    pub(super) fn restore_footer(&self) -> io::Result<()> {
-        self.file.set_len(self.frames_end())?;
-        self.close()
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.zeros_end.store(0, Ordering::Relaxed);
+        self.file.set_len(bytes)
     }
 
-    /// Removes the frames from `index` on, and the footer. The caller must sync the file.
+    /// Ends the file before the frame at `index`, so that no removed frame can reappear between
+    /// the sectors of a later torn write. The caller must sync the file.
     pub(super) fn truncate(&self, index: u64) -> Result<(), ReadError> {
         let _guard = self.truncate_lock.write();
         assert!(index <= self.next_index(), "truncating at {index} would extend the segment");
         let offset = self.offset_of(index)?;
+        self.set_len(offset)?;
         let mut extent = self.extent.write();
-        self.file.set_len(offset)?;
         extent.sparse_index.retain(|point| point.0 < index);
         extent.frames_end = offset;
         extent.is_sealed &= extent.next_index == index;

@@ -20,7 +20,7 @@ impl StagedSegment {
     }
 
     pub(crate) fn append(&self, frames: &[(Frame, Bytes)]) -> io::Result<()> {
-        let frames = frames.iter().map(|(frame, raw)| (frame.index, raw.clone()));
+        let frames = frames.iter().map(|(frame, raw)| (frame.position(), raw.clone()));
         self.0.append(&frames.collect::<Vec<_>>())
     }
 

@@ -8,16 +8,16 @@ use bytes::Bytes;
 
 use super::LogPosition;
 use super::meta::Meta;
-use super::segment::Segment;
+use super::segment::{FileUsers, Segment};
 
 /// The size limit of `View::tail`, the cache that serves replication and reads of recent entries.
 const TAIL_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
 pub(super) struct View {
-    /// The size in bytes of each closed segment, keyed by first index. A segment ends where the
-    /// next one starts, or earlier if the log has a gap.
-    pub(super) closed: BTreeMap<u64, u64>,
+    /// The closed segments, keyed by first index. A segment ends where the next one starts, or
+    /// earlier if the log has a gap.
+    pub(super) closed: BTreeMap<u64, ClosedFile>,
     /// The segment that accepts appends. It is created on demand.
     pub(super) active: Option<Arc<Segment>>,
     /// The newest frames, consecutive up to the last entry.
@@ -25,6 +25,13 @@ pub(super) struct View {
     pub(super) tail_bytes: usize,
     pub(super) last: Option<LogPosition>,
     pub(super) meta: Meta,
+}
+
+/// The file of a closed segment.
+#[derive(Default)]
+pub(super) struct ClosedFile {
+    pub(super) bytes: u64,
+    pub(super) users: FileUsers,
 }
 
 pub(super) struct TailFrame {

@@ -1,8 +1,9 @@
 //! The writer thread, which executes appends, votes, truncations and purges in submission order.
 //!
 //! It writes all queued appends, calls `fdatasync` once (group commit), and then runs the
-//! callbacks. With `flush = async` it syncs only periodically. A segment is durably created before
-//! it receives frames (encoded entries), and synced before its successor receives any.
+//! callbacks. Afterwards it preallocates space for the next appends. With `flush = async` it syncs
+//! only periodically, after the callbacks. A segment is durably created before it receives frames
+//! (encoded entries), and synced before its successor receives any.
 //!
 //! A write to a full disk is retried until it succeeds, blocking all later operations. Any other
 //! failed write or flush stops all acknowledgements and calls the fatal handler: the kernel has
@@ -15,10 +16,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::flush_checkpoint::{CheckpointFile, FlushCheckpoint};
 use super::meta::Meta;
+use super::preallocate::Preallocator;
 use super::segment::Segment;
+use super::view::ClosedFile;
 use super::{FlushMode, LogPosition, Shared, VoteRecord, format, segment};
 use crate::files::{remove_file_if_exists, with_path};
 use raftmq_env::fs::{self, File};
@@ -35,9 +39,15 @@ pub(super) type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 /// A request to the writer thread.
 pub(super) enum Operation {
     /// Writes frames. Appends in the same batch share one flush.
-    Append { frames: Vec<(u64, Bytes)>, done: Callback },
+    Append { frames: Vec<(LogPosition, Bytes)>, completion: Completion },
     /// Completes earlier appends first, so that the order on disk matches the submission order.
     Change { change: Change, done: Callback },
+}
+
+/// The callback of an append, and its share of the limits on pending appends.
+pub(super) struct Completion {
+    pub(super) done: Callback,
+    pub(super) permits: [OwnedSemaphorePermit; 2],
 }
 
 /// An operation other than an append. It is durable on completion.
@@ -48,8 +58,16 @@ pub(super) struct Writer {
     /// The current contents of the meta file.
     stored: Meta,
     checkpoint: CheckpointFile,
+    preallocator: Preallocator,
+    /// The frames of the appends in `waiting` that are not written yet.
+    unwritten: Vec<(LogPosition, Bytes)>,
+    /// The appends of the current batch that have not completed, oldest first.
+    waiting: Vec<Completion>,
     unsynced: bool,
     last_sync: Instant,
+    appended_bytes: metrics::Counter,
+    appends_per_flush: metrics::Histogram,
+    flush_seconds: metrics::Histogram,
 }
 
 impl Worker for Writer {
@@ -62,6 +80,7 @@ impl Worker for Writer {
 
     fn work(&mut self, batch: Vec<Operation>) -> bool {
         let Err(error) = self.execute(batch) else { return true };
+        self.complete_appends(|| Err(duplicate(&error)));
         let config = &self.shared.config;
         (config.on_fatal)(&with_path(&config.directory, error));
         false
@@ -73,32 +92,36 @@ impl Writer {
         let checkpoint =
             CheckpointFile::open(&shared.config.directory, shared.has_unverified_tail.clone())?;
         let stored = shared.view.read().meta;
-        Ok(Self { shared, stored, checkpoint, unsynced: false, last_sync: Instant::now() })
+        Ok(Self {
+            preallocator: Preallocator::start(shared.clone())?,
+            shared,
+            stored,
+            checkpoint,
+            unwritten: Vec::new(),
+            waiting: Vec::new(),
+            unsynced: false,
+            last_sync: Instant::now(),
+            appended_bytes: metrics::counter!("raftmq_log_appended_bytes_total"),
+            appends_per_flush: metrics::histogram!("raftmq_log_appends_per_flush"),
+            flush_seconds: metrics::histogram!("raftmq_log_flush_seconds"),
+        })
     }
 
     fn execute(&mut self, batch: Vec<Operation>) -> io::Result<()> {
-        let mut flushed: Vec<Callback> = Vec::new();
-        let mut written_bytes = 0;
         for operation in batch {
             match operation {
-                Operation::Append { frames, done } => {
-                    match self.write_frames(&frames) {
-                        Ok(bytes) => written_bytes += bytes,
-                        Err(error) => return Err(fail_all(flushed, Some(done), error)),
-                    }
-                    flushed.push(done);
+                Operation::Append { frames, completion } => {
+                    self.unwritten.extend(frames);
+                    self.waiting.push(completion);
                 }
                 Operation::Change { change, done } => {
-                    let flush = self.flush(&mut flushed, &mut written_bytes);
-                    match flush.and_then(|()| change(self)) {
-                        Ok(()) => done(Ok(())),
-                        Err(error) => return Err(fail_all(flushed, Some(done), error)),
-                    }
+                    let result = self.flush().and_then(|()| change(self));
+                    done(result.as_ref().copied().map_err(duplicate));
+                    result?;
                 }
             }
         }
-        let result = self.flush(&mut flushed, &mut written_bytes);
-        result.map_err(|error| fail_all(flushed, None, error))?;
+        self.flush()?;
         self.restore_footers();
         Ok(())
     }
@@ -121,9 +144,7 @@ impl Writer {
         // would block appends. The next reader that opens it requests the rewrite again.
         let segment = self.shared.open_segments.lock().get(&first_index).cloned();
         match (range, segment) {
-            (Some(range), Some(segment)) if segment.next_index() == range.end => {
-                segment.restore_footer()
-            }
+            (Some(range), Some(segment)) if segment.next_index() == range.end => segment.close(),
             _ => Ok(()),
         }
     }
@@ -133,22 +154,22 @@ impl Writer {
         if self.unsynced { self.sync() } else { Ok(()) }
     }
 
-    fn write_frames(&mut self, frames: &[(u64, Bytes)]) -> io::Result<u64> {
-        let mut written = 0;
+    fn write_frames(&mut self, frames: &[(LogPosition, Bytes)]) -> io::Result<()> {
         let mut rest = frames;
-        while let Some((first_index, _)) = rest.first() {
-            let segment = self.active(*first_index)?;
+        while let Some((first, _)) = rest.first() {
+            let segment = self.active(first.index)?;
             let seal = rest.iter().position(|(_, frame)| format::frame_seals(frame));
             let (now, later) = rest.split_at(seal.map_or(rest.len(), |seal| seal + 1));
-            written += now.iter().map(|(_, frame)| frame.len() as u64).sum::<u64>();
-            self.shared.retry_on_disk_full(|| segment.append(now))?;
+            self.shared.retry_on_disk_full(|| {
+                segment.append(now).inspect_err(|error| self.preallocator.free_space_after(error))
+            })?;
             self.unsynced = true;
             rest = later;
         }
         if let Some((last, _)) = frames.last() {
-            self.shared.set_written_next(*last + 1);
+            self.shared.set_written_next(last.index + 1);
         }
-        Ok(written)
+        Ok(())
     }
 
     /// Returns the segment to append `index` to, rolling to a new one if necessary.
@@ -159,9 +180,8 @@ impl Writer {
             }
             self.close_active()?;
         }
-        let config = &self.shared.config;
-        let header = config.header(index, self.stored.identity.group_id);
-        let create = || Segment::create(&config.directory, header);
+        let header = self.shared.config.header(index, self.stored.identity.group_id);
+        let create = || self.preallocator.create_segment(header);
         let segment = Arc::new(self.shared.retry_on_disk_full(create)?);
         metrics::counter!("raftmq_log_segments_created_total").increment(1);
         // Record the segment before its first frame, so that recovery detects a missing file.
@@ -184,7 +204,8 @@ impl Writer {
         if active.next_index() > active.first_index {
             self.shared.retry_on_disk_full(|| active.close())?;
             active.file.sync_data()?;
-            let closed = active.file.metadata()?.len();
+            let closed =
+                ClosedFile { bytes: active.file.metadata()?.len(), users: active.users.clone() };
             self.shared.open_segments.lock().put(active.first_index, active.clone());
             let mut view = self.shared.view.write();
             view.active = None;
@@ -223,26 +244,41 @@ impl Writer {
         Ok(())
     }
 
-    /// Syncs previous writes if the flush mode requires it, then runs their callbacks.
-    fn flush(&mut self, flushed: &mut Vec<Callback>, written_bytes: &mut u64) -> io::Result<()> {
-        let due = match self.shared.config.flush {
-            FlushMode::Sync => self.unsynced,
-            FlushMode::Async => self.unsynced && self.last_sync.elapsed() >= ASYNC_FLUSH_INTERVAL,
-        };
-        if due {
+    /// Writes the waiting appends, syncs them if the flush mode requires it, and completes them.
+    fn flush(&mut self) -> io::Result<()> {
+        let mut frames = std::mem::take(&mut self.unwritten);
+        self.write_frames(&frames)?;
+        let is_sync = self.shared.config.flush == FlushMode::Sync;
+        if is_sync {
+            self.force_flush()?;
+        }
+        let bytes: u64 = frames.iter().map(|(_, frame)| frame.len() as u64).sum();
+        if let Some((last, _)) = frames.last() {
+            self.appended_bytes.increment(bytes);
+            self.appends_per_flush.record(self.waiting.len() as f64);
+            self.shared.flushed_next.send_replace(last.index + 1);
+        }
+        self.complete_appends(|| Ok(()));
+        frames.clear();
+        self.unwritten = frames;
+        if is_sync && bytes > 0 {
+            self.preallocator.after_flush(bytes)?;
+        } else if self.unsynced && self.last_sync.elapsed() >= ASYNC_FLUSH_INTERVAL {
             self.sync()?;
         }
-        if *written_bytes > 0 {
-            metrics::counter!("raftmq_log_appended_bytes_total").increment(*written_bytes);
-            metrics::histogram!("raftmq_log_appends_per_flush").record(flushed.len() as f64);
-            *written_bytes = 0;
-        }
+        Ok(())
+    }
+
+    /// Runs the callbacks of the waiting appends with `result`.
+    fn complete_appends(&mut self, result: impl Fn() -> io::Result<()>) {
+        let now = Instant::now();
         // Complete the newest first, so that openraft ignores the older notifications. In append
         // order, it would wait for a 1 ms timer between the first and the second.
-        for done in flushed.drain(..).rev() {
-            done(Ok(()));
+        for Completion { done, permits } in self.waiting.drain(..).rev() {
+            self.shared.flush_latency.lock().complete_oldest(now);
+            drop(permits);
+            done(result());
         }
-        Ok(())
     }
 
     fn sync(&mut self) -> io::Result<()> {
@@ -255,7 +291,7 @@ impl Writer {
         }
         self.unsynced = false;
         self.last_sync = Instant::now();
-        metrics::histogram!("raftmq_log_flush_seconds").record(started.elapsed().as_secs_f64());
+        self.flush_seconds.record(self.last_sync.duration_since(started).as_secs_f64());
         Ok(())
     }
 
@@ -324,7 +360,8 @@ impl Writer {
             fs::remove_dir_all(&to)?;
         }
         self.shared.retry_on_disk_full(|| fs::rename(path, &to))?;
-        self.shared.view.write().closed.insert(first_index, bytes);
+        // Keep counting the users of a replaced file, because one of them may open the new file.
+        self.shared.view.write().closed.entry(first_index).or_default().bytes = bytes;
         // New readers open the new file, while reads in progress finish on the old one.
         self.shared.open_segments.lock().pop(&first_index);
         File::open(directory)?.sync_all()
@@ -352,19 +389,19 @@ impl Writer {
         if self.shared.active().is_none() {
             self.record_newest_segment()?;
         }
-        for (first_index, _) in deleted {
+        for (first_index, file) in deleted {
             self.shared.open_segments.lock().pop(&first_index);
             let path = self.shared.config.directory.join(segment::file_name(first_index));
+            if !backwards && file.users.is_last() {
+                self.preallocator.recycle(&path, file.bytes)?;
+            }
             remove_file_if_exists(&path)?;
         }
         File::open(&self.shared.config.directory)?.sync_all()
     }
 }
 
-/// Fails all pending callbacks with a copy of `error`.
-fn fail_all(waiting: Vec<Callback>, last: Option<Callback>, error: io::Error) -> io::Error {
-    for done in waiting.into_iter().chain(last) {
-        done(Err(io::Error::new(error.kind(), error.to_string())));
-    }
-    error
+/// Copies `error` for a callback; `io::Error` is not `Clone`.
+fn duplicate(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
 }
