@@ -9,8 +9,7 @@ use std::fmt;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 
-use crate::Topic;
-use crate::keys::IndexEntry;
+use crate::{IndexEntry, Topic};
 
 /// The capacity of the cache, across all queues. Each entry takes about 150 bytes on every node.
 const ENTRIES_MAX: usize = 16_384;
@@ -19,7 +18,7 @@ const ENTRIES_MAX: usize = 16_384;
 #[derive(Default)]
 pub struct TailIndexCache {
     /// The cached entries, by (topic ID, queue ID, offset).
-    entries: HashMap<(TopicId, QueueId, QueueOffset), IndexEntry>,
+    entries: HashMap<(TopicId, QueueId, QueueOffset), IndexEntry, foldhash::fast::RandomState>,
     /// The keys of `entries`, oldest first.
     order: VecDeque<(TopicId, QueueId, QueueOffset)>,
 }

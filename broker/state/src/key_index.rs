@@ -1,7 +1,8 @@
 //! Looks up messages by producer-assigned message ID or key, and transactions by ID.
 //!
-//! The message ID and key tables are bucketed by hour. Lookups read one bucket at a time, newest
-//! first.
+//! The message ID index and the key index are divided into generations of at most one hour (see
+//! `lookup_table`). A lookup copies the newest rows under the state lock, and then reads one
+//! generation at a time from the state store, newest first.
 //!
 //! The caller reads the matching messages and resolves key hash collisions.
 
@@ -11,9 +12,13 @@ use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
+use smallvec::SmallVec;
 
-use crate::keys::BUCKET_MS;
-use crate::{DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, Sent, command, decode, keys, table};
+use crate::keys::{BUCKET_MS, put_varint, take_varint};
+use crate::lookup_table::{Kind, Shard};
+use crate::{
+    DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, Sent, SharedState, command, decode, keys, table,
+};
 
 /// A row of the message ID table, which serves both deduplication and lookups by ID.
 #[derive(Clone, Copy, Debug)]
@@ -41,92 +46,151 @@ impl DedupEntry {
     }
 }
 
-/// The size of a row of the message ID table, without its optional timer and send ID.
-const ROW_BYTES: usize = 20;
+/// The name of a row in the message ID index or the key index.
+pub(crate) type Name = SmallVec<[u8; 64]>;
 
-/// Encodes a row of the message ID table.
-pub(super) fn encode_dedup_entry(
+/// The value of each upper-case hexadecimal digit by its ASCII code, and 0xff for other codes.
+static HEX_VALUES: [u8; 256] = {
+    let (mut values, mut value) = ([0xff; 256], 0);
+    while value < 16 {
+        values[b"0123456789ABCDEF"[value] as usize] = value as u8;
+        value += 1;
+    }
+    values
+};
+
+/// Returns the name of a message ID. An ID in upper-case hexadecimal, as the RocketMQ clients
+/// create them, takes half its length.
+pub(crate) fn message_id_name(topic_id: TopicId, message_id: &[u8]) -> Name {
+    let mut name = Name::new();
+    put_varint(&mut name, 2 * u64::from(topic_id.get()));
+    let (id_start, (pairs, odd)) = (name.len(), message_id.as_chunks::<2>());
+    let mut all_digits = 0;
+    name.extend(pairs.iter().map(|[high, low]| {
+        let (high, low) = (HEX_VALUES[usize::from(*high)], HEX_VALUES[usize::from(*low)]);
+        all_digits |= high | low;
+        (high << 4) | low
+    }));
+    if all_digits < 16 && odd.is_empty() {
+        name[0] |= 1;
+    } else {
+        name.truncate(id_start);
+        name.extend_from_slice(message_id);
+    }
+    name
+}
+
+/// Returns the name of a key hash.
+pub(crate) fn key_name(topic_id: TopicId, key_hash: u64) -> Name {
+    let mut name = Name::new();
+    put_varint(&mut name, topic_id.get().into());
+    name.extend_from_slice(&key_hash.to_be_bytes());
+    name
+}
+
+/// Appends a queue ID and an offset. The offset is incremented, so that [`NO_OFFSET`] is short.
+pub(crate) fn put_position(bytes: &mut Vec<u8>, queue_id: QueueId, offset: QueueOffset) {
+    put_varint(bytes, queue_id.get().into());
+    put_varint(bytes, offset.get().wrapping_add(1));
+}
+
+fn take_position(bytes: &mut &[u8]) -> (QueueId, QueueOffset) {
+    (QueueId(take_varint(bytes) as u32), QueueOffset(take_varint(bytes).wrapping_sub(1)))
+}
+
+/// Appends the value of a row of the message ID table, which is written `elapsed_ms` after the
+/// start of its hour.
+pub(crate) fn put_dedup_entry(
+    bytes: &mut Vec<u8>,
     sent: &Sent,
-    time_ms: u64,
+    elapsed_ms: u64,
     latest_send_id: Option<u64>,
-) -> Vec<u8> {
-    let mut value = Vec::with_capacity(ROW_BYTES + keys::TIMER_BYTES);
-    value.extend_from_slice(&sent.queue_id.get().to_be_bytes());
-    value.extend_from_slice(&sent.offset.get().to_be_bytes());
-    value.extend_from_slice(&time_ms.to_be_bytes());
+) {
+    put_position(bytes, sent.queue_id, sent.offset);
+    put_varint(bytes, elapsed_ms);
     if let Some(timer) = &sent.timer {
-        keys::put_timer(&mut value, timer);
+        keys::put_timer(bytes, timer);
     }
     if let Some(send_id) = latest_send_id {
-        value.extend_from_slice(&send_id.to_be_bytes());
+        bytes.extend_from_slice(&send_id.to_be_bytes());
     }
-    value
 }
 
-/// Returns all entries for a message ID, newest first.
-pub fn by_message_id(store: &StateStore, topic_id: TopicId, message_id: &[u8]) -> Vec<DedupEntry> {
-    let key = |time_ms| keys::message_id_key(time_ms, topic_id, message_id);
-    let buckets = bucket_starts(store, table::MESSAGE_ID);
-    buckets.filter_map(|time_ms| Some(decode_dedup_entry(&store.get(&key(time_ms))?))).collect()
+/// Decodes the value of a row that was written in the hour that starts at `hour_ms`.
+pub(crate) fn decode_dedup_entry(mut value: &[u8], hour_ms: u64) -> DedupEntry {
+    let (queue_id, offset) = take_position(&mut value);
+    let time_ms = hour_ms + take_varint(&mut value);
+    let has_timer = value.len() >= keys::TIMER_BYTES;
+    let send_id_at = if has_timer { keys::TIMER_BYTES } else { 0 };
+    DedupEntry {
+        position: (offset != NO_OFFSET).then_some((queue_id, offset)),
+        queue_id,
+        time_ms,
+        timer: has_timer.then(|| keys::timer_at(value, 0)),
+        latest_send_id: (value.len() > send_id_at).then(|| keys::u64_at(value, send_id_at)),
+    }
 }
 
-/// Returns the earlier message that a send with this ID would duplicate at `now_ms`.
+/// Iterates over the rows with this name in `shards`, newest first.
+fn dedup_entries(
+    store: &StateStore,
+    name: &[u8],
+    shards: impl Iterator<Item = Shard>,
+) -> impl Iterator<Item = DedupEntry> {
+    shards.flat_map(move |shard| {
+        let decode = |value: &[u8]| decode_dedup_entry(value, shard.start_ms());
+        shard.find(store, name, usize::MAX, decode).into_iter().rev()
+    })
+}
+
+/// Returns the newest entry of each message with this ID, newest first. Only the first entry can
+/// describe a message that is not enqueued. The caller must not hold the state lock.
+pub fn by_message_id(
+    state: &SharedState,
+    store: &StateStore,
+    topic_id: TopicId,
+    message_id: &[u8],
+) -> Vec<DedupEntry> {
+    let name = message_id_name(topic_id, message_id);
+    let newest = state.read().message_id_index.newest_shard(&name);
+    let shards = Shard::all(store, Kind::MessageId, &name, newest);
+    let mut entries: Vec<_> = dedup_entries(store, &name, shards).collect();
+    // A message has another row for each reuse of its ID, and one from before it was enqueued.
+    entries.dedup_by(|older, newer| older.position.is_none() || older.position == newer.position);
+    entries
+}
+
+/// Returns the earlier message that a send with this ID would duplicate at `now_ms`. It rarely
+/// reads the store if there is none. The caller must not hold the state lock.
 pub fn find_duplicate(
+    state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     message_id: &[u8],
     now_ms: u64,
 ) -> Option<DedupEntry> {
-    let start_ms = now_ms.saturating_sub(DEDUP_WINDOW_MS);
-    find_since(|key| store.get(key), topic_id, message_id, start_ms, now_ms)
+    let name = message_id_name(topic_id, message_id);
+    let shards = state.read().message_id_index.recent_shards(&name);
+    let newest = dedup_entries(store, &name, shards.into_iter()).next();
+    newest.filter(|entry| entry.time_ms >= now_ms.saturating_sub(DEDUP_WINDOW_MS))
 }
 
-/// Returns the newest entry for a message ID that was written at or after `start_ms`. `get` reads a
-/// key from the state store.
-pub(super) fn find_since(
-    get: impl Fn(&[u8]) -> Option<Vec<u8>>,
-    topic_id: TopicId,
-    message_id: &[u8],
-    start_ms: u64,
-    now_ms: u64,
-) -> Option<DedupEntry> {
-    (start_ms / BUCKET_MS..=now_ms / BUCKET_MS)
-        .rev()
-        .filter_map(|hour| get(&keys::message_id_key(hour * BUCKET_MS, topic_id, message_id)))
-        .map(|value| decode_dedup_entry(&value))
-        .find(|entry| entry.time_ms >= start_ms)
-}
-
-fn decode_dedup_entry(value: &[u8]) -> DedupEntry {
-    let (queue_id, offset) = (keys::queue_id_at(value, 0), keys::offset_at(value, 4));
-    let has_timer = value.len() >= ROW_BYTES + keys::TIMER_BYTES;
-    let send_id_at = ROW_BYTES + if has_timer { keys::TIMER_BYTES } else { 0 };
-    DedupEntry {
-        position: (offset != NO_OFFSET).then_some((queue_id, offset)),
-        queue_id,
-        time_ms: keys::u64_at(value, 12),
-        timer: has_timer.then(|| keys::timer_at(value, ROW_BYTES)),
-        latest_send_id: (value.len() > send_id_at).then(|| keys::u64_at(value, send_id_at)),
-    }
-}
-
-/// Calls `visit` with the (queue ID, offset) of the messages that have this key hash, once per hour
-/// bucket that has any, newest first, until `visit` breaks. Each call gets at most `positions_max`
-/// positions.
+/// Calls `visit` with the (queue ID, offset) of the messages that have this key hash, once per
+/// generation that has any, newest first, until `visit` breaks. Each call gets at most
+/// `positions_max` positions. The caller must not hold the state lock.
 pub fn by_key(
+    state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     key_hash: u64,
     positions_max: usize,
     mut visit: impl FnMut(Vec<(QueueId, QueueOffset)>) -> ControlFlow<()>,
 ) {
-    for time_ms in bucket_starts(store, table::KEY_INDEX) {
-        let prefix = keys::key_index_prefix(time_ms, topic_id, key_hash);
-        let mut positions = Vec::new();
-        store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
-            positions.push((keys::queue_id_at(key, 17), keys::offset_at(key, 21)));
-            positions.len() < positions_max
-        });
+    let name = key_name(topic_id, key_hash);
+    let newest = state.read().key_index.newest_shard(&name);
+    for shard in Shard::all(store, Kind::Key, &name, newest) {
+        let positions =
+            shard.find(store, &name, positions_max, |mut value| take_position(&mut value));
         if !positions.is_empty() && visit(positions).is_break() {
             return;
         }
@@ -170,13 +234,14 @@ pub fn half_message(
 }
 
 /// Returns the timer record and index entry of a message that is not enqueued yet, because it is
-/// delayed or its transaction is pending.
+/// delayed or its transaction is pending. The caller must not hold the state lock.
 pub fn pending_message(
+    state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     message_id: &[u8],
 ) -> Option<(wire::TimerRecord, IndexEntry)> {
-    let newest = by_message_id(store, topic_id, message_id).into_iter().next()?;
+    let newest = by_message_id(state, store, topic_id, message_id).into_iter().next()?;
     if newest.position.is_some() {
         return None;
     }

@@ -14,11 +14,11 @@
 //! |---|---|---|
 //! | 1 topic | topic ID (4) | `TopicRecord` |
 //! | 2 queue | topic ID (4), queue ID (4) | min offset (8), max offset (8), holes flag (1); if compacted, message count (8) and total size (8) |
-//! | 3 index | topic ID (4), queue ID (4), queue offset (8) | [`IndexEntry`], 36 to 52 bytes |
+//! | 3 index | topic ID (4), queue ID (4), first offset of the block (8) | index entries; see `queue_index` |
 //! | 4 group | group ID (4) | `GroupRecord` |
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
-//! | 7 message ID | hour stored (4), topic ID (4), message ID | queue ID (4), queue offset (8), time (8); timer (20) if delayed |
+//! | 7 message ID | hour stored (4), generation (4), shard (4), spill (4) | rows; see `lookup_table` |
 //! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, cluster ID |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
@@ -27,7 +27,7 @@
 //! | 13 recalled | hour due (4), timer (20) | message ID |
 //! | 14 subscriptions | group ID (4), topic ID (4) | `SubscriptionRecord` |
 //! | 15 requeued | log index of the record (8), topic ID (4), queue ID (4), queue offset (8) | log index that enqueued it (8) |
-//! | 16 key index | hour stored (4), topic ID (4), key hash (8), queue ID (4), queue offset (8) | empty |
+//! | 16 key index | as in table 7 | rows; see `lookup_table` |
 //! | 17 lite topic | topic ID (4), queue ID (4) | `LiteTopicRecord` |
 //! | 18 lite subscription | group ID (4), topic ID (4), queue ID (4), client ID | empty |
 //! | 19 lock | group ID (4), topic ID (4), queue ID (4) | `LockRecord` |
@@ -37,6 +37,9 @@
 //! | 23 metadata version | kind (1), name | `MetadataVersion` |
 //! | 24 moved topic | topic ID (4) | ID of the broker group that now stores the topic (8); `u64::MAX` during the handover |
 //! | 25 loss | log index that accepted the loss (8), sequence number (4) | `LossRecord` |
+//! | 26 message ID generation | hour stored (4), generation (4) | hash seed (8), end time (8), number of rows (8), number of spills (8) |
+//! | 27 key generation | as in table 26 | as in table 26 |
+//! | 28 journal | 7 or 16 (1), sequence number (2) | the rows that are not in a page of that table yet |
 //!
 //! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed.
 //!
@@ -50,14 +53,15 @@
 //!
 //! A 20-byte timer consists of the three key fields of table 9. Its log index and offset give the
 //! location of the message record when the timer was set, and do not change when the record is
-//! relocated (copied to the tail of the log). In table 7, a queue offset of `u64::MAX` means that
-//! the message is not enqueued yet.
+//! relocated (copied to the tail of the log).
 
 use bytes::Buf;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq::Timer;
 use raftmq_proto::raftmq::metadata_entry::Kind;
-use raftmq_raft_store::{LogIndex, RecordLocation};
+use raftmq_raft_store::LogIndex;
+
+use crate::IndexEntry;
 
 /// The first key byte of each table.
 pub(super) mod table {
@@ -86,99 +90,14 @@ pub(super) mod table {
     pub(crate) const METADATA_VERSION: u8 = 23;
     pub(crate) const MOVED_TOPIC: u8 = 24;
     pub(crate) const LOSS: u8 = 25;
+    pub(crate) const MESSAGE_ID_GENERATION: u8 = 26;
+    pub(crate) const KEY_GENERATION: u8 = 27;
+    pub(crate) const JOURNAL: u8 = 28;
 }
 
 /// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key
 /// indexes. Retention drops whole buckets.
 pub(super) const BUCKET_MS: u64 = 3_600_000;
-
-/// An element of a queue: the location of a message record in the log, and the hashes needed for
-/// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
-///
-/// The encoding is big-endian: log index (8 bytes), offset in the entry body (4), length (4), tag
-/// hash (8), store time (8) and flags (4). Flag 1 marks a dead letter. Flag 2 appends the message
-/// group hash (8), and flag 4 appends `requeued_index` (8), in that order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct IndexEntry {
-    /// The index of the log entry that contains the record.
-    pub log_index: LogIndex,
-    /// The byte offset of the record in the entry body.
-    pub offset: u32,
-    /// The length of the record in bytes.
-    pub length: u32,
-    /// The hash of the tag, or 0; see `raftmq_filter::tag_hash`.
-    pub tag_hash: u64,
-    /// The hash of the FIFO message group, or 0; see [`crate::command::message_group_hash`].
-    pub message_group_hash: u64,
-    /// The leader's timestamp when the message was enqueued, as Unix time in milliseconds.
-    pub stored_ms: u64,
-    /// Whether the message is a dead letter, in which case its record names the original topic.
-    pub dead_letter: bool,
-    /// The index of the log entry that enqueued the message, if it was enqueued separately from its
-    /// record because it was delayed, transactional or dead-lettered. Retention judges the age of
-    /// the message by this index instead of `log_index`.
-    pub requeued_index: Option<LogIndex>,
-}
-
-const DEAD_LETTER: u32 = 1;
-const HAS_MESSAGE_GROUP: u32 = 2;
-const HAS_ENQUEUED_INDEX: u32 = 4;
-
-impl IndexEntry {
-    /// Returns the index of the log entry that enqueued the message.
-    pub fn enqueued_index(&self) -> LogIndex {
-        self.requeued_index.unwrap_or(self.log_index)
-    }
-
-    /// Returns the location of the message record in the log.
-    pub fn record(&self) -> RecordLocation {
-        RecordLocation { index: self.log_index, offset: self.offset, length: self.length }
-    }
-
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut flags = 0;
-        if self.dead_letter {
-            flags |= DEAD_LETTER;
-        }
-        if self.message_group_hash != 0 {
-            flags |= HAS_MESSAGE_GROUP;
-        }
-        if self.requeued_index.is_some() {
-            flags |= HAS_ENQUEUED_INDEX;
-        }
-        let mut bytes = Vec::with_capacity(52);
-        bytes.extend_from_slice(&self.log_index.get().to_be_bytes());
-        bytes.extend_from_slice(&self.offset.to_be_bytes());
-        bytes.extend_from_slice(&self.length.to_be_bytes());
-        bytes.extend_from_slice(&self.tag_hash.to_be_bytes());
-        bytes.extend_from_slice(&self.stored_ms.to_be_bytes());
-        bytes.extend_from_slice(&flags.to_be_bytes());
-        if self.message_group_hash != 0 {
-            bytes.extend_from_slice(&self.message_group_hash.to_be_bytes());
-        }
-        if let Some(index) = self.requeued_index {
-            bytes.extend_from_slice(&index.get().to_be_bytes());
-        }
-        bytes
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Self {
-        let flags = u32_at(bytes, 32);
-        let has_message_group = flags & HAS_MESSAGE_GROUP != 0;
-        let requeued_index_start = if has_message_group { 44 } else { 36 };
-        Self {
-            log_index: log_index_at(bytes, 0),
-            offset: u32_at(bytes, 8),
-            length: u32_at(bytes, 12),
-            tag_hash: u64_at(bytes, 16),
-            stored_ms: u64_at(bytes, 24),
-            dead_letter: flags & DEAD_LETTER != 0,
-            message_group_hash: if has_message_group { u64_at(bytes, 36) } else { 0 },
-            requeued_index: (flags & HAS_ENQUEUED_INDEX != 0)
-                .then(|| log_index_at(bytes, requeued_index_start)),
-        }
-    }
-}
 
 /// A sequence of 32-bit integers in a key, each encoded as big-endian.
 pub(super) trait KeyPart {
@@ -276,31 +195,8 @@ pub(super) fn metadata_version_key((kind, name): &(Kind, String)) -> Vec<u8> {
 }
 
 /// Returns the number of the hour bucket that contains `time_ms`.
-fn bucket(time_ms: u64) -> u32 {
+pub(super) fn bucket(time_ms: u64) -> u32 {
     (time_ms / BUCKET_MS) as u32
-}
-
-/// Returns the key of a message ID that was stored at `time_ms`.
-pub(super) fn message_id_key(time_ms: u64, topic_id: TopicId, message_id: &[u8]) -> Vec<u8> {
-    key_with_suffix(table::MESSAGE_ID, (bucket(time_ms), topic_id), message_id)
-}
-
-/// Returns the prefix of all key index rows for `key_hash` in the hour that contains `time_ms`.
-pub(super) fn key_index_prefix(time_ms: u64, topic_id: TopicId, key_hash: u64) -> Vec<u8> {
-    key_with_suffix(table::KEY_INDEX, (bucket(time_ms), topic_id), &key_hash.to_be_bytes())
-}
-
-/// Returns the key index row that maps `key_hash` to a message enqueued at `time_ms`.
-pub(super) fn key_index_key(
-    time_ms: u64,
-    topic_id: TopicId,
-    key_hash: u64,
-    (queue_id, offset): (QueueId, QueueOffset),
-) -> Vec<u8> {
-    let mut key = key_index_prefix(time_ms, topic_id, key_hash);
-    queue_id.append_to(&mut key);
-    key.extend_from_slice(&offset.get().to_be_bytes());
-    key
 }
 
 /// Returns the key of the outcome of a transaction that ended at `time_ms`.
@@ -409,6 +305,29 @@ pub(super) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     vec![u8::MAX; prefix.len() + 1]
 }
 
+/// Appends an unsigned LEB128 integer, which takes one byte for every seven significant bits.
+pub(super) fn put_varint(bytes: &mut impl Extend<u8>, mut value: u64) {
+    while value >= 0x80 {
+        bytes.extend([value as u8 | 0x80]);
+        value >>= 7;
+    }
+    bytes.extend([value as u8]);
+}
+
+/// Consumes an integer that [`put_varint`] has written.
+pub(super) fn take_varint(bytes: &mut &[u8]) -> u64 {
+    let (mut value, mut length) = (0, 0);
+    loop {
+        let byte = bytes[length];
+        value |= u64::from(byte & 0x7f) << (7 * length);
+        length += 1;
+        if byte < 0x80 {
+            *bytes = &bytes[length..];
+            return value;
+        }
+    }
+}
+
 pub(super) fn u32_at(bytes: &[u8], start: usize) -> u32 {
     (&bytes[start..]).get_u32()
 }
@@ -450,27 +369,6 @@ pub(super) fn topic_queue(key: &[u8]) -> TopicQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn index_entry_round_trip() {
-        let entry = IndexEntry {
-            log_index: LogIndex(1 << 40),
-            offset: 7,
-            length: 9,
-            tag_hash: u64::MAX,
-            message_group_hash: 0,
-            stored_ms: 123,
-            dead_letter: true,
-            requeued_index: None,
-        };
-        assert_eq!(entry.encode().len(), 36);
-        for (message_group_hash, requeued_index) in
-            [(0, None), (5, None), (0, Some(LogIndex(6))), (5, Some(LogIndex(6)))]
-        {
-            let entry = IndexEntry { message_group_hash, requeued_index, ..entry };
-            assert_eq!(IndexEntry::decode(&entry.encode()), entry);
-        }
-    }
 
     #[test]
     fn ids_are_encoded_in_order_as_big_endian() {

@@ -36,8 +36,10 @@ mod index_cache;
 pub mod key_index;
 mod keys;
 mod lite;
+mod lookup_table;
 pub mod metadata;
 mod pop_reader;
+mod queue_index;
 mod shared;
 mod splits;
 mod view;
@@ -66,14 +68,15 @@ pub use self::consumer_state::{
 pub use self::counter::MessageCounter;
 pub use self::delivery::{Delivery, Inflight, PopContext, RENEWAL_MS};
 pub use self::index_cache::TailIndexCache;
-pub use self::keys::IndexEntry;
 use self::keys::table;
 pub use self::lite::{
     EMPTY_LITE_TOPIC_TTL_MS, FIRST_LITE_QUEUE_ID, LITE_SUBSCRIPTIONS_DEFAULT, LiteTopic,
     LiteTopics, is_lite, lite_subscriptions_max, lite_topics_max,
 };
+use self::lookup_table::{Kind, LookupTable};
 use self::metadata::MetadataCatalog;
 pub use self::pop_reader::{Candidate, CursorSnapshot, DeliveryStatus, PopReader};
+pub use self::queue_index::{IndexEntry, first_index_entry, index_entries, index_entry};
 pub use self::shared::{LONG_READS, SharedState, StateGuard};
 pub use self::splits::Splits;
 pub use self::view::{ConsumerStateView, LiteView, QueueCursorView, QueueView, View};
@@ -98,9 +101,9 @@ pub const NO_OFFSET: QueueOffset = QueueOffset::MAX;
 
 /// The maximum number of [`RequeuedEntry`] values to scan while holding the state lock.
 const REQUEUED_SCAN_MAX: usize = 1000;
-/// The number of index entries to read sequentially before seeking instead. Reading this many costs
+/// The number of index blocks to read sequentially before seeking instead. Reading this many costs
 /// about as much as one seek.
-const SEQUENTIAL_READ_MAX: usize = 16;
+const SEQUENTIAL_BLOCKS_MAX: usize = 4;
 
 /// The in-memory part of the replicated state.
 #[derive(Debug, Default)]
@@ -141,6 +144,9 @@ pub struct State {
     queues_by_age: BTreeSet<(LogIndex, TopicId, QueueId)>,
     /// The newest index entries, which can be read without accessing the state store.
     pub index_cache: TailIndexCache,
+    /// The in-memory parts of the indexes that find messages by message ID and by key.
+    message_id_index: LookupTable,
+    key_index: LookupTable,
     next_topic_id: TopicId,
     next_group_id: GroupId,
     /// The most recently assigned lite topic queue ID across all parent topics, or 0 if none.
@@ -526,6 +532,8 @@ impl State {
             ..Self::default()
         };
         state.load_counters(store);
+        state.message_id_index = LookupTable::load(store, Kind::MessageId, state.time_ms);
+        state.key_index = LookupTable::load(store, Kind::Key, state.time_ms);
         scan(store, table::TOPIC, |_, value| state.insert_topic(decode(value)));
         scan(store, table::LITE, |key, value| {
             let TopicQueue { topic: topic_id, queue: queue_id } = keys::topic_queue(key);
@@ -653,16 +661,16 @@ impl State {
                 let ids = keys::topic_queue(key);
                 count = if ids == last { count + 1 } else { 1 };
                 last = ids;
-                self.load_index_entry(ids, key, value);
-                count < SEQUENTIAL_READ_MAX
+                self.load_block(ids, key, value);
+                count < SEQUENTIAL_BLOCKS_MAX
             });
-            if count < SEQUENTIAL_READ_MAX {
+            if count < SEQUENTIAL_BLOCKS_MAX {
                 return;
             }
             let prefix = keys::key(table::INDEX, last);
             from = keys::prefix_end(&prefix);
             if let Some((key, value)) = store.last(&prefix, &from) {
-                self.load_index_entry(last, &key, &value);
+                self.load_block(last, &key, &value);
             }
         }
     }
@@ -674,20 +682,20 @@ impl State {
         let compacted = recorded.compacted.or(queue.compacted);
         *queue = Queue { max: recorded.min, compacted, ..recorded };
         // Start at `min`, because all earlier keys have been deleted.
-        let from = keys::offset_key(table::INDEX, ids, recorded.min);
+        let from = queue_index::block_key(ids, recorded.min);
         let end = keys::prefix_end(&keys::key(table::INDEX, ids));
         // Finding the first message of a compacted queue can be slow, because very many deleted
         // keys may precede it.
         let mut has_first = compacted.is_some();
         if !has_first {
             store.scan(&from, &end, |key, value| {
-                self.load_index_entry(ids, key, value);
+                self.load_block(ids, key, value);
                 has_first = true;
                 false
             });
         }
         if has_first && let Some((key, value)) = store.last(&from, &end) {
-            self.load_index_entry(ids, &key, &value);
+            self.load_block(ids, &key, &value);
         }
         let queue = self.topics.get_mut(&ids.topic).and_then(|topic| topic.queue_mut(ids.queue));
         let Some(queue) = queue else { return };
@@ -699,17 +707,20 @@ impl State {
         }
     }
 
-    /// Extends a queue that is being loaded with one index entry. Callers must pass the queue's
-    /// first entry first and its last entry last.
-    fn load_index_entry(&mut self, ids: TopicQueue, key: &[u8], value: &[u8]) {
+    /// Extends a queue that is being loaded with one block of its index. Callers must pass the
+    /// queue's first block first and its last block last.
+    fn load_block(&mut self, ids: TopicQueue, key: &[u8], value: &[u8]) {
         let TopicQueue { topic: topic_id, queue: queue_id } = ids;
         let Some(topic) = self.topics.get_mut(&topic_id) else { return };
         let Some(queue) = topic.queue_mut(queue_id) else { return };
-        let (entry, is_first) = (IndexEntry::decode(value), queue.min == queue.max);
-        queue.max = keys::offset_at(key, 9) + 1;
-        topic.lite.touch(queue_id, entry.stored_ms);
+        let mut entries = queue_index::decode_block(key, value);
+        let Some(first) = entries.next() else { return };
+        let ((last_offset, last), is_first) =
+            (entries.last().unwrap_or(first), queue.min == queue.max);
+        queue.max = last_offset + 1;
+        topic.lite.touch(queue_id, last.stored_ms);
         if is_first {
-            self.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&entry)));
+            self.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&first.1)));
         }
     }
 
@@ -765,44 +776,17 @@ impl State {
     }
 
     /// Encodes the timestamp and the message counters, which every log entry updates.
-    fn encode_time_and_totals(&self) -> Vec<u8> {
-        let totals = [self.messages_in, self.messages_out];
-        let totals = totals
-            .into_iter()
-            .flat_map(|total| [total.current, total.at_day_start[0], total.at_day_start[1]]);
-        std::iter::once(self.time_ms).chain(totals).flat_map(u64::to_be_bytes).collect()
+    fn encode_time_and_totals(&self) -> [[u8; 8]; 7] {
+        let [sent, delivered] = [self.messages_in, self.messages_out]
+            .map(|total| [total.current, total.at_day_start[0], total.at_day_start[1]]);
+        [self.time_ms, sent[0], sent[1], sent[2], delivered[0], delivered[1], delivered[2]]
+            .map(u64::to_be_bytes)
     }
 
     /// Returns the consumer state for `ids`, creating it without cursors if absent.
     fn consumer_state(&mut self, ids: GroupTopic) -> &mut ConsumerState {
         self.consumer_states.get_or_insert(ids)
     }
-}
-
-/// Returns the index entry at `offset` in a queue.
-pub fn index_entry(
-    store: &StateStore,
-    topic_id: TopicId,
-    queue_id: QueueId,
-    offset: QueueOffset,
-) -> Option<IndexEntry> {
-    let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-    store.get(&key).map(|value| IndexEntry::decode(&value))
-}
-
-/// Calls `visit` for each index entry in `from..to` until it returns `false`.
-pub fn index_entries(
-    store: &StateStore,
-    topic_id: TopicId,
-    queue_id: QueueId,
-    from: QueueOffset,
-    to: QueueOffset,
-    mut visit: impl FnMut(QueueOffset, IndexEntry) -> bool,
-) {
-    let start = keys::offset_key(table::INDEX, (topic_id, queue_id), from);
-    let end = keys::offset_key(table::INDEX, (topic_id, queue_id), to);
-    store
-        .scan(&start, &end, |key, value| visit(keys::offset_at(key, 9), IndexEntry::decode(value)));
 }
 
 /// Returns up to `count` offsets, starting at `from`, of the blocked messages of a message group.
@@ -824,29 +808,6 @@ pub fn blocked_offsets(
         offsets.len() < count
     });
     offsets
-}
-
-/// Returns the first index entry in `from..to`, skipping the offsets of removed messages.
-pub fn first_index_entry(
-    store: &StateStore,
-    topic_id: TopicId,
-    queue_id: QueueId,
-    from: QueueOffset,
-    to: QueueOffset,
-) -> Option<(QueueOffset, IndexEntry)> {
-    // Try a point lookup first: it usually succeeds, and a scan must seek in every file of the
-    // store.
-    if from < to
-        && let Some(entry) = index_entry(store, topic_id, queue_id, from)
-    {
-        return Some((from, entry));
-    }
-    let mut first = None;
-    index_entries(store, topic_id, queue_id, from, to, |offset, entry| {
-        first = Some((offset, entry));
-        false
-    });
-    first
 }
 
 /// Binary-searches a queue for the first offset whose message satisfies `predicate`, and returns

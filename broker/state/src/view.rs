@@ -9,8 +9,8 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
-use crate::keys::{IndexEntry, table};
-use crate::{Queue, State, keys};
+use crate::keys::table;
+use crate::{IndexEntry, Queue, State, keys};
 
 /// A read-only view of both the in-memory state and the state store.
 #[derive(Clone, Copy)]

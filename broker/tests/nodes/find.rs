@@ -1,6 +1,7 @@
 //! Tests of message lookup by ID, key and time, and of the message history that is read from the
 //! log.
 
+use std::ops::ControlFlow;
 use std::time::{Duration, SystemTime};
 
 use raftmq_proto::ids::{QueueId, TopicId};
@@ -10,8 +11,8 @@ use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::history_event::Kind;
 use raftmq_proto::v2::{Code, MessageType, TransactionResolution};
 use raftmq_proto::{raftmq as wire, v2};
-use raftmq_state::command;
 use raftmq_state::command::{Command, NewMessage, Send, Visibility};
+use raftmq_state::{command, key_index};
 
 use crate::cluster;
 use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, resource};
@@ -36,20 +37,17 @@ fn new_message(id: &str, keys: &[&str], release: Visibility) -> NewMessage {
     }
 }
 
-/// Returns the key index row for `key` at `offset` in queue 0 of topic 1. `hour` is the time at
-/// which the message was enqueued, in hours since the epoch.
-fn row(hour: u32, key: &str, offset: u64) -> Vec<u8> {
-    let mut row = hour.to_be_bytes().to_vec();
-    row.extend_from_slice(&1_u32.to_be_bytes());
-    row.extend_from_slice(&command::key_hash(key).to_be_bytes());
-    row.extend_from_slice(&0_u32.to_be_bytes());
-    row.extend_from_slice(&offset.to_be_bytes());
-    row
-}
-
-fn sorted(mut rows: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    rows.sort();
-    rows
+/// Returns the (key, offset) pairs that the key index has for the keys `a` to `d` in topic 1.
+fn indexed(replica: &Replica) -> Vec<(&'static str, u64)> {
+    let mut found = Vec::new();
+    for key in ["a", "b", "c", "d"] {
+        let hash = command::key_hash(key);
+        key_index::by_key(&replica.state, &replica.store, TopicId(1), hash, 9, |positions| {
+            found.extend(positions.iter().map(|(_, offset)| (key, offset.get())));
+            ControlFlow::Continue(())
+        });
+    }
+    found
 }
 
 #[test]
@@ -69,8 +67,7 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
         new_message("half", &["d"], Visibility::OnCommit(9 * HOUR_MS)),
     ];
     replica.apply(2, &[Command::Send(Send { topic_id: TopicId(1), messages })]);
-    let first = vec![row(0, "a", 0), row(0, "b", 0)];
-    assert_eq!(replica.keys(KEY_TABLE), sorted(first.clone()));
+    assert_eq!(indexed(&replica), [("a", 0), ("b", 0)]);
 
     // Delayed and half messages are indexed only when they become visible. Their keys must survive
     // a restart and, for the delayed message, a relocation (a copy to the tail of the log).
@@ -95,17 +92,16 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
         resolution: TransactionResolution::Commit.into(),
     };
     replica.apply(2 * HOUR_MS, &[Command::EndTransaction(commit)]);
-    let later = vec![row(1, "c", 2), row(2, "d", 3)];
-    assert_eq!(replica.keys(KEY_TABLE), sorted([first, later.clone()].concat()));
+    assert_eq!(indexed(&replica), [("a", 0), ("b", 0), ("c", 2), ("d", 3)]);
 
     let mut trim = |stored_before_ms| {
         let trim = wire::Trim { stored_before_ms, ..Default::default() };
         replica.apply(20 * HOUR_MS, &[Command::Trim(trim)]);
-        replica.keys(KEY_TABLE)
+        indexed(&replica)
     };
     assert_eq!(trim(HOUR_MS - 1).len(), 4, "an hour is trimmed only as a whole");
-    assert_eq!(trim(2 * HOUR_MS - 1), sorted(later));
-    assert!(trim(9 * HOUR_MS).is_empty());
+    assert_eq!(trim(2 * HOUR_MS - 1), [("c", 2), ("d", 3)]);
+    assert!(trim(9 * HOUR_MS).is_empty() && replica.keys(KEY_TABLE).is_empty());
 }
 
 /// Starts one node with a two-queue topic `t` for normal, FIFO, delayed and transactional messages,

@@ -31,7 +31,8 @@ use raftmq_state::key_index::DedupEntry;
 use raftmq_state::{Delivery, IndexEntry, Queue, key_index};
 
 const COUNT_MAX: u32 = 100;
-/// The maximum number of messages to scan for one key in each hour of the key index.
+/// The maximum number of messages to scan for one key in each generation of the key index, which
+/// covers at most one hour.
 const KEY_SCAN_MAX: usize = 10_000;
 
 pub async fn find(
@@ -97,7 +98,7 @@ impl Search<'_> {
         let store = self.node.raft.store();
         let id = message_id.as_bytes();
         let mut found = Vec::new();
-        for dedup_entry in key_index::by_message_id(store, self.topic.id(), id) {
+        for dedup_entry in key_index::by_message_id(&self.node.state, store, self.topic.id(), id) {
             if found.len() >= self.count {
                 break;
             }
@@ -110,8 +111,6 @@ impl Search<'_> {
                     found.unwrap_or_else(|| deleted_message(queue_id, offset, dedup_entry.time_ms))
                 }
                 None if self.queue_id.is_some() => continue,
-                // Entries come newest first, so the message's later state is already reported.
-                None if !found.is_empty() => continue,
                 None => self.describe_unqueued(id, &dedup_entry)?,
             };
             found.push(message);
@@ -180,7 +179,8 @@ impl Search<'_> {
         }
         let store = self.node.raft.store();
         let (mut found, mut truncated, mut failure) = (Vec::new(), false, None);
-        key_index::by_key(store, self.topic.id(), key_hash(key), KEY_SCAN_MAX, |positions| {
+        let (state, topic_id) = (&self.node.state, self.topic.id());
+        key_index::by_key(state, store, topic_id, key_hash(key), KEY_SCAN_MAX, |positions| {
             truncated |= positions.len() >= KEY_SCAN_MAX;
             let mut entries: Vec<(QueueId, QueueOffset, IndexEntry)> = positions
                 .into_iter()

@@ -27,7 +27,7 @@ use crate::request::HandleError;
 use raftmq_state as state;
 use raftmq_state::command::{IdRule, NewMessage};
 use raftmq_state::key_index::DedupEntry;
-use raftmq_state::{IndexEntry, Sent, command, key_index};
+use raftmq_state::{IndexEntry, Sent, SharedState, command, key_index};
 
 /// The time within which a send can be the retry of one whose response was possibly, but not
 /// certainly, missed. It covers several attempts that each time out.
@@ -122,8 +122,11 @@ pub(super) async fn store_rest(
 async fn examine(node: &Node, topic_id: TopicId, records: &[&Record]) -> Vec<Verdict> {
     let log_time_ms = node.state.read().time_ms;
     let ids: Vec<String> = records.iter().map(|record| record.message_id.clone()).collect();
+    let state = node.state.clone();
     let find = move |store: &StateStore| {
-        ids.iter().map(|id| find_sends(store, topic_id, id, log_time_ms)).collect::<Vec<_>>()
+        ids.iter()
+            .map(|id| find_sends(&state, store, topic_id, id, log_time_ms))
+            .collect::<Vec<_>>()
     };
     let found = node.raft.query_state(find).await;
     let (mut verdicts, mut candidates, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
@@ -265,13 +268,14 @@ type Row = (DedupEntry, Option<IndexEntry>);
 /// Returns the row of the first message with an ID and, if the ID was reused, the replacement ID
 /// and row of the latest one.
 fn find_sends(
+    state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     message_id: &str,
     now_ms: u64,
 ) -> Option<(Row, Option<(String, Row)>)> {
     let find = |id: &str| -> Option<Row> {
-        let row = key_index::find_duplicate(store, topic_id, id.as_bytes(), now_ms)?;
+        let row = key_index::find_duplicate(state, store, topic_id, id.as_bytes(), now_ms)?;
         let entry = match row.position {
             Some((queue_id, offset)) => state::index_entry(store, topic_id, queue_id, offset),
             None => {

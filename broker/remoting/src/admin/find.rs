@@ -120,7 +120,8 @@ async fn find_pending(node: &Node, topic: &str, id: &str) -> Option<(TopicId, Qu
     let topic_id = node.topic_id(topic).ok()?;
     let id = id.as_bytes().to_vec();
     let read = move |node: &Node| {
-        let (timer, entry) = key_index::pending_message(node.raft.store(), topic_id, &id)?;
+        let (timer, entry) =
+            key_index::pending_message(&node.state, node.raft.store(), topic_id, &id)?;
         let message = node.read(&entry).ok()?;
         Some((topic_id, QueuedMessage::new(message, timer.queue_id(), OFFSET, &entry)))
     };

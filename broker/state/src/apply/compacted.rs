@@ -13,7 +13,7 @@
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 
-use super::{ApplyContext, IndexEntry, keys, table};
+use super::{ApplyContext, IndexEntry, keys};
 use crate::TOMBSTONE_TTL_MS;
 
 impl ApplyContext<'_> {
@@ -62,8 +62,7 @@ impl ApplyContext<'_> {
     /// Removes a compacted message from its queue.
     fn remove_compacted_message(&mut self, record: &wire::TimerRecord) {
         let Some(newest) = record.newest else { return };
-        let ids = (record.topic_id(), record.queue_id());
-        self.unset(keys::offset_key(table::INDEX, ids, newest.queue_offset()));
+        self.replace_index_entry(record.topic_id(), record.queue_id(), newest.queue_offset(), None);
         self.update_compacted_stats(record, false);
     }
 
@@ -106,9 +105,8 @@ impl ApplyContext<'_> {
             .filter(|cursor| cursor.has_deferred(message_group_hash));
         let deferred = cursor
             .and_then(|cursor| cursor.message_groups.get(&message_group_hash)?.last().copied());
-        let is_replaced = |offset: &QueueOffset| {
-            self.get(&keys::offset_key(table::INDEX, (ids.topic, queue_id), *offset)).is_none()
-        };
+        let is_replaced =
+            |offset: &QueueOffset| self.index_entry(ids.topic, queue_id, *offset).is_none();
         if let Some(offset) = deferred.filter(is_replaced) {
             self.remove_delivery(ids, queue_id, offset);
         }

@@ -4,7 +4,7 @@
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 
-use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys, table};
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys};
 use crate::Topic;
 
 impl ApplyContext<'_> {
@@ -22,7 +22,7 @@ impl ApplyContext<'_> {
         if !should_dead_letter {
             return Ok(CommandReply::Done);
         }
-        let entry = crate::index_entry(self.store, ids.topic, queue_id, offset);
+        let entry = self.index_entry(ids.topic, queue_id, offset);
         self.remove_delivery(ids, queue_id, offset);
         let Some(entry) = entry else { return Ok(CommandReply::Done) };
         let name = names::dead_letter_topic(&group.name);
@@ -87,14 +87,7 @@ impl ApplyContext<'_> {
         queue_id: QueueId,
         offset: QueueOffset,
     ) -> Option<IndexEntry> {
-        if offset < self.state.topic_including_deleted(topic_id)?.queue(queue_id)?.min {
-            // Retention has deleted the message. If the current log entry did so, the state store
-            // may still have its index entry.
-            return None;
-        }
-        let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-        let entry = IndexEntry::decode(&self.get(&key)?);
-        self.unset(key);
+        let entry = self.replace_index_entry(topic_id, queue_id, offset, None)?;
         if entry.requeued_index.is_some() {
             self.unset(keys::requeued_key(entry.log_index, topic_id, queue_id, offset));
         }

@@ -15,7 +15,7 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 
 use super::retention::delete_keys;
-use super::{ApplyContext, IndexEntry, keys, table};
+use super::{ApplyContext, keys};
 use crate::Delivery;
 
 impl ApplyContext<'_> {
@@ -77,8 +77,7 @@ impl ApplyContext<'_> {
         if self.state.cursor(ids, queue_id).is_none_or(|cursor| cursor.blocked_count == 0) {
             return false;
         }
-        let entry = self.get(&keys::offset_key(table::INDEX, (ids.topic, queue_id), offset));
-        let Some(entry) = entry.map(|value| IndexEntry::decode(&value)) else { return false };
+        let Some(entry) = self.index_entry(ids.topic, queue_id, offset) else { return false };
         self.get(&keys::blocked_key(ids, queue_id, entry.message_group_hash, offset)).is_some()
     }
 

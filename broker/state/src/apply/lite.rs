@@ -9,7 +9,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::From;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
-use crate::{EMPTY_LITE_TOPIC_TTL_MS, Queue, Topic};
+use crate::{EMPTY_LITE_TOPIC_TTL_MS, Queue, Topic, queue_index};
 
 impl ApplyContext<'_> {
     pub(super) fn create_lite(&mut self, command: &wire::CreateLiteTopics) -> ApplyResult {
@@ -131,9 +131,12 @@ impl ApplyContext<'_> {
         for table in [table::LITE, table::QUEUE] {
             self.batch.delete(&keys::key(table, (topic_id, queue_id)));
         }
-        let prefix = keys::key(table::INDEX, (topic_id, queue_id));
-        let key = |offset| keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-        self.delete_prefix(&prefix, QueueOffset::range(offsets).map(key));
+        let queue = TopicQueue::new(topic_id, queue_id);
+        self.index_writes.discard(topic_id, Some(queue_id));
+        self.delete_prefix(
+            &keys::key(table::INDEX, queue),
+            queue_index::block_keys(queue, offsets),
+        );
         for ids in self.state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
             let consumer_state = self.state.consumer_state(ids);
             let Some(cursor) = consumer_state.lite.cursors.get(&queue_id) else { continue };

@@ -15,7 +15,7 @@ use raftmq_raft_store::offline::Recover;
 use raftmq_raft_store::state::StateStore;
 
 use super::gaps::Gaps;
-use super::{Applier, ApplyContext, CommandReply, IndexEntry, State, keys, table};
+use super::{Applier, ApplyContext, CommandReply, State, keys, table};
 use crate::command;
 use crate::command::Command;
 
@@ -140,9 +140,8 @@ impl ApplyContext<'_> {
             let (topic_id, queue_id, offset) = keys::requeued_position(key);
             // The row stays until retention next trims the log, even if its message is gone, so
             // check that the queue index still points into `entries`.
-            let entry = self.get(&keys::offset_key(table::INDEX, (topic_id, queue_id), offset));
-            let is_lost =
-                entry.is_some_and(|value| entries.contains(&IndexEntry::decode(&value).log_index));
+            let entry = self.index_entry(topic_id, queue_id, offset);
+            let is_lost = entry.is_some_and(|entry| entries.contains(&entry.log_index));
             found.extend(is_lost.then_some((topic_id, queue_id, offset)));
             found.len() < limit
         });

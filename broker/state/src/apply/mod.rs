@@ -20,6 +20,7 @@ mod deleted;
 mod deliveries;
 mod gaps;
 mod groups;
+mod index;
 mod lite;
 mod locks;
 mod loss;
@@ -49,6 +50,7 @@ use raftmq_raft_store::{LogIndex, Reply};
 use tokio::sync::watch;
 
 pub use self::deliveries::RELEASE_BATCH_MAX;
+use self::index::IndexWrites;
 pub use self::reply::{ApplyError, CommandReply, FiredTimers, Popped, Sent, TransactionCheck};
 pub use self::retention::{
     PinHint, TrimBudget, TrimCandidate, has_expired_messages, prefetch_candidates, trim_candidates,
@@ -57,8 +59,10 @@ pub use self::retention::{
 use crate::acl::AccessControl;
 use crate::command::{Command, IdRule, NewMessage, Visibility};
 use crate::key_index::DedupEntry;
-use crate::keys::{IndexEntry, table};
-use crate::{DEDUP_WINDOW_MS, NO_OFFSET, QueueHead, SharedState, State, command, key_index, keys};
+use crate::keys::table;
+use crate::{
+    DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, QueueHead, SharedState, State, command, key_index, keys,
+};
 
 /// A callback that wakes waiting consumers after entries were applied. It must not block.
 ///
@@ -152,6 +156,7 @@ impl Apply for Applier {
             batch: &mut batch,
             overlay: BTreeMap::new(),
             cleared_prefixes: Vec::new(),
+            index_writes: IndexWrites::default(),
             queues_to_wake: &mut self.queues_to_wake,
             lite_topics_to_wake: &mut self.lite_topics_to_wake,
         };
@@ -166,7 +171,7 @@ impl Apply for Applier {
             replies.push(context.apply_versioned(command).unwrap_or_else(CommandReply::Rejected));
         }
         context.collect_garbage();
-        batch.put(&[table::COUNTERS, 1], &state.encode_time_and_totals());
+        context.finish();
         self.is_metadata_changed |= state.revision != revision;
         // Write before unlocking, so that readers never see a change that the store lacks.
         write(batch);
@@ -240,6 +245,7 @@ struct ApplyContext<'a> {
     overlay: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// The key prefixes under which this entry has deleted all keys.
     cleared_prefixes: Vec<Vec<u8>>,
+    index_writes: IndexWrites,
     /// The regular queues and lite topics to pass to [`WakeFn`].
     queues_to_wake: &'a mut Vec<TopicQueue>,
     lite_topics_to_wake: &'a mut Vec<TopicQueue>,
@@ -292,6 +298,14 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Adds the writes to the batch that are made once per log entry.
+    fn finish(self) {
+        self.index_writes.write(self.batch);
+        self.state.message_id_index.finish_entry(self.batch, self.time_ms);
+        self.state.key_index.finish_entry(self.batch, self.time_ms);
+        self.batch.put(&[table::COUNTERS, 1], self.state.encode_time_and_totals().as_flattened());
+    }
+
     /// Stores each message that is not a duplicate: enqueues it, delays it, or keeps it as a half
     /// message.
     fn send(&mut self, send: command::Send) -> ApplyResult {
@@ -328,13 +342,15 @@ impl ApplyContext<'_> {
                 command::replacement_id(&String::from_utf8_lossy(&message.message_id), send_id);
             reused = Some((std::mem::replace(&mut message.message_id, id.into()), send_id));
         }
-        let sent = match self.find_duplicate(topic_id, &message.message_id) {
+        let name = key_index::message_id_name(topic_id, &message.message_id);
+        let sent = match self.find_duplicate(&name) {
             Some(original) => original.to_duplicate(),
             None => self.store_message(topic_id, message)?,
         };
         if sent.is_duplicate {
             return Ok((id_rule != IdRule::MustBeNew).then_some(sent));
         }
+        self.add_message_id_row(&name, &sent, None);
         if let Some((message_id, send_id)) = reused {
             self.record_reuse(topic_id, &message_id, send_id);
         }
@@ -388,35 +404,39 @@ impl ApplyContext<'_> {
                 Sent { queue_id, offset, is_duplicate: false, timer: None }
             }
         };
-        self.record_message_id(topic_id, &message.message_id, &sent);
         Ok(sent)
     }
 
     /// Returns the row of the original send if the message ID is within the deduplication
     /// window.
-    fn find_duplicate(&self, topic_id: TopicId, message_id: &Bytes) -> Option<DedupEntry> {
+    fn find_duplicate(&mut self, name: &[u8]) -> Option<DedupEntry> {
         let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
-        let get = |key: &[u8]| self.get(key);
-        key_index::find_since(get, topic_id, message_id, window_start, self.time_ms)
+        let index = &mut self.state.message_id_index;
+        let (value, hour_ms) = index.find_newest(self.store, name, window_start)?;
+        let entry = key_index::decode_dedup_entry(&value, hour_ms);
+        (entry.time_ms >= window_start).then_some(entry)
     }
 
     fn record_message_id(&mut self, topic_id: TopicId, message_id: &[u8], sent: &Sent) {
-        let value = key_index::encode_dedup_entry(sent, self.time_ms, None);
-        self.set(keys::message_id_key(self.time_ms, topic_id, message_id), value);
+        self.add_message_id_row(&key_index::message_id_name(topic_id, message_id), sent, None);
+    }
+
+    fn add_message_id_row(&mut self, name: &[u8], sent: &Sent, latest_send_id: Option<u64>) {
+        let write = |bytes: &mut Vec<u8>, elapsed_ms| {
+            key_index::put_dedup_entry(bytes, sent, elapsed_ms, latest_send_id);
+        };
+        // A producer can reuse one ID without limit, so those rows must not accumulate.
+        let replaces = latest_send_id.is_some();
+        self.state.message_id_index.add(self.batch, self.time_ms, name, replaces, write);
     }
 
     /// Records the latest send that reused a message ID, and restarts the ID's deduplication
     /// window, so that the ID stays known for as long as that send can be retried.
     fn record_reuse(&mut self, topic_id: TopicId, message_id: &Bytes, send_id: u64) {
-        let Some(first) = self.find_duplicate(topic_id, message_id) else { return };
-        let key = |time_ms| keys::message_id_key(time_ms, topic_id, message_id);
-        let (previous_key, current_key) = (key(first.time_ms), key(self.time_ms));
-        if previous_key != current_key {
-            self.unset(previous_key);
+        let name = key_index::message_id_name(topic_id, message_id);
+        if let Some(first) = self.find_duplicate(&name) {
+            self.add_message_id_row(&name, &first.to_duplicate(), Some(send_id));
         }
-        let value =
-            key_index::encode_dedup_entry(&first.to_duplicate(), self.time_ms, Some(send_id));
-        self.set(current_key, value);
     }
 
     /// Returns the value of `key`, taking this entry's own writes into account.
@@ -470,44 +490,6 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Calls `visit` for each index entry in `from..to` until it returns `false`. Skips index
-    /// entries that this log entry has added or removed.
-    fn index_entries(
-        &self,
-        topic_id: TopicId,
-        queue_id: QueueId,
-        from: QueueOffset,
-        to: QueueOffset,
-        mut visit: impl FnMut(QueueOffset, IndexEntry) -> bool,
-    ) {
-        crate::index_entries(self.store, topic_id, queue_id, from, to, |offset, entry| {
-            let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-            self.overlay.contains_key(&key) || visit(offset, entry)
-        });
-    }
-
-    /// Returns the first index entry in `from..to` that this log entry has neither added nor
-    /// removed.
-    fn first_index_entry(
-        &self,
-        topic_id: TopicId,
-        queue_id: QueueId,
-        from: QueueOffset,
-        to: QueueOffset,
-    ) -> Option<(QueueOffset, IndexEntry)> {
-        let (offset, entry) = crate::first_index_entry(self.store, topic_id, queue_id, from, to)?;
-        let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-        if !self.overlay.contains_key(&key) {
-            return Some((offset, entry));
-        }
-        let mut first = None;
-        self.index_entries(topic_id, queue_id, offset, to, |offset, entry| {
-            first = Some((offset, entry));
-            false
-        });
-        first
-    }
-
     /// Appends an index entry to a queue and returns its queue ID and offset. A regular queue ID is
     /// taken modulo the queue count, because it may come from a topic that had more queues.
     fn append_index_entry(
@@ -531,14 +513,15 @@ impl ApplyContext<'_> {
         let queue = topic.queue_mut(queue_id)?;
         let (offset, was_empty) = (queue.max, queue.min == queue.max);
         queue.max += 1;
-        if is_lite {
-            topic.lite.touch(queue_id, self.time_ms);
-            self.lite_topics_to_wake.push(TopicQueue::new(topic_id, queue_id));
-        } else {
-            self.queues_to_wake.push(TopicQueue::new(topic_id, queue_id));
+        let ids = TopicQueue::new(topic_id, queue_id);
+        if self.index_writes.append(ids, offset, entry) {
+            if is_lite {
+                topic.lite.touch(queue_id, self.time_ms);
+                self.lite_topics_to_wake.push(ids);
+            } else {
+                self.queues_to_wake.push(ids);
+            }
         }
-        let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-        self.batch.put(&key, &entry.encode());
         if let Some(enqueued_index) = entry.requeued_index {
             let key = keys::requeued_key(entry.log_index, topic_id, queue_id, offset);
             self.set(key, enqueued_index.get().to_be_bytes().to_vec());
@@ -560,8 +543,9 @@ impl ApplyContext<'_> {
     ) -> Option<Sent> {
         let (queue_id, offset) = self.append_index_entry(topic_id, queue_id, entry)?;
         for hash in key_hashes {
-            let key = keys::key_index_key(self.time_ms, topic_id, *hash, (queue_id, offset));
-            self.batch.put(&key, &[]);
+            let name = key_index::key_name(topic_id, *hash);
+            let write = |bytes: &mut Vec<u8>, _| key_index::put_position(bytes, queue_id, offset);
+            self.state.key_index.add(self.batch, self.time_ms, &name, false, write);
         }
         Some(Sent { queue_id, offset, is_duplicate: false, timer: None })
     }

@@ -131,10 +131,8 @@ impl ApplyContext<'_> {
             if !queue.is_some_and(|queue| (queue.min..queue.max).contains(&offset)) {
                 return false;
             }
-            // Every replica has cached the messages of this log entry, and stored all earlier ones.
             let cached = self.state.index_cache.get(topic, queue_id, offset);
-            let entry =
-                cached.or_else(|| crate::index_entry(self.store, topic_id, queue_id, offset));
+            let entry = cached.or_else(|| self.index_entry(topic_id, queue_id, offset));
             let message_group_hash = part.taken_message_groups.get(index);
             entry.is_some_and(|entry| {
                 entry.tag_hash == *tag_hash
@@ -169,10 +167,8 @@ impl ApplyContext<'_> {
         // Skip messages that were removed after the leader selected them.
         let queue = self.state.queue(ids.topic, part.queue_id());
         let has_holes = queue.is_some_and(|queue| queue.has_holes);
-        let index_key =
-            |offset| keys::offset_key(table::INDEX, (ids.topic, part.queue_id()), offset);
         for (offset, message_group_hash, is_taken) in new_messages(part) {
-            if has_holes && self.get(&index_key(offset)).is_none() {
+            if has_holes && self.index_entry(ids.topic, part.queue_id(), offset).is_none() {
                 continue;
             }
             if is_taken && self.is_next_in_order(ids, part.queue_id(), offset, message_group_hash) {

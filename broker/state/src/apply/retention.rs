@@ -18,14 +18,17 @@ use raftmq_raft_store::state::{Batch, StateStore};
 
 use super::{ApplyContext, ApplyResult, CommandReply, RELEASE_BATCH_MAX, State, keys, table};
 use crate::command::CHANGES_MAX;
+use crate::lookup_table::Kind;
 use crate::{
-    DEDUP_WINDOW_MS, IndexEntry, Queue, QueueHead, REQUEUED_SCAN_MAX, SEQUENTIAL_READ_MAX,
-    SharedState, TRANSACTION_OUTCOME_TTL_MS,
+    DEDUP_WINDOW_MS, IndexEntry, Queue, QueueHead, REQUEUED_SCAN_MAX, SharedState,
+    TRANSACTION_OUTCOME_TTL_MS, queue_index,
 };
 
 /// The work budget of one trim; see [`TrimBudget`]. No other command is applied during a trim.
 const TRIM_BUDGET: usize = 1000;
 const QUEUE_COST_MIN: usize = 5;
+/// The number of index entries that a trim reads sequentially before it uses binary search.
+const SEQUENTIAL_READ_MAX: usize = 128;
 /// The maximum number of keys to delete individually instead of by range. Every range tombstone
 /// slows later reads of the store.
 pub(super) const POINT_DELETES_MAX: usize = 64;
@@ -64,8 +67,10 @@ impl ApplyContext<'_> {
             return Ok(CommandReply::Processed { count });
         }
         self.state.trimmed_before = self.state.trimmed_before.max(before);
-        self.delete_old_buckets(table::MESSAGE_ID, command.stored_before_ms, DEDUP_WINDOW_MS);
-        self.delete_old_buckets(table::KEY_INDEX, command.stored_before_ms, 0);
+        for (kind, window_ms) in [(Kind::MessageId, DEDUP_WINDOW_MS), (Kind::Key, 0)] {
+            self.delete_old_buckets(kind.pages(), command.stored_before_ms, window_ms);
+            self.delete_old_buckets(kind.generations(), command.stored_before_ms, window_ms);
+        }
         self.delete_old_buckets(table::TRANSACTION_OUTCOME, u64::MAX, TRANSACTION_OUTCOME_TTL_MS);
         self.delete_old_buckets(table::RECALLED, u64::MAX, DEDUP_WINDOW_MS);
         self.batch.put(&[table::COUNTERS], &self.state.encode_counters());
@@ -245,11 +250,10 @@ impl ApplyContext<'_> {
             (queue.min..=queue.max).contains(&min),
             "trim offset {min} is out of range for queue {queue_id} of topic {topic_id}: {queue:?}"
         );
-        let key = |offset| keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-        let trimmed = QueueOffset::range(queue.min..min).map(key);
-        delete_keys(self.batch, trimmed, key(queue.min)..key(min));
+        let trimmed = queue.min..min;
         queue.min = min;
         let queue = *queue;
+        self.trim_index(TopicQueue::new(topic_id, queue_id), trimmed);
         self.put_queue(topic_id, queue_id, queue);
         self.refresh_head(topic_id, queue_id, queue);
         if crate::is_lite(queue_id) {
@@ -358,14 +362,7 @@ fn first_retained_offset(
     if count < SEQUENTIAL_READ_MAX {
         return min;
     }
-    let first = |from, to| {
-        let mut first = None;
-        read(from, to, &mut |offset, entry| {
-            first = Some((offset, entry));
-            false
-        });
-        first
-    };
+    let first = |from, to| queue_index::first_entry(from, to, &read);
     crate::search_queue(Queue { min, ..queue }, first, is_retained)
 }
 

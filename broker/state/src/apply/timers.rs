@@ -191,9 +191,8 @@ impl ApplyContext<'_> {
                 self.relocate_half_message(&record, &encoded);
             }
             if let Some(newest) = record.newest {
-                let ids = (record.topic_id(), record.queue_id());
-                let key = keys::offset_key(table::INDEX, ids, newest.queue_offset());
-                self.batch.put(&key, &encoded);
+                let offset = newest.queue_offset();
+                self.replace_index_entry(record.topic_id(), record.queue_id(), offset, Some(entry));
             }
             let record = wire::TimerRecord { entry: encoded.into(), ..record };
             self.set(keys::timer_key(&relocated.timer), record.encode_to_vec());

@@ -10,7 +10,7 @@ use raftmq_proto::raftmq as wire;
 use super::retention::POINT_DELETES_MAX;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 use crate::command::NewMessage;
-use crate::{Queue, Splits, Topic};
+use crate::{Queue, Splits, Topic, queue_index};
 
 /// The maximum number of cursors (the position of one consumer group in one queue) that one command
 /// creates for new queues, although it may always add one queue. This limits how long applying the
@@ -213,15 +213,15 @@ impl ApplyContext<'_> {
         let queue_keys = queues().map(|(queue_id, _)| keys::key(table::QUEUE, (id, queue_id)));
         self.delete_prefix(&prefix(table::QUEUE), queue_keys);
         let index = prefix(table::INDEX);
+        self.index_writes.discard(id, None);
         if topic.lite.len() > POINT_DELETES_MAX {
-            // Enumerating the messages of this many lite topics could be slow.
+            // Enumerating the index blocks of this many lite topics could be slow.
             self.batch.delete_range(&index, &keys::prefix_end(&index));
         } else {
-            let messages = queues().flat_map(|(queue_id, queue)| {
-                let key = move |offset| keys::offset_key(table::INDEX, (id, queue_id), offset);
-                QueueOffset::range(queue.min..queue.max).map(key)
+            let blocks = queues().flat_map(|(queue_id, queue)| {
+                queue_index::block_keys(TopicQueue::new(id, queue_id), queue.min..queue.max)
             });
-            self.delete_prefix(&index, messages);
+            self.delete_prefix(&index, blocks);
         }
         self.scan_and_delete_prefix(&prefix(table::HALF_MESSAGE));
         let lite = topic.lite.iter_from(QueueId(0));

@@ -19,6 +19,7 @@ mod every_kind;
 mod fifo;
 mod filters;
 mod gaps;
+mod index;
 mod lite;
 mod locks;
 mod metadata;

@@ -1,0 +1,310 @@
+//! The queue index, which maps each offset of a queue to the location of a message record.
+//!
+//! One key of the state store holds a *block*: the index entries of up to [`BLOCK_OFFSETS`]
+//! consecutive offsets. A block has exactly the messages that exist, so it is rewritten when one is
+//! removed and deleted when none is left. `docs/formats.md` specifies the encoding.
+
+use std::iter;
+use std::ops::Range;
+
+use bytes::Buf;
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::{LogIndex, RecordLocation};
+
+use crate::keys::{self, put_varint, table, take_varint};
+
+/// The number of offsets that one block covers. Reading one index entry decodes half a block on
+/// average, and removing one rewrites a block.
+const BLOCK_OFFSETS: u64 = 64;
+
+/// The bits of an encoded entry's first byte. The lower six hold its position in the block.
+const SAME_LOG_ENTRY: u8 = 0x40;
+const HAS_FLAGS: u8 = 0x80;
+/// The bits of the optional second byte.
+const DEAD_LETTER: u8 = 1;
+const HAS_MESSAGE_GROUP: u8 = 2;
+const HAS_ENQUEUED_INDEX: u8 = 4;
+const HAS_TAG: u8 = 8;
+const SAME_TAG: u8 = 16;
+
+/// An element of a queue: the location of a message record in the log, and the hashes needed for
+/// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IndexEntry {
+    /// The index of the log entry that contains the record.
+    pub log_index: LogIndex,
+    /// The byte offset of the record in the entry body.
+    pub offset: u32,
+    /// The length of the record in bytes.
+    pub length: u32,
+    /// The hash of the tag, or 0; see `raftmq_filter::tag_hash`.
+    pub tag_hash: u64,
+    /// The hash of the FIFO message group, or 0; see [`crate::command::message_group_hash`].
+    pub message_group_hash: u64,
+    /// The leader's timestamp when the message was enqueued, as Unix time in milliseconds.
+    pub stored_ms: u64,
+    /// Whether the message is a dead letter, in which case its record names the original topic.
+    pub dead_letter: bool,
+    /// The index of the log entry that enqueued the message, if it was enqueued separately from its
+    /// record because it was delayed, transactional or dead-lettered. Retention judges the age of
+    /// the message by this index instead of `log_index`.
+    pub requeued_index: Option<LogIndex>,
+}
+
+impl IndexEntry {
+    /// Returns the index of the log entry that enqueued the message.
+    pub fn enqueued_index(&self) -> LogIndex {
+        self.requeued_index.unwrap_or(self.log_index)
+    }
+
+    /// Returns the location of the message record in the log.
+    pub fn record(&self) -> RecordLocation {
+        RecordLocation { index: self.log_index, offset: self.offset, length: self.length }
+    }
+
+    /// Encodes the entry on its own, for the record of a timer or half message.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(48);
+        self.write(&mut bytes, 0, None);
+        bytes
+    }
+
+    /// Decodes the result of [`Self::encode`].
+    pub(crate) fn decode(mut bytes: &[u8]) -> Self {
+        Self::default().read_next(&mut bytes).1
+    }
+
+    /// Appends the entry to `bytes`, and omits the fields that it shares with `previous`.
+    fn write(&self, bytes: &mut Vec<u8>, position: u8, previous: Option<&Self>) {
+        let is_same_log_entry = previous.is_some_and(|previous| {
+            previous.log_index == self.log_index && previous.stored_ms == self.stored_ms
+        });
+        let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
+        let is_same_tag = previous.is_some_and(|previous| previous.tag_hash == self.tag_hash);
+        let flags = bit(DEAD_LETTER, self.dead_letter)
+            | bit(HAS_MESSAGE_GROUP, self.message_group_hash != 0)
+            | bit(HAS_ENQUEUED_INDEX, self.requeued_index.is_some())
+            | bit(if is_same_tag { SAME_TAG } else { HAS_TAG }, self.tag_hash != 0);
+        bytes.push(position | bit(SAME_LOG_ENTRY, is_same_log_entry) | bit(HAS_FLAGS, flags != 0));
+        if flags != 0 {
+            bytes.push(flags);
+        }
+        if !is_same_log_entry {
+            put_varint(bytes, self.log_index.get());
+            put_varint(bytes, self.stored_ms);
+        }
+        put_varint(bytes, self.offset.into());
+        put_varint(bytes, self.length.into());
+        if flags & HAS_TAG != 0 {
+            bytes.extend_from_slice(&self.tag_hash.to_be_bytes());
+        }
+        if flags & HAS_MESSAGE_GROUP != 0 {
+            bytes.extend_from_slice(&self.message_group_hash.to_be_bytes());
+        }
+        if let Some(index) = self.requeued_index {
+            put_varint(bytes, index.get());
+        }
+    }
+
+    /// Consumes the entry that follows this one, and returns it with its position in the block.
+    fn read_next(&self, bytes: &mut &[u8]) -> (u64, Self) {
+        let head = bytes.get_u8();
+        let flags = if head & HAS_FLAGS != 0 { bytes.get_u8() } else { 0 };
+        let (log_index, stored_ms) = if head & SAME_LOG_ENTRY != 0 {
+            (self.log_index, self.stored_ms)
+        } else {
+            (LogIndex(take_varint(bytes)), take_varint(bytes))
+        };
+        // The fields are evaluated in the order of the encoding.
+        let entry = Self {
+            log_index,
+            stored_ms,
+            offset: take_varint(bytes) as u32,
+            length: take_varint(bytes) as u32,
+            tag_hash: match flags & (HAS_TAG | SAME_TAG) {
+                0 => 0,
+                SAME_TAG => self.tag_hash,
+                _ => bytes.get_u64(),
+            },
+            message_group_hash: if flags & HAS_MESSAGE_GROUP != 0 { bytes.get_u64() } else { 0 },
+            requeued_index: (flags & HAS_ENQUEUED_INDEX != 0).then(|| LogIndex(take_varint(bytes))),
+            dead_letter: flags & DEAD_LETTER != 0,
+        };
+        (u64::from(head) % BLOCK_OFFSETS, entry)
+    }
+}
+
+/// Returns the first offset of the block that covers `offset`.
+pub(crate) fn block_start(offset: QueueOffset) -> QueueOffset {
+    QueueOffset(offset.get() - offset.get() % BLOCK_OFFSETS)
+}
+
+/// Returns the first offset after the block that covers `offset`.
+fn block_end(offset: QueueOffset) -> QueueOffset {
+    QueueOffset(block_start(offset).get().saturating_add(BLOCK_OFFSETS))
+}
+
+/// Returns the key of the block that covers `offset`.
+pub(crate) fn block_key(ids: TopicQueue, offset: QueueOffset) -> [u8; 17] {
+    let mut key = [table::INDEX; 17];
+    key[1..5].copy_from_slice(&ids.topic.get().to_be_bytes());
+    key[5..9].copy_from_slice(&ids.queue.get().to_be_bytes());
+    key[9..].copy_from_slice(&block_start(offset).get().to_be_bytes());
+    key
+}
+
+/// Iterates over the keys of the blocks from the one that covers `offsets.start` to the last one
+/// that starts before `offsets.end`.
+pub(crate) fn block_keys(
+    ids: TopicQueue,
+    offsets: Range<QueueOffset>,
+) -> impl Iterator<Item = Vec<u8>> {
+    let starts =
+        (block_start(offsets.start).get()..offsets.end.get()).step_by(BLOCK_OFFSETS as usize);
+    starts.map(move |start| block_key(ids, QueueOffset(start)).to_vec())
+}
+
+/// Replaces `bytes` with the encoding of `entries`, which must be sorted and belong to one block.
+/// The result refers to no earlier entry, so it can be appended to the stored block.
+pub(crate) fn encode_block(bytes: &mut Vec<u8>, entries: &[(QueueOffset, IndexEntry)]) {
+    bytes.clear();
+    let mut previous = None;
+    for (offset, entry) in entries {
+        entry.write(bytes, (offset.get() % BLOCK_OFFSETS) as u8, previous);
+        previous = Some(entry);
+    }
+}
+
+/// Iterates over the offsets and index entries of the block that has this key and value.
+pub(crate) fn decode_block<'a>(
+    key: &[u8],
+    mut value: &'a [u8],
+) -> impl Iterator<Item = (QueueOffset, IndexEntry)> + use<'a> {
+    let (start, mut previous) = (keys::offset_at(key, 9), IndexEntry::default());
+    iter::from_fn(move || {
+        let (position, entry) = (!value.is_empty()).then(|| previous.read_next(&mut value))?;
+        previous = entry;
+        Some((start + position, entry))
+    })
+}
+
+/// Returns the index entry at `offset` in a queue.
+pub fn index_entry(
+    store: &StateStore,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    offset: QueueOffset,
+) -> Option<IndexEntry> {
+    let key = block_key(TopicQueue::new(topic_id, queue_id), offset);
+    let value = store.get(&key)?;
+    let (found, entry) = decode_block(&key, &value).find(|(found, _)| *found >= offset)?;
+    (found == offset).then_some(entry)
+}
+
+/// Calls `visit` for each index entry in `from..to` until it returns `false`.
+pub fn index_entries(
+    store: &StateStore,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    from: QueueOffset,
+    to: QueueOffset,
+    mut visit: impl FnMut(QueueOffset, IndexEntry) -> bool,
+) {
+    if from >= to {
+        return;
+    }
+    let mut visit_block = |key: &[u8], value: &[u8]| {
+        decode_block(key, value)
+            .all(|(offset, entry)| offset < from || offset < to && visit(offset, entry))
+    };
+    let ids = TopicQueue::new(topic_id, queue_id);
+    let first = block_key(ids, from);
+    if to > block_end(from) {
+        store.scan(&first, &keys::offset_key(table::INDEX, ids, to), visit_block);
+    } else if let Some(value) = store.get(&first) {
+        visit_block(&first, &value);
+    }
+}
+
+/// Returns the first index entry in `from..to`, skipping the offsets of removed messages.
+pub fn first_index_entry(
+    store: &StateStore,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    from: QueueOffset,
+    to: QueueOffset,
+) -> Option<(QueueOffset, IndexEntry)> {
+    first_entry(from, to, |from, to, visit| {
+        index_entries(store, topic_id, queue_id, from, to, visit);
+    })
+}
+
+/// Returns the first index entry in `from..to`. `read` visits the index entries in an offset range
+/// until its callback returns `false`.
+pub(crate) fn first_entry(
+    from: QueueOffset,
+    to: QueueOffset,
+    read: impl Fn(QueueOffset, QueueOffset, &mut dyn FnMut(QueueOffset, IndexEntry) -> bool),
+) -> Option<(QueueOffset, IndexEntry)> {
+    let first_before = |to| {
+        let mut first = None;
+        read(from, to, &mut |offset, entry| {
+            first = Some((offset, entry));
+            false
+        });
+        first
+    };
+    // Try the first block alone: it usually has the entry, and a scan must seek in every file of
+    // the store.
+    let end = block_end(from);
+    first_before(to.min(end)).or_else(|| if end < to { first_before(to) } else { None })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn entry() -> impl Strategy<Value = IndexEntry> {
+        // Small values make neighbouring entries share fields.
+        let number = || prop_oneof![3 => 0..2u64, 1 => any::<u64>()];
+        let numbers = (number(), number(), number(), number(), prop::option::of(number()));
+        (numbers, any::<(u32, u32, bool)>()).prop_map(
+            |((index, stored_ms, tag_hash, group, requeued), (offset, length, dead_letter))| {
+                IndexEntry {
+                    log_index: LogIndex(index),
+                    offset,
+                    length,
+                    tag_hash,
+                    message_group_hash: group,
+                    stored_ms,
+                    dead_letter,
+                    requeued_index: requeued.map(LogIndex),
+                }
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn block_that_was_appended_in_parts_decodes_to_its_entries(
+            entries in prop::collection::btree_map(128..192u64, entry(), 0..20),
+            part_entries in 1..8usize,
+        ) {
+            let entries: Vec<_> =
+                entries.into_iter().map(|(offset, entry)| (QueueOffset(offset), entry)).collect();
+            let (mut value, mut part) = (Vec::new(), Vec::new());
+            for entries in entries.chunks(part_entries) {
+                encode_block(&mut part, entries);
+                value.extend_from_slice(&part);
+            }
+            for (_, entry) in &entries {
+                prop_assert_eq!(IndexEntry::decode(&entry.encode()), *entry);
+            }
+            let key = block_key(TopicQueue::default(), QueueOffset(130));
+            prop_assert_eq!(decode_block(&key, &value).collect::<Vec<_>>(), entries);
+        }
+    }
+}
