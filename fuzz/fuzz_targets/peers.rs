@@ -42,7 +42,6 @@ fuzz_target!(|data: &[u8]| {
     raftmq_broker::fuzzing::relayed(data);
     let _ = raftmq::RegisterRequest::decode(data).map(register);
     let data = Bytes::copy_from_slice(data);
-    let _ = raftmq::AppendRequest::decode(data.clone()).map(Checksummed::verified);
     let _ = raftmq::VoteRequest::decode(data.clone()).map(Checksummed::verified);
     let _ = raftmq::SnapshotOffer::decode(data.clone()).map(Checksummed::verified);
     for (frame, _) in format::decode_frames(data.clone()).unwrap_or_default() {

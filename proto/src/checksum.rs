@@ -2,14 +2,13 @@
 //!
 //! The TCP checksum misses about one corrupt segment in tens of thousands, and memory and network
 //! cards add further corruption. Log entries are already protected, because they are sent in their
-//! checksummed on-disk format. The other fields need protection too: a corrupt index in an append
-//! response could make the leader count entries that the follower lacks as replicated, and a
-//! corrupt commit index could make a follower apply uncommitted entries.
+//! checksummed on-disk format. Other data needs protection too: a corrupt log position in a vote
+//! request could elect a leader that lacks committed entries. This module protects gRPC messages,
+//! and [`crate::framed`] protects appends and heartbeats.
 //!
 //! These checksums do not authenticate the sender. They are not used for the messages of producers
 //! and consumers, which carry a digest of their body.
 
-use bytes::Bytes;
 use prost::Message;
 
 use crate::raftmq;
@@ -23,22 +22,15 @@ pub struct ChecksumMismatch {
 }
 
 /// A protobuf message that contains the CRC-32C of its encoding, computed with the checksum field
-/// set to zero. A payload that has its own checksums, such as log entries, is left out of that
-/// encoding. Its length (0 without one) is appended instead, as a little-endian `u64`.
+/// set to zero and followed by eight zero bytes.
 pub trait Checksummed: Message + Sized {
     /// Returns the checksum field.
     fn crc32c_mut(&mut self) -> &mut u32;
 
-    /// Returns the payload that contains separate checksums, if any. The message checksum covers
-    /// only the payload's length.
-    fn separately_checked_mut(&mut self) -> Option<&mut Bytes> {
-        None
-    }
-
     /// Computes the checksum and stores it in the message.
     fn with_checksum(mut self) -> Self {
         *self.crc32c_mut() = 0;
-        *self.crc32c_mut() = checksum(&mut self);
+        *self.crc32c_mut() = checksum(&self);
         self
     }
 
@@ -49,19 +41,13 @@ pub trait Checksummed: Message + Sized {
     /// Returns [`ChecksumMismatch`] if the message was modified or has no checksum.
     fn verified(mut self) -> Result<Self, ChecksumMismatch> {
         let expected = std::mem::take(self.crc32c_mut());
-        let actual = checksum(&mut self);
+        let actual = checksum(&self);
         if expected == actual { Ok(self) } else { Err(ChecksumMismatch { expected, actual }) }
     }
 }
 
-fn checksum<M: Checksummed>(message: &mut M) -> u32 {
-    let payload = message.separately_checked_mut().map(std::mem::take).unwrap_or_default();
-    let covered = crc32c::crc32c(&message.encode_to_vec());
-    let sum = crc32c::crc32c_append(covered, &(payload.len() as u64).to_le_bytes());
-    if let Some(field) = message.separately_checked_mut() {
-        *field = payload;
-    }
-    sum
+fn checksum(message: &impl Message) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&message.encode_to_vec()), &[0; 8])
 }
 
 macro_rules! checksummed {
@@ -75,7 +61,6 @@ macro_rules! checksummed {
 }
 
 checksummed!(
-    raftmq::AppendResponse,
     raftmq::VoteRequest,
     raftmq::VoteResponse,
     raftmq::TransferLeaderRequest,
@@ -84,25 +69,14 @@ checksummed!(
     raftmq::IncomingSnapshot
 );
 
-impl Checksummed for raftmq::AppendRequest {
-    fn crc32c_mut(&mut self) -> &mut u32 {
-        &mut self.crc32c
-    }
-
-    fn separately_checked_mut(&mut self) -> Option<&mut Bytes> {
-        Some(&mut self.frames)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn request() -> raftmq::AppendRequest {
-        raftmq::AppendRequest {
-            vote: Some(raftmq::Vote { term: 3, node_id: 1, committed: true }),
-            leader_commit: Some(raftmq::LogId { term: 3, index: 70 }),
-            frames: Bytes::from_static(b"frames"),
+    fn request() -> raftmq::VoteRequest {
+        raftmq::VoteRequest {
+            vote: Some(raftmq::Vote { term: 3, node_id: 1, committed: false }),
+            last_log_id: Some(raftmq::LogId { term: 2, index: 70 }),
             ..Default::default()
         }
     }
@@ -113,29 +87,13 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_commit_index_vote_or_payload_length_is_detected() {
-        let mut commit = request().with_checksum();
-        commit.leader_commit = Some(raftmq::LogId { term: 3, index: 71 });
+    fn corrupt_field_or_missing_checksum_is_detected() {
+        let mut position = request().with_checksum();
+        position.last_log_id = Some(raftmq::LogId { term: 2, index: 71 });
         let mut vote = request().with_checksum();
         vote.vote = None;
-        let mut shorter = request().with_checksum();
-        shorter.frames = Bytes::from_static(b"frame");
-        for corrupt in [commit, vote, shorter] {
+        for corrupt in [position, vote, request()] {
             assert!(corrupt.verified().is_err());
         }
-    }
-
-    #[test]
-    fn append_response_with_corrupt_index_is_rejected() {
-        use raftmq::append_response::Result as Answer;
-        let response = |index| {
-            let log_id = Some(raftmq::LogId { term: 1, index });
-            let flushed = raftmq::Flushed { log_id };
-            raftmq::AppendResponse { result: Some(Answer::Flushed(flushed)), crc32c: 0 }
-        };
-        let valid = response(7768).with_checksum();
-        let corrupt = raftmq::AppendResponse { crc32c: valid.crc32c, ..response(7768 + 512) };
-        assert!(corrupt.verified().is_err());
-        assert!(response(7768).verified().is_err(), "a missing checksum must be detected");
     }
 }

@@ -5,6 +5,7 @@
 //!   data.
 //! - [`ids`]: typed identifiers, and accessors that read them from the generated types.
 //! - [`remoting`]: the codecs of the RocketMQ remoting protocol.
+//! - [`framed`]: the protocol for appends, heartbeats and forwarded requests between nodes.
 //! - [`route`]: the topic routes that gRPC clients receive.
 //! - [`names`] and [`limits`]: the validation of names and field sizes.
 //! - [`signature`] and [`checksum`]: request signatures, and checksums of Raft messages.
@@ -17,6 +18,7 @@
 
 pub mod checksum;
 pub mod codec;
+pub mod framed;
 pub mod ids;
 pub mod limits;
 pub mod missing_topics;

@@ -430,7 +430,7 @@ mod tests {
         // This request needs limits, because a name server decodes it before it rejects an
         // unauthenticated sender.
         assert!(requests.contains_key("raftmq.v1.RegisterRequest"));
-        assert!(!requests.contains_key("raftmq.v1.AppendRequest"));
+        assert!(!requests.contains_key("raftmq.v1.VoteRequest"));
     }
 
     #[test]

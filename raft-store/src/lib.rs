@@ -75,10 +75,10 @@ mod types;
 pub use commit_log::FlushMode;
 pub use config::RaftConfig;
 pub use log_index::LogIndex;
-pub use network::is_refused;
+pub use network::{broken_connection, connect_for_forwarding, is_refused};
 pub use node::{
-    ChangeError, FatalError, Leadership, Member, MemberInfo, ProposeError, RaftGroup, RaftHandle,
-    RecordLocation, StartError,
+    ChangeError, FatalError, ForwardingServer, Leadership, Member, MemberInfo, PeerRoutes,
+    ProposeError, RaftGroup, RaftHandle, RecordLocation, StartError,
 };
 pub use start_clock::clock_ahead_ms;
 pub use types::{Body, Node, NodeId, Reply, TypeConfig};

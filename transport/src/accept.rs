@@ -33,6 +33,7 @@ pub struct Listener {
     slots: Arc<ConnectionSlots>,
     name: &'static str,
     remoting: Option<mpsc::Sender<Connection>>,
+    framed: Option<mpsc::Sender<Connection>>,
 }
 
 impl Listener {
@@ -58,7 +59,7 @@ impl Listener {
     fn new(tcp: TcpListener, tls: Option<Certificates>) -> Self {
         let limits = Limits::default();
         let slots = ConnectionSlots::new(limits.connections_max);
-        Self { tcp, tls, role: None, limits, slots, name: "clients", remoting: None }
+        Self { tcp, tls, role: None, limits, slots, name: "clients", remoting: None, framed: None }
     }
 
     /// Replaces the default limits and creates new connection slots, so call it before sharing
@@ -93,6 +94,13 @@ impl Listener {
     /// rejected.
     pub fn route_remoting_to(mut self, connections: mpsc::Sender<Connection>) -> Self {
         self.remoting = Some(connections);
+        self
+    }
+
+    /// Sends connections that use the framed protocol between nodes to `connections`. By default,
+    /// they are rejected.
+    pub fn route_framed_to(mut self, connections: mpsc::Sender<Connection>) -> Self {
+        self.framed = Some(connections);
         self
     }
 
@@ -132,6 +140,7 @@ impl Listener {
             handshake_timeout: self.limits.handshake_timeout,
             metrics: PortMetrics::new(self.name),
             remoting: self.remoting,
+            framed: self.framed,
             ready,
         };
         // The task exits when the stream is dropped, which closes the channel.
@@ -164,6 +173,7 @@ struct Acceptor {
     handshake_timeout: Duration,
     metrics: PortMetrics,
     remoting: Option<mpsc::Sender<Connection>>,
+    framed: Option<mpsc::Sender<Connection>>,
     ready: mpsc::Sender<Connection>,
 }
 
@@ -249,11 +259,13 @@ impl Acceptor {
                 return metrics.record_rejection(RejectReason::Timeout);
             }
         };
-        let ready = match &self.remoting {
-            _ if negotiated.protocol == *protocol => ready,
-            Some(remoting) if negotiated.protocol == Protocol::Remoting => remoting,
-            _ => return metrics.record_rejection(RejectReason::Malformed),
+        let ready = match negotiated.protocol {
+            detected if detected == *protocol => Some(ready),
+            Protocol::Remoting => self.remoting.as_ref(),
+            Protocol::Framed => self.framed.as_ref(),
+            Protocol::Http1 | Protocol::Http2 => None,
         };
+        let Some(ready) = ready else { return metrics.record_rejection(RejectReason::Malformed) };
         let open_guard = metrics.track_open(negotiated.transport.name());
         let connection = Connection::new(negotiated, local_address, slot, open_guard);
         // Sending fails only if the port has been closed, in which case the connection is dropped.

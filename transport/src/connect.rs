@@ -50,9 +50,9 @@ enum Framing {
 }
 
 /// A bidirectional byte stream that can be used as a trait object.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
 
 /// Returns whether the host in `host:port` is `localhost` or a loopback IP address.
 pub fn is_loopback(address: &str) -> bool {
@@ -77,8 +77,8 @@ pub fn channel(endpoint: &Endpoint) -> Channel {
     }
 }
 
-/// Returns a lazily connected gRPC channel on which a broker forwards client requests to another
-/// broker. Without TLS, it protects the data with CRC-32C checksums.
+/// Returns a lazily connected gRPC channel on which a broker forwards admin requests and
+/// notifications to another broker. Without TLS, it protects the data with CRC-32C checksums.
 pub fn crc_channel(endpoint: &Endpoint) -> Channel {
     lazy_channel(endpoint, Framing::Crc)
 }
@@ -87,7 +87,9 @@ pub fn crc_channel(endpoint: &Endpoint) -> Channel {
 ///
 /// # Errors
 /// Returns an error if the server is unreachable or its certificate was not issued by the CA.
-pub async fn stream(address: String) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin> {
+pub async fn stream(
+    address: String,
+) -> io::Result<impl AsyncRead + AsyncWrite + Send + Sync + Unpin> {
     connect(address, Framing::Raw).await
 }
 

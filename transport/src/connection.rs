@@ -67,6 +67,15 @@ impl Connection {
         self.slot.connection_info()
     }
 
+    /// Makes the current runtime poll the socket, so that a task on that runtime is woken without a
+    /// detour through the runtime that accepted the connection.
+    ///
+    /// # Errors
+    /// Returns an error if no file descriptor is free or the connection is CRC-protected.
+    pub fn move_to_current_runtime(&mut self) -> io::Result<()> {
+        self.transport.move_to_current_runtime()
+    }
+
     /// Sets `SO_LINGER` to zero, so that the client receives a TCP reset if the connection is
     /// dropped or the process dies before `poll_shutdown` is called. This has no effect on a
     /// CRC-protected connection from another node.

@@ -1,7 +1,7 @@
 //! CRC-32C framing for plaintext connections between nodes.
 //!
 //! TCP does not detect all corruption: its checksum has only 16 bits and does not cover errors in
-//! memory or in the network card before it is computed. A client's message that one node forwards
+//! memory or in the network card before it is computed. An admin request that one node forwards
 //! to another would be stored with such corruption. The forwarding node therefore starts with
 //! [`CRC_MAGIC`], and both sides then exchange records with this layout:
 //!

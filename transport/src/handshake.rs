@@ -3,6 +3,7 @@
 //! The `accept` module applies the connection limit and the handshake timeout.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 
 use bytes::Bytes;
@@ -18,6 +19,8 @@ use crate::tls::{Certificates, Role};
 
 /// The content type of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;
+/// The first byte of the framed protocol between nodes, which `raftmq_proto::framed` defines.
+pub const FRAMED_FIRST_BYTE: u8 = 0xff;
 /// The HTTP/2 client connection preface (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -30,12 +33,14 @@ pub(crate) enum Protocol {
     Http1,
     /// RocketMQ's remoting protocol, which gRPC ports may also accept.
     Remoting,
+    /// The framed protocol between nodes, which the peer port also accepts.
+    Framed,
 }
 
 /// The underlying byte stream of a connection.
 pub(crate) enum Transport {
     Plain(TcpStream),
-    /// A CRC-protected connection from a node that forwards client requests.
+    /// A CRC-protected connection from a node that forwards admin requests.
     Crc(Box<CrcStream<TcpStream>>),
     /// A TLS connection, boxed because rustls stores more than a kilobyte of state inline.
     Tls(Box<TlsStream<TcpStream>>),
@@ -58,6 +63,18 @@ impl Transport {
             Transport::Crc(_) => None,
             Transport::Tls(stream) => Some(stream.get_ref().0),
         }
+    }
+
+    /// Registers the socket with the current runtime instead of the one that accepted it.
+    pub(crate) fn move_to_current_runtime(&mut self) -> io::Result<()> {
+        let tcp = match self {
+            Transport::Plain(stream) => stream,
+            Transport::Crc(_) => return Err(io::ErrorKind::Unsupported.into()),
+            Transport::Tls(stream) => stream.get_mut().0,
+        };
+        // A TLS stream does not give up its socket, so replace the socket with a duplicate.
+        *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 
     pub(crate) fn stream(&mut self) -> Pin<&mut dyn Stream> {
@@ -170,7 +187,7 @@ async fn accept_crc_stream(mut tcp: TcpStream) -> Result<CrcStream<TcpStream>, H
     if magic == *CRC_MAGIC { Ok(CrcStream::new(tcp)) } else { Err(HandshakeError::UnknownProtocol) }
 }
 
-/// Detects HTTP/2 or the remoting protocol, and returns it with the bytes that were consumed.
+/// Detects the application protocol, and returns it with the bytes that were consumed.
 async fn detect_protocol(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(Protocol, Bytes), HandshakeError> {
@@ -182,6 +199,9 @@ async fn detect_protocol(
         // MiB.
         if read > 0 && received[0] == 0 {
             return Ok((Protocol::Remoting, Bytes::copy_from_slice(&received[..len + read])));
+        }
+        if read > 0 && received[0] == FRAMED_FIRST_BYTE {
+            return Ok((Protocol::Framed, Bytes::copy_from_slice(&received[..read])));
         }
         // Compare incrementally, so that an unknown protocol is rejected at once instead of timing
         // out.

@@ -3,9 +3,10 @@
 //!
 //! A gRPC port accepts both plaintext and TLS, because the official RocketMQ clients have different
 //! defaults: Java and Go use TLS, Node and Rust do not. The server detects the protocol from the
-//! first byte of a connection (22 starts a TLS handshake). A node that forwards client requests
+//! first byte of a connection (22 starts a TLS handshake). A node that forwards admin requests
 //! without TLS starts with a magic prefix and then sends CRC-protected records; see
-//! [`crc_channel`].
+//! [`crc_channel`]. The peer port also accepts the framed protocol; see
+//! [`Listener::route_framed_to`].
 //!
 //! ```text
 //! bind -> accept loop -> handshake task per connection -> Incoming -> tonic, remoting or HTTP/1
@@ -48,6 +49,7 @@ pub use authority::{Authority, IssuedCertificate};
 pub use connect::{NODE_NAME, channel, crc_channel, is_loopback, stream};
 pub use connection::Connection;
 pub use connection_slots::{ConnectionInfo, RequestGuard, track_response};
+pub use handshake::FRAMED_FIRST_BYTE;
 pub use http::serve_http;
 pub use inspect::fetch_certificate_expiry;
 pub use limits::{ConnectionBudget, Limits, TRANSFER_TIMEOUT};

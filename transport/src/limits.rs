@@ -38,7 +38,7 @@ const OTHERS_MAX: usize = 1_000;
 /// The minimum for the admin and HTTP ports: enough for Prometheus, the health probes and a manual
 /// request.
 const OTHERS_MIN: usize = 4;
-/// The minimum for the peer port. Raft needs up to four connections from each other node.
+/// The minimum for the peer port. A leader has up to seven connections from each follower.
 const PEERS_MIN: usize = 16;
 /// The descriptors reserved for up to 64 open log segments, outbound connections and the files that
 /// every process has open. Another eighth of all descriptors is reserved for RocksDB.

@@ -313,24 +313,46 @@ pub mod net {
 
     /// Returns a gRPC channel that connects on first use.
     pub use raftmq_transport::channel as connect_lazy;
-    /// Returns a lazily connected, CRC-protected gRPC channel for forwarding client requests.
+    /// Returns a lazily connected, CRC-protected gRPC channel for forwarding admin requests.
     pub use raftmq_transport::crc_channel as connect_checked;
     pub use raftmq_transport::earliest_certificate_expiry;
+    /// Opens a connection for the framed protocol.
+    pub use raftmq_transport::stream as connect_stream;
     pub use std::net::TcpListener as Listener;
     pub use tokio::net::TcpStream as Stream;
     pub use tonic::transport::{Channel, Endpoint};
 
     use raftmq_transport::Limits;
+    use tokio::sync::mpsc;
 
-    /// Returns the endless stream of peer connections that `listener` accepts, with at most
-    /// `connections_max` open at a time.
+    /// A connection that the peer port has accepted.
+    pub type Accepted = raftmq_transport::Connection;
+
+    /// The number of framed connections that may wait for the receiver to take them.
+    const FRAMED_BACKLOG: usize = 64;
+
+    /// Returns the gRPC connections and the framed connections that `listener` accepts, with at
+    /// most `connections_max` open at a time. Dropping the former closes the port.
     pub fn incoming(
         listener: Listener,
         connections_max: usize,
-    ) -> io::Result<raftmq_transport::Incoming> {
+    ) -> io::Result<(raftmq_transport::Incoming, mpsc::Receiver<Accepted>)> {
         let limits = Limits { connections_max, ..Limits::default() };
         let listener = raftmq_transport::Listener::from_std(listener)?.name("peers").limits(limits);
-        Ok(listener.into_incoming())
+        let (sender, framed) = mpsc::channel(FRAMED_BACKLOG);
+        Ok((listener.route_framed_to(sender).into_incoming(), framed))
+    }
+
+    /// Makes the current runtime poll the socket of `connection`.
+    pub fn move_to_current_runtime(connection: &mut Accepted) -> io::Result<()> {
+        connection.move_to_current_runtime()
+    }
+
+    /// Returns a function that marks `connection`, so that a listener at its connection limit does
+    /// not close it to admit a new one.
+    pub fn protector(connection: &Accepted) -> impl FnOnce() + Send + use<> {
+        let connection_info = connection.connection_info().clone();
+        move || connection_info.protect_connection()
     }
 
     /// Marks the connection on which `request` arrived, so that a listener at its connection limit
@@ -343,12 +365,6 @@ pub mod net {
     /// service to the current node.
     pub fn bind_service_to_node<S>(service: S) -> S {
         service
-    }
-
-    /// Returns `stream` unchanged. In the simulation, this binds a stream that a connection polls
-    /// to the current node.
-    pub fn bind_stream_to_node<S>(stream: S) -> S {
-        stream
     }
 }
 

@@ -1,9 +1,9 @@
 //! The simulated network: byte streams between processes that can be delayed, stalled and reset.
 //!
-//! RaftMQ's real gRPC stack runs on these streams. Like TCP, a stream never loses or reorders
-//! bytes. Packet loss appears as a delay, and the death of a process as a reset. A cut link stalls
-//! the stream until the link is restored or the caller times out, and a host without power does not
-//! respond at all.
+//! RaftMQ's real gRPC stack and framed protocol run on these streams. Like TCP, a stream never
+//! loses or reorders bytes. Packet loss appears as a delay, and the death of a process as a reset.
+//! A cut link stalls the stream until the link is restored or the caller times out, and a host
+//! without power does not respond at all.
 //!
 //! All simulated processes share one runtime. Code that runs *inside* a process sees it as the
 //! current process, and is not polled while that process is paused or dead.
@@ -17,9 +17,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use futures::StreamExt;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 use tonic::server::NamedService;
@@ -35,6 +36,11 @@ use super::{draw, trace};
 /// The maximum number of bytes in flight in one direction of a connection. The sender blocks beyond
 /// it.
 const WINDOW_BYTES: usize = 1 << 20;
+/// The maximum size of one write. Its bytes arrive together, so a slow link would otherwise seem
+/// dead while it transmits a large write.
+const WRITE_BYTES_MAX: usize = 64 << 10;
+/// The number of framed connections that may wait for the receiver to take them.
+const FRAMED_BACKLOG: usize = 1024;
 /// The interval at which a pending connection attempt is retried.
 const SYN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -220,6 +226,20 @@ impl Stream {
     fn new(reads: Arc<Pipe>, writes: Arc<Pipe>, descriptor: Descriptor) -> Self {
         Self { reads, writes, timer: None, _descriptor: descriptor }
     }
+
+    /// Waits for the first byte, and returns it without consuming it.
+    async fn peek(&mut self) -> io::Result<u8> {
+        let byte = self.read_u8().await?;
+        let mut flow = self.reads.flow.lock();
+        flow.chunks.push_front((Instant::now(), Bytes::from(vec![byte])));
+        flow.bytes += 1;
+        Ok(byte)
+    }
+}
+
+/// Connects the current process to `host:port`.
+pub async fn connect_stream(address: String) -> io::Result<Stream> {
+    Stream::connect(address).await
 }
 
 async fn connect(from: Process, address: &str) -> io::Result<Stream> {
@@ -333,6 +353,7 @@ impl AsyncWrite for Stream {
         if !pipe.from.may_run(context) {
             return Poll::Pending;
         }
+        let bytes = &bytes[..bytes.len().min(WRITE_BYTES_MAX)];
         let delay = pipe.quality().delay();
         let mut flow = pipe.flow.lock();
         let now = Instant::now();
@@ -407,16 +428,43 @@ impl Listener {
     }
 }
 
-/// Returns the connections that `listener` accepts. Simulated ports have no connection limit.
+pub type Accepted = Stream;
+
+/// Returns the gRPC connections and the framed connections that `listener` accepts. The latter
+/// arrive only while the former are polled. Simulated ports have no connection limit.
 ///
 /// # Errors
 /// Never fails. The signature matches the production implementation.
 pub fn incoming(
     listener: Listener,
     _connections_max: usize,
-) -> io::Result<impl futures::Stream<Item = io::Result<Stream>> + Send> {
-    let streams = tokio_stream::wrappers::UnboundedReceiverStream::new(listener.0);
-    Ok(futures::StreamExt::map(streams, Ok))
+) -> io::Result<(impl futures::Stream<Item = io::Result<Stream>> + Send, mpsc::Receiver<Stream>)> {
+    let (sender, framed) = mpsc::channel(FRAMED_BACKLOG);
+    let grpc = tokio_stream::wrappers::UnboundedReceiverStream::new(listener.0)
+        .map(move |stream| route(stream, sender.clone()))
+        .buffer_unordered(usize::MAX)
+        .filter_map(|stream| std::future::ready(stream.map(Ok)));
+    Ok((grpc.boxed(), framed))
+}
+
+/// Sends `stream` to `framed` if it uses the framed protocol, and returns it if it uses gRPC.
+async fn route(mut stream: Stream, framed: mpsc::Sender<Stream>) -> Option<Stream> {
+    if stream.peek().await.ok()? != raftmq_transport::FRAMED_FIRST_BYTE {
+        return Some(stream);
+    }
+    // The connection is closed if the server accepts no framed connections.
+    let _ = framed.send(stream).await;
+    None
+}
+
+/// Does nothing, because the simulation has only one runtime.
+pub fn move_to_current_runtime(_: &mut Accepted) -> io::Result<()> {
+    Ok(())
+}
+
+/// Returns a function that does nothing, because simulated ports never evict connections.
+pub fn protector(_: &Accepted) -> impl FnOnce() + Send + use<> {
+    || ()
 }
 
 /// Returns `None`, because simulated nodes have no certificates.
@@ -468,17 +516,6 @@ impl Service<Uri> for Connector {
 /// Wraps `service` so that it handles requests inside the current process.
 pub fn bind_service_to_node<S>(service: S) -> NodeService<S> {
     NodeService { handle: Handle::current(), service }
-}
-
-/// Wraps `stream` so that it is polled inside the current process.
-pub fn bind_stream_to_node<S: futures::Stream + Unpin>(
-    mut stream: S,
-) -> impl futures::Stream<Item = S::Item> {
-    let handle = Handle::current();
-    futures::stream::poll_fn(move |context| {
-        let read = |context: &mut Context<'_>| Pin::new(&mut stream).poll_next(context);
-        handle.poll_in_process(context, read)
-    })
 }
 
 /// A service that handles its requests inside a simulated process.

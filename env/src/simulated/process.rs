@@ -344,19 +344,6 @@ impl Handle {
         Entered
     }
 
-    /// Calls `poll` inside this handle's process, on behalf of a task that belongs to no process.
-    pub(super) fn poll_in_process<T>(
-        &self,
-        context: &mut Context<'_>,
-        poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
-    ) -> Poll<T> {
-        if !self.process.may_run(context) {
-            return Poll::Pending;
-        }
-        let _guard = EnterGuard::enter(self);
-        poll(context)
-    }
-
     /// Returns the handle of the current task.
     ///
     /// # Panics

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
 use tokio::sync::watch;
-use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use crate::types::{Membership, Node, NodeId};
 
@@ -22,10 +22,6 @@ use crate::types::{Membership, Node, NodeId};
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time without a response after which a member is unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The heartbeat header with one node id per unreachable member, including the leader itself.
-const UNREACHABLE_HEADER: &str = "raftmq-silent";
-/// The heartbeat header with the id of the draining node.
-const DRAINING_HEADER: &str = "raftmq-draining";
 
 /// The member addresses and reachability, shared by all connections of a node.
 #[derive(Clone, Default)]
@@ -165,14 +161,10 @@ impl AddressBook {
     }
 
     /// Writes the unreachable and draining nodes to a heartbeat, and logs reachability changes.
-    pub(crate) fn write_heartbeat_headers(&self, header: &mut MetadataMap) {
-        if let Some(node_id) = self.draining() {
-            header.insert(DRAINING_HEADER, node_id.into());
-        }
+    pub(crate) fn write_heartbeat(&self, heartbeat: &mut wire::Heartbeat) {
+        heartbeat.draining_node_id = self.draining();
         let unreachable = self.unreachable();
-        for node_id in &unreachable {
-            header.append(UNREACHABLE_HEADER, (*node_id).into());
-        }
+        heartbeat.unreachable_node_ids = unreachable.iter().copied().collect();
         // Nodes that did not vote for a new leader have not had time to respond to it yet.
         if !self.is_past_grace_period() {
             return;
@@ -209,13 +201,10 @@ impl AddressBook {
     }
 
     /// Reads the unreachable and draining nodes from a heartbeat.
-    pub(crate) fn read_heartbeat_headers(&self, header: &MetadataMap) {
-        let node_id = |value: &AsciiMetadataValue| value.to_str().ok()?.parse().ok();
-        let unreachable = header.get_all(UNREACHABLE_HEADER).iter().filter_map(node_id);
-        let draining = header.get(DRAINING_HEADER).and_then(node_id);
+    pub(crate) fn read_heartbeat(&self, heartbeat: &wire::Heartbeat) {
         let mut entries = self.0.write();
-        entries.reported_unreachable = unreachable.collect();
-        entries.draining = draining.map(|node_id| (node_id, Instant::now()));
+        entries.reported_unreachable = heartbeat.unreachable_node_ids.iter().copied().collect();
+        entries.draining = heartbeat.draining_node_id.map(|node_id| (node_id, Instant::now()));
     }
 }
 
@@ -284,9 +273,9 @@ mod tests {
         let (leader, follower) = (AddressBook::default(), AddressBook::default());
         leader.update_membership(&membership([1, 2]));
         let send_heartbeat = || {
-            let mut header = MetadataMap::new();
-            leader.write_heartbeat_headers(&mut header);
-            follower.read_heartbeat_headers(&header);
+            let mut heartbeat = wire::Heartbeat::default();
+            leader.write_heartbeat(&mut heartbeat);
+            follower.read_heartbeat(&heartbeat);
             follower.reported_unreachable()
         };
         assert_eq!(send_heartbeat(), BTreeSet::from([1, 2]));

@@ -1,21 +1,23 @@
-//! The gRPC transport for Raft. This module is the client side, and `node::server` is the server
-//! side.
+//! The transport for Raft. This module is the client side, and `node::server` is the server side.
 //!
-//! The leader has three connections to each follower: one for the pipelined append stream (Raft
-//! thesis §10.2.2), one for heartbeats, which must not queue behind bulk data, and one for
-//! snapshots. Entries are sent in the frame format of the segment files.
+//! The leader has two framed connections (`raftmq_proto::framed`) to each follower: one for
+//! pipelined appends (Raft thesis §10.2.2), and one for heartbeats, which must not queue behind
+//! bulk data. Entries are sent in the format of the segment files. Votes and snapshots use gRPC.
 //!
 //! Each request names its recipient (`TargetIdentity`), and connections follow address changes
 //! (`AddressBook`). `probe` queries a node's status outside of Raft. The broker, not this module,
 //! forwards client requests.
 
 pub(crate) mod address_book;
+mod appends;
+mod framed;
+mod heartbeats;
 pub(crate) mod probe;
 mod target_identity;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -33,13 +35,18 @@ use openraft::raft::{
 };
 use openraft::{EntryPayload, OptionalSend, RaftNetworkFactory};
 use raftmq_proto::checksum::Checksummed;
+use raftmq_proto::framed::{FramedStream, Purpose};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::peer_client::PeerClient;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 use tonic::service::interceptor::InterceptedService;
 
 pub(crate) use self::address_book::AddressBook;
+use self::appends::Pipeline;
+pub(crate) use self::framed::HELLO_TIMEOUT;
+pub use self::framed::{broken_connection, connect_for_forwarding};
+use self::heartbeats::Heartbeats;
 pub(crate) use self::target_identity::TargetIdentity;
 use crate::commit_log::CommitLog;
 use crate::snapshot::SnapshotFiles;
@@ -50,11 +57,6 @@ use raftmq_env::{net, task};
 /// The maximum size of a peer message. An append has about 1 MiB of frames, unless a single entry
 /// is larger.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 80 << 20;
-/// The timeout for the response to an in-flight append, which allows for several slow flushes.
-/// Until it expires, Raft cannot purge the entries being sent.
-const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay after a failed connection. It is short so that a restarted follower rejoins quickly.
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum delay of a request that carries only the commit index. Such a request costs as much
 /// as a small entry, and the next entries carry the index too. A client that creates a topic
@@ -68,8 +70,6 @@ const LARGE_APPEND_BYTES: usize = 32 << 10;
 /// The timeout of a term reservation: enough for a healthy disk, and short compared with the random
 /// part of the election timeout.
 const RESERVATION_TIMEOUT: Duration = Duration::from_millis(50);
-/// The heartbeat header with the leader's transfer rate limit, which a learner observes.
-pub(crate) const TRANSFER_RATE_HEADER: &str = "raftmq-transfer-rate";
 
 /// The factory for connections to peers.
 #[derive(Clone)]
@@ -87,23 +87,19 @@ pub(crate) struct Network {
 /// A peer client that names the intended recipient in each request.
 pub(crate) type RaftClient = PeerClient<InterceptedService<Channel, TargetIdentity>>;
 
-/// The traffic that a connection carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
-    /// Entries, votes or snapshots.
-    Append,
-    Heartbeat,
-}
-
 /// A connection to one peer. It follows changes of the peer's address or volume (data directory),
 /// because openraft keeps a connection for as long as the peer is a member.
 pub(crate) struct Connection {
     network: Network,
     node_id: NodeId,
-    /// The record for which `client` was created.
+    /// The record to which `client` and the framed connections belong.
     node: Node,
     client: RaftClient,
+    /// The framed connection that `stream_append` uses.
     purpose: Purpose,
+    /// The append connection between two pipelines, and the time at which the last one ended.
+    idle_stream: Option<(FramedStream, Instant)>,
+    heartbeats: Heartbeats,
 }
 
 /// Returns a client for status and join requests to any node at `address` (`host:port`). It
@@ -140,12 +136,23 @@ impl Network {
         self.address_book.record_peer(node_id);
         let node = self.address_book.get(node_id).unwrap_or_else(|| node.clone());
         let client = self.client(node_id, &node);
-        Connection { network: self.clone(), node_id, node, client, purpose }
+        Connection {
+            network: self.clone(),
+            node_id,
+            node,
+            client,
+            purpose,
+            idle_stream: None,
+            heartbeats: Heartbeats::default(),
+        }
     }
 
     fn client(&self, node_id: NodeId, node: &Node) -> RaftClient {
-        let group_id = self.log.identity().group_id;
-        client(TargetIdentity::new(group_id, node_id, &node.volume_id), &node.peer_address)
+        client(self.target(node_id, node), &node.peer_address)
+    }
+
+    fn target(&self, node_id: NodeId, node: &Node) -> TargetIdentity {
+        TargetIdentity::new(self.log.identity().group_id, node_id, &node.volume_id)
     }
 }
 
@@ -169,10 +176,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let mut request = tonic::Request::new(append_to_wire(rpc));
-        request.set_timeout(option.hard_ttl());
-        let response = self.client().append_one(request).await.map_err(rpc_error)?;
-        Ok(match append_result(response.into_inner())? {
+        let response = tokio::time::timeout(option.hard_ttl(), self.send_heartbeat(rpc)).await;
+        let Ok(response) = response else { return Err(unreachable("append response timed out")) };
+        Ok(match response? {
             Ok(_) => AppendEntriesResponse::Success,
             Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
             Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
@@ -182,15 +188,23 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _: RPCOption,
     ) -> BoxFuture<'s, RpcResult<AppendStream<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.purpose == Purpose::Heartbeat {
-            return Box::pin(self.send_heartbeats(input, option));
-        }
-        Box::pin(self.send_pipelined(input))
+        Box::pin(async move {
+            let results: AppendStream<'s> = if self.purpose == Purpose::Heartbeat {
+                // openraft applies the timeout of a heartbeat.
+                Box::pin(futures::stream::unfold((self, input), |(this, mut input)| async move {
+                    let result = this.send_heartbeat(input.next().await?).await;
+                    Some((result, (this, input)))
+                }))
+            } else {
+                Box::pin(Pipeline::start(self, CoalesceCommits::new(input)).await?)
+            };
+            Ok(results)
+        })
     }
 
     async fn vote(
@@ -249,15 +263,28 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type AppendStream<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>;
 
 impl Connection {
-    /// Returns the client, reconnecting if the peer's address or volume has changed.
-    fn client(&mut self) -> &mut RaftClient {
+    /// Closes all connections if the peer's address or volume has changed.
+    fn follow_address_change(&mut self) {
         if let Some(node) = self.network.address_book.get(self.node_id)
             && !types::is_same_endpoint(&node, &self.node)
         {
-            self.client = self.network.client(self.node_id, &node);
-            self.node = node;
+            *self = self.network.connect(self.node_id, &node, self.purpose);
         }
+    }
+
+    /// Returns the gRPC client for the peer's current address and volume.
+    fn client(&mut self) -> &mut RaftClient {
+        self.follow_address_change();
         &mut self.client
+    }
+
+    /// Returns a future that opens a framed connection to the peer.
+    fn connect(
+        &self,
+        purpose: Purpose,
+    ) -> impl Future<Output = Result<FramedStream, tonic::Status>> + Send + use<> {
+        let target = self.network.target(self.node_id, &self.node);
+        framed::connect(self.node.peer_address.clone(), purpose, target)
     }
 
     async fn request_vote(
@@ -313,113 +340,6 @@ impl Connection {
             }
         }
         Err(rpc_error(status).into())
-    }
-
-    /// Sends each heartbeat as a separate RPC, so that a lost heartbeat does not block the next.
-    async fn send_heartbeats<'s, S>(
-        &'s mut self,
-        input: S,
-        option: RPCOption,
-    ) -> RpcResult<AppendStream<'s>>
-    where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
-    {
-        let rate = self.network.transfer_bytes_per_second.clone();
-        let (address_book, node_id) = (self.network.address_book.clone(), self.node_id);
-        let client = self.client().clone();
-        let responses = input.then(move |rpc| {
-            let mut client = client.clone();
-            let mut request = tonic::Request::new(append_to_wire(rpc));
-            request.set_timeout(option.hard_ttl());
-            address_book.write_heartbeat_headers(request.metadata_mut());
-            let rate = rate.load(Ordering::Relaxed);
-            request.metadata_mut().insert(TRANSFER_RATE_HEADER, rate.into());
-            let address_book = address_book.clone();
-            async move {
-                let response = client.append_one(request).await;
-                if response.as_ref().is_err_and(is_refused) {
-                    address_book.record_refusal(node_id);
-                }
-                match response {
-                    Ok(response) => append_result(response.into_inner()),
-                    Err(status) => Err(rpc_error(status)),
-                }
-            }
-        });
-        Ok(Box::pin(responses.inspect(self.response_recorder())))
-    }
-
-    /// Sends appends on one stream, with many requests in flight and responses in order.
-    async fn send_pipelined<'s, S>(&'s mut self, input: S) -> RpcResult<AppendStream<'s>>
-    where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
-    {
-        let sent = Arc::new(AtomicU64::new(0));
-        let counter = sent.clone();
-        let input = CoalesceCommits::new(input);
-        // End the request stream with the response stream. Otherwise it would consume requests
-        // meant for the next stream.
-        let (open, closed) = oneshot::channel::<()>();
-        // Raft would retry an unreadable entry forever. After a stream error, it sends a snapshot
-        // instead if that entry can be purged.
-        let (unreadable_index, is_stuck) =
-            (self.network.unreadable_index.clone(), Arc::new(AtomicBool::new(false)));
-        let stuck = is_stuck.clone();
-        let requests = input.map(move |rpc| {
-            counter.fetch_add(1, Ordering::Relaxed);
-            let next = rpc.prev_log_id.map_or(0, |id| id.index + 1);
-            if rpc.entries.is_empty()
-                && unreadable_index
-                    .compare_exchange(next, u64::MAX, Ordering::Relaxed, Ordering::Relaxed)
-                    .is_ok()
-            {
-                stuck.store(true, Ordering::Relaxed);
-            }
-            append_to_wire(rpc)
-        });
-        let requests = net::bind_stream_to_node(requests.take_until(closed));
-        let responses = match self.client().append(requests).await {
-            Ok(response) => response.into_inner(),
-            Err(status) => {
-                // openraft backs off only after it has sent something, so it would retry a refused
-                // connection thousands of times per second.
-                tokio::time::sleep(RECONNECT_INTERVAL).await;
-                return Err(rpc_error(status));
-            }
-        };
-        let state = (responses, Some(open), sent, 0u64);
-        let results =
-            futures::stream::unfold(state, |(mut responses, open, sent, received)| async move {
-                let open = open?;
-                let item = loop {
-                    match tokio::time::timeout(APPEND_RESPONSE_TIMEOUT, responses.message()).await {
-                        Ok(Ok(Some(response))) => break append_result(response),
-                        Ok(Ok(None)) => return None,
-                        Ok(Err(status)) => break Err(rpc_error(status)),
-                        // A timeout is harmless if no request is in flight.
-                        Err(_) if sent.load(Ordering::Relaxed) == received => (),
-                        Err(_) => break Err(unreachable("append response timed out")),
-                    }
-                };
-                let open = item.is_ok().then_some(open);
-                Some((item, (responses, open, sent, received + 1)))
-            });
-        #[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
-        let results = results.inspect(self.response_recorder()).map(move |result| {
-            let stuck = || Err(unreachable("the leader cannot read the next entry"));
-            if is_stuck.load(Ordering::Relaxed) { stuck() } else { result }
-        });
-        Ok(Box::pin(results))
-    }
-
-    /// Returns a callback that marks the peer as reachable on each append response.
-    fn response_recorder(&self) -> impl Fn(&RpcResult<StreamAppendResult<TypeConfig>>) + use<> {
-        let (address_book, node_id) = (self.network.address_book.clone(), self.node_id);
-        move |response| {
-            if response.is_ok() {
-                address_book.record_response(node_id);
-            }
-        }
     }
 }
 
@@ -509,20 +429,14 @@ pub async fn is_term_reserved(log: &CommitLog, term: u64) -> bool {
     matches!(tokio::time::timeout(RESERVATION_TIMEOUT, log.reserve_term(term)).await, Ok(Ok(())))
 }
 
-fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::AppendRequest {
-    let frames: Vec<_> = rpc.entries.iter().map(|entry| types::entry_to_frame(entry).1).collect();
-    let frames = match &frames[..] {
-        [only] => only.clone(),
-        several => Bytes::from(several.concat::<u8>()),
-    };
-    wire::AppendRequest {
+/// Returns the message of an append, and its entries in their on-disk format.
+fn append_to_wire(rpc: &AppendEntriesRequest<TypeConfig>) -> (wire::AppendRequest, Vec<Bytes>) {
+    let request = wire::AppendRequest {
         vote: Some(types::vote_to_wire(&rpc.vote)),
         prev_log_id: rpc.prev_log_id.as_ref().map(types::position),
         leader_commit: rpc.leader_commit.as_ref().map(types::position),
-        frames,
-        crc32c: 0,
-    }
-    .with_checksum()
+    };
+    (request, rpc.entries.iter().map(|entry| types::entry_to_frame(entry).1).collect())
 }
 
 /// Verifies the checksum, and treats a corrupt response like a lost response.
@@ -534,7 +448,7 @@ fn verified<M: Checksummed>(response: M) -> RpcResult<M> {
 #[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
 fn append_result(response: wire::AppendResponse) -> RpcResult<StreamAppendResult<TypeConfig>> {
     use wire::append_response::Result as Outcome;
-    Ok(match verified(response)?.result {
+    Ok(match response.result {
         Some(Outcome::Flushed(flushed)) => Ok(flushed.log_id.map(types::from_position)),
         Some(Outcome::Conflict(id)) => Err(StreamAppendError::Conflict(types::from_position(id))),
         Some(Outcome::HigherVote(vote)) => {
@@ -601,8 +515,10 @@ mod tests {
     #[tokio::test]
     async fn refused_connection_is_distinguished_from_a_timeout() {
         let mut closed = peer_client("127.0.0.1:4").unwrap();
-        let status = closed.append_one(wire::AppendRequest::default()).await.unwrap_err();
+        let status = closed.vote(wire::VoteRequest::default()).await.unwrap_err();
         assert!(is_refused(&status), "{status:?}");
+        let framed = connect_for_forwarding("127.0.0.1:4".to_owned(), Purpose::ForwardSmall, 1);
+        assert!(framed.await.is_err_and(|status| is_refused(&status)));
         assert!(!is_refused(&tonic::Status::deadline_exceeded("")));
     }
 }

@@ -1,5 +1,5 @@
-//! The intended recipient of a Raft message, which is sent with each request and checked on
-//! receipt.
+//! The intended recipient of a Raft message, which is sent with each gRPC request and at the start
+//! of each framed connection, and is checked on receipt.
 //!
 //! Another node, a node of another broker group, or the same node with a new volume (data
 //! directory) can appear at an old address. Without the check, the leader could count entries as
@@ -8,6 +8,7 @@
 //! This is not authentication; `raftmq_env::net` authenticates peers if TLS is configured.
 
 use crate::types::NodeId;
+use raftmq_proto::header;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
@@ -32,26 +33,38 @@ impl TargetIdentity {
         Self::new(group_id, 0, "")
     }
 
-    /// Rejects a message for another group.
+    /// Returns the identity as text, in the form in which it is sent.
+    pub(crate) fn name(&self) -> &str {
+        self.value.to_str().unwrap_or_default()
+    }
+
+    /// Rejects a gRPC request for another group.
     pub(crate) fn check_group(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        let group = |value: &MetadataValue<Ascii>| {
-            value.to_str().ok()?.split_once('/').map(|(group, _)| group.to_owned())
-        };
-        match metadata.get(TARGET_HEADER) {
-            Some(value) if group(value) == group(&self.value) => Ok(()),
-            _ => self.check(metadata),
+        self.check_group_name(header(metadata, TARGET_HEADER))
+    }
+
+    /// Rejects a gRPC request that names a different recipient or none.
+    pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        self.check_name(header(metadata, TARGET_HEADER))
+    }
+
+    /// Rejects the name of a recipient in another group.
+    pub(crate) fn check_group_name(&self, name: &str) -> Result<(), Status> {
+        match (name.split_once('/'), self.name().split_once('/')) {
+            (Some((group, _)), Some((own_group, _))) if group == own_group => Ok(()),
+            _ => self.check_name(name),
         }
     }
 
-    /// Rejects a message that names a different recipient or none.
-    pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        match metadata.get(TARGET_HEADER) {
-            Some(value) if *value == self.value => Ok(()),
-            other => Err(Status::failed_precondition(format!(
-                "the message is addressed to {other:?}, but this node is {:?}",
-                self.value
-            ))),
+    /// Rejects the name of a different recipient.
+    pub(crate) fn check_name(&self, name: &str) -> Result<(), Status> {
+        if !name.is_empty() && name == self.name() {
+            return Ok(());
         }
+        Err(Status::failed_precondition(format!(
+            "the message is addressed to {name:?}, but this node is {:?}",
+            self.name()
+        )))
     }
 }
 

@@ -183,9 +183,9 @@ impl Member {
         Ok(())
     }
 
-    /// Handles a broken append stream from `leader`, which usually means that its process died.
+    /// Handles the end of the append connection from `leader`, whose process may have died.
     pub(crate) fn on_leader_disconnected(self: &Arc<Self>, leader: NodeId) {
-        tracing::info!(leader, "the leader's connection broke");
+        tracing::info!(leader, "the leader's append connection closed");
         let member = self.clone();
         self.runtime.spawn(async move { campaign_if_leader_is_dead(&member, leader).await });
     }

@@ -50,6 +50,7 @@ pub use self::read::RecordLocation;
 use self::recovery::startup_log_server::StartupLogServer;
 use self::recovery::{rebuild, unverified_tail};
 use self::server::PeerService;
+pub use self::server::framed::ForwardingServer;
 pub use self::status::MemberInfo;
 use crate::commit_log::{CommitLog, LogPosition, OpenError};
 use crate::config::RaftConfig;
@@ -65,7 +66,7 @@ use raftmq_env::task::DedicatedRuntime;
 
 /// The threads of the Raft runtime. One handles heartbeats while the other is in a slow read.
 const RAFT_THREADS: usize = 2;
-/// The maximum concurrent requests per peer connection. Each forwarded long poll uses one.
+/// The maximum concurrent requests per gRPC connection from a peer.
 const STREAMS_MAX: u32 = 16_384;
 
 /// An error that prevents a node from starting.
@@ -217,6 +218,14 @@ async fn wait_until(timeout: Duration, is_done: impl Fn() -> bool) {
     let _ = tokio::time::timeout(timeout, done).await;
 }
 
+/// The services that the application offers on the peer port.
+pub struct PeerRoutes {
+    /// The gRPC services.
+    pub grpc: Routes,
+    /// The server for forwarded client requests.
+    pub forwarding: ForwardingServer,
+}
+
 /// A running node of a broker group.
 pub struct RaftGroup {
     member: Arc<Member>,
@@ -334,22 +343,27 @@ impl RaftGroup {
         Ok(Self { member, leadership, threads, _lock: lock })
     }
 
-    /// Serves the Raft RPCs and the application's `extra_services` on `listener`. At the limit of
+    /// Serves Raft's messages and the application's `routes` on `listener`. At the limit of
     /// `connections_max`, connections that carry Raft messages are evicted last.
     pub fn serve_peers(
         &self,
         listener: raftmq_env::net::Listener,
         connections_max: usize,
-        extra_services: Routes,
+        routes: PeerRoutes,
     ) -> io::Result<()> {
-        let service = PeerServer::new(PeerService { member: self.member.clone() })
+        let PeerRoutes { grpc, forwarding } = routes;
+        let peer_service = PeerService { member: self.member.clone() };
+        let service = PeerServer::new(peer_service.clone())
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        let _runtime_guard = self.member.runtime.enter();
-        let incoming = raftmq_env::net::incoming(listener, connections_max)?;
-        self.member.runtime.spawn(async move {
+        // This runtime runs the listener, the TLS handshakes and the gRPC server. Each framed
+        // connection moves to the runtime that handles its messages.
+        let runtime = &self.member.runtime;
+        let _runtime_guard = runtime.enter();
+        let (incoming, framed) = raftmq_env::net::incoming(listener, connections_max)?;
+        runtime.spawn(peer_service.accept_framed(framed, forwarding));
+        runtime.spawn(async move {
             let served = tonic::transport::Server::builder()
-                // Each long poll that a peer forwards occupies one stream.
                 .max_concurrent_streams(Some(STREAMS_MAX))
                 .http2_max_pending_accept_reset_streams(Some(STREAMS_MAX as usize))
                 .initial_stream_window_size(8 << 20)
@@ -358,7 +372,7 @@ impl RaftGroup {
                 // that has vanished. A caller detects a dead server with its own, faster pings.
                 .http2_keepalive_interval(Some(Duration::from_secs(15)))
                 .http2_keepalive_timeout(Some(Duration::from_secs(3)))
-                .add_routes(extra_services)
+                .add_routes(grpc)
                 .add_service(raftmq_env::net::bind_service_to_node(service))
                 .serve_with_incoming(incoming)
                 .await;

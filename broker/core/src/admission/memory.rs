@@ -35,10 +35,9 @@ const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// The response budget of one client.
 const CLIENT_RESPONSE_BYTES_MAX: usize = 32 << 20;
-/// A follower forwards requests to the leader, and stops reading a response while its client is
-/// over budget. This limits the bytes left unread in that way, because they occupy connections that
-/// all forwarded requests share.
-pub(crate) const UNREAD_BYTES_MAX: usize = 32 << 20;
+/// A follower receives the first chunk of a large response from the leader, and requests the rest
+/// only while its client is within budget. This limits the first chunks that wait in that way.
+const WAITING_BYTES_MAX: usize = 32 << 20;
 /// The size up to which a response is not charged: its request costs more, and a connection has few
 /// requests in flight.
 const SMALL_RESPONSE_BYTES: usize = 1 << 10;
@@ -51,8 +50,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct MemoryBudget {
     requests: Arc<RequestBudget>,
     responses: Mutex<ResponseUsage>,
-    /// The budget for response bytes left unread in the connections to the leader.
-    unread: Arc<RequestBudget>,
+    /// The budget for the first chunks of forwarded responses that wait for capacity.
+    waiting: Arc<RequestBudget>,
 }
 
 /// The bytes currently charged for responses.
@@ -70,8 +69,8 @@ impl Default for MemoryBudget {
             CONNECTION_REQUEST_BYTES_MAX,
             SMALL_REQUEST_BYTES_MAX,
         );
-        let unread = RequestBudget::new(UNREAD_BYTES_MAX, UNREAD_BYTES_MAX, 0);
-        Self { requests, responses: Mutex::default(), unread }
+        let waiting = RequestBudget::new(WAITING_BYTES_MAX, WAITING_BYTES_MAX, 0);
+        Self { requests, responses: Mutex::default(), waiting }
     }
 }
 
@@ -156,16 +155,15 @@ impl ResponsePermit {
         }
     }
 
-    /// Waits for capacity and charges `bytes` for the first chunk of a response from the leader.
-    /// During the wait, up to as many bytes again stay unread in the connection to the leader.
-    /// Returns `false` immediately if `UNREAD_BYTES_MAX` does not allow that; the caller must then
-    /// abandon the response.
-    pub(crate) async fn reserve_forwarded(&self, bytes: usize) -> bool {
+    /// Waits for capacity and charges `bytes` for a response from the leader, of which the caller
+    /// already holds `received_bytes`. Returns `false` immediately if `WAITING_BYTES_MAX` does not
+    /// allow it to hold them during the wait; the caller must then abandon the response.
+    pub(crate) async fn reserve_forwarded(&self, bytes: usize, received_bytes: usize) -> bool {
         if self.try_reserve(bytes) {
             return true;
         }
-        let unread = self.memory.unread.begin(self.connection);
-        let may_wait = unread.add(bytes);
+        let waiting = self.memory.waiting.begin(self.connection);
+        let may_wait = waiting.add(received_bytes);
         if may_wait {
             self.reserve(bytes).await;
         }

@@ -10,12 +10,11 @@ use futures::stream::FuturesUnordered;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::relay_client::RelayClient;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Node;
-use crate::peers::{PEER_MESSAGE_BYTES_MAX, Peer, request_with_timeout};
+use crate::peers::request_with_timeout;
 
 /// The timeout for a request to a name server.
 pub(crate) const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -319,14 +318,14 @@ impl Node {
         Ok(groups)
     }
 
-    /// Returns a client for the leader of another broker group.
-    pub(crate) async fn broker_group_leader(&self, broker_group_id: u64) -> Result<Peer, String> {
+    /// Returns the peer address of the leader of another broker group.
+    pub(crate) async fn broker_group_leader(&self, broker_group_id: u64) -> Result<String, String> {
         let broker_groups = self.cached_broker_groups().await?;
         let broker_group = broker_groups.iter().find(|group| group.group_id == broker_group_id);
-        let leader = broker_group.and_then(|group| self.peers.leader_channel(group));
-        let leader =
-            leader.ok_or_else(|| format!("broker group {broker_group_id:016x} has no leader"))?;
-        Ok(RelayClient::new(leader).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
+        let address = broker_group.map(|group| group.leader_peer_address.clone());
+        address
+            .filter(|address| !address.is_empty())
+            .ok_or_else(|| format!("broker group {broker_group_id:016x} has no leader"))
     }
 
     /// Returns the ID of the broker group that a topic has moved to, if any. Waits while a move is

@@ -1,16 +1,18 @@
-//! Pooled gRPC connections to peers, for forwarded client and admin requests, and to name servers.
+//! Pooled connections: framed connections to peers for forwarded client requests, and gRPC
+//! connections to peers and name servers for everything else.
 //!
 //! Raft replication uses separate connections (see `raft-store`).
 
 pub mod request_stream;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_env::net;
 use raftmq_env::net::{Channel, Endpoint};
 use raftmq_env::sync::Mutex;
+use raftmq_env::{net, task};
+use raftmq_proto::framed::Purpose;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
@@ -22,17 +24,16 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Request, Status};
 
 use self::request_stream::PeerRequestStream;
-use crate::admission::memory::UNREAD_BYTES_MAX;
 
 /// The header that names the broker group (Raft group) for which a request is meant. The receiver
 /// checks it, because an address may have been reassigned to a node of another group.
 const BROKER_GROUP_ID_HEADER: &str = "raftmq-group";
-/// The number of connections per node, so that requests do not all share one TCP stream.
-const CHANNELS_PER_PEER: usize = 2;
 /// The maximum size of a message between nodes: a 16 MiB send request plus its envelope.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 18 << 20;
+/// The maximum size of a frame with a forwarded request, including the caller's identity.
+pub(crate) const FORWARDED_FRAME_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX + (1 << 20);
 
-/// A client for the forwarding service of another node.
+/// A client for the service of another node that forwards notifications.
 pub(crate) type Peer = RelayClient<BrokerGroupChannel>;
 /// A channel that tags each request with the ID of the target broker group.
 pub(crate) type BrokerGroupChannel = InterceptedService<Channel, BrokerGroupTag>;
@@ -47,35 +48,49 @@ pub(crate) fn request_with_timeout<T>(timeout: Duration, message: T) -> Request<
 /// The connection pool, keyed by peer address.
 pub struct PeerPool {
     raft: RaftHandle,
-    channels: Mutex<HashMap<String, Channels>>,
-    request_streams: Mutex<HashMap<String, Arc<PeerRequestStream>>>,
+    /// The runtime that serves clients, and therefore polls the framed connections.
+    runtime: task::Handle,
+    channels: Mutex<HashMap<String, Channel>>,
+    request_streams: Mutex<BTreeMap<String, RequestStreams>>,
 }
 
-/// The connections to one node, used round-robin.
-struct Channels {
-    connections: Vec<Channel>,
-    next: usize,
-}
+/// The framed connections to one address, by broker group id and purpose.
+type RequestStreams = BTreeMap<(u64, Purpose), Arc<PeerRequestStream>>;
 
 impl PeerPool {
     pub(crate) fn new(raft: RaftHandle) -> Self {
-        Self { raft, channels: Mutex::default(), request_streams: Mutex::default() }
+        let runtime = task::Handle::current();
+        Self { raft, runtime, channels: Mutex::default(), request_streams: Mutex::default() }
     }
 
-    /// Returns a forwarding client for the peer at `address`, or `None` if the address is invalid.
+    /// Returns a `Relay` client for the peer at `address`, or `None` if the address is invalid.
     pub fn peer(&self, address: &str) -> Option<Peer> {
         let client = RelayClient::new(self.peer_channel(address)?);
         Some(client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
-    /// Returns the shared request stream to the peer at `address`, reopening it if it has closed.
-    pub fn request_stream(&self, address: &str) -> Option<Arc<PeerRequestStream>> {
-        let mut streams = self.request_streams.lock();
-        if streams.get(address).is_none_or(|stream| stream.close_reason().is_some()) {
-            streams
-                .insert(address.to_owned(), Arc::new(PeerRequestStream::open(self.peer(address)?)));
+    /// Returns the shared connection for `purpose` to the node of broker group `group_id` at
+    /// `address`, reopening it if it has closed.
+    pub(crate) fn request_stream(
+        &self,
+        address: &str,
+        group_id: u64,
+        purpose: Purpose,
+    ) -> Arc<PeerRequestStream> {
+        let is_open = |stream: &PeerRequestStream| stream.close_reason().is_none();
+        let mut pool = self.request_streams.lock();
+        let pooled = pool.get(address).and_then(|streams| streams.get(&(group_id, purpose)));
+        if let Some(stream) = pooled.filter(|stream| is_open(stream)) {
+            return stream.clone();
         }
-        streams.get(address).cloned()
+        pool.retain(|_, streams| {
+            streams.retain(|_, stream| is_open(stream));
+            !streams.is_empty()
+        });
+        let stream =
+            Arc::new(PeerRequestStream::open(&self.runtime, address.to_owned(), group_id, purpose));
+        pool.entry(address.to_owned()).or_default().insert((group_id, purpose), stream.clone());
+        stream
     }
 
     /// Returns a channel to the peer at `address`, for use with any gRPC service.
@@ -135,19 +150,10 @@ impl PeerPool {
                 .connect_timeout(Duration::from_millis(500))
                 .tcp_nodelay(true)
                 .http2_keep_alive_interval(Duration::from_secs(2))
-                .keep_alive_timeout(Duration::from_secs(2))
-                // All requests share the connection's flow control window. A node stops reading the
-                // response to a forwarded request while it has no memory for it. It leaves at most
-                // `UNREAD_BYTES_MAX` unread, so half of the window remains for other requests.
-                .initial_stream_window_size(256 << 10)
-                .initial_connection_window_size(2 * UNREAD_BYTES_MAX as u32);
-            let connect = || net::connect_checked(&endpoint);
-            let connections = std::iter::repeat_with(connect).take(CHANNELS_PER_PEER).collect();
-            pool.insert(address.to_owned(), Channels { connections, next: 0 });
+                .keep_alive_timeout(Duration::from_secs(2));
+            pool.insert(address.to_owned(), net::connect_checked(&endpoint));
         }
-        let channels = pool.get_mut(address)?;
-        channels.next = (channels.next + 1) % channels.connections.len();
-        Some(channels.connections[channels.next].clone())
+        pool.get(address).cloned()
     }
 }
 

@@ -1,126 +1,209 @@
-//! Multiplexes the small client requests that a follower forwards to the leader over one
-//! bidirectional gRPC stream.
+//! Multiplexes the client requests that a node forwards to a leader over one framed connection.
 //!
-//! For a small request, the overhead of a separate gRPC call exceeds the cost of the request
-//! itself. On the shared stream, requests that are ready together leave in one HTTP/2 frame, and so
-//! do their responses. Nothing is delayed to fill a frame.
+//! Requests that are ready together leave in one write, and so do their responses. Nothing is
+//! delayed to fill a write. A large response arrives in chunks, each of which the caller requests,
+//! so a caller that has no memory for it holds up no other.
 //!
 //! `service::forward` implements the leader's side.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Poll, Waker};
 
-use futures::StreamExt;
-use raftmq_env::net;
 use raftmq_env::sync::Mutex;
+use raftmq_env::task;
+use raftmq_proto::framed::{FramedStream, Purpose};
 use raftmq_proto::raftmq as wire;
-use tokio::sync::{mpsc, oneshot};
+use raftmq_proto::raftmq::forwarded_request::Action;
+use raftmq_raft_store::{broken_connection, connect_for_forwarding};
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use crate::peers::Peer;
+use super::FORWARDED_FRAME_BYTES_MAX;
 
-/// The maximum size of a request on the stream. A larger one would cause head-of-line blocking.
+/// The maximum size of a small request. Larger ones use a separate connection, because they would
+/// cause head-of-line blocking.
 pub const STREAMED_BYTES_MAX: usize = 16 << 10;
-/// The capacity of the outgoing request queue, and of the leader's response queue. When a queue is
-/// full, the tasks that add to it wait.
-pub(crate) const STREAM_QUEUE_CAPACITY: usize = 256;
 
-/// The response channels of pending requests by request number, or the error that closed the
-/// stream.
-type PendingRequests =
-    Mutex<Result<BTreeMap<u64, oneshot::Sender<wire::ForwardedResponse>>, Status>>;
-
-/// A multiplexed request stream to one node. Dropping it closes the stream.
-pub struct PeerRequestStream {
-    requests: mpsc::Sender<wire::ForwardedRequest>,
-    pending: Arc<PendingRequests>,
+/// A multiplexed connection to one node. Dropping it closes the connection.
+pub(crate) struct PeerRequestStream {
+    calls: Arc<Mutex<Calls>>,
     next_number: AtomicU64,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The state that the callers share with the connection's task. The maps are keyed by call number,
+/// and each has at most one item per call.
+#[derive(Default)]
+struct Calls {
+    unsent: BTreeMap<u64, wire::ForwardedRequest>,
+    awaited: BTreeMap<u64, oneshot::Sender<wire::ForwardedResponse>>,
+    /// Wakes the connection's task, if it waits for a request to send.
+    waker: Option<Waker>,
+    close_reason: Option<Status>,
 }
 
 impl PeerRequestStream {
-    pub(crate) fn open(peer: Peer) -> Self {
-        let (requests, queue) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-        let pending = Arc::new(Mutex::new(Ok(BTreeMap::new())));
-        let shared = pending.clone();
-        raftmq_env::task::spawn(async move {
-            let Err(status) = run(peer, queue, &shared).await;
-            *shared.lock() = Err(status);
+    /// Connects in the background to the node of broker group `group_id` at `address`. `runtime`
+    /// polls the connection.
+    pub(super) fn open(
+        runtime: &task::Handle,
+        address: String,
+        group_id: u64,
+        purpose: Purpose,
+    ) -> Self {
+        let calls = Arc::new(Mutex::new(Calls::default()));
+        let shared = calls.clone();
+        let task = runtime.spawn(async move {
+            let status = match connect_for_forwarding(address, purpose, group_id).await {
+                Ok(stream) => {
+                    let Err(error) = run(stream, purpose, &shared).await;
+                    broken_connection(error)
+                }
+                Err(status) => status,
+            };
+            let closed = Calls { close_reason: Some(status), ..Calls::default() };
+            // Dropping the senders fails the waiting calls. It happens after the lock is released.
+            let failed = std::mem::replace(&mut *shared.lock(), closed);
+            drop(failed);
         });
-        Self { requests, pending, next_number: AtomicU64::new(0) }
+        Self { calls, next_number: AtomicU64::new(0), _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Returns the error that closed the stream, or `None` while it is open.
-    pub(crate) fn close_reason(&self) -> Option<Status> {
-        self.pending.lock().as_ref().err().cloned()
+    /// Returns the error that closed the connection, or `None` while it is open.
+    pub(super) fn close_reason(&self) -> Option<Status> {
+        self.calls.lock().close_reason.clone()
     }
 
-    /// Sends a request and waits for its response.
+    /// Creates a call, on which [`Call::send`] must be called first.
+    pub(crate) fn call(&self) -> Call<'_> {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        Call { stream: self, number, is_complete: false }
+    }
+
+    /// Changes the calls, unless the connection has closed, and wakes the connection's task.
+    fn update(&self, change: impl FnOnce(&mut Calls)) {
+        let mut calls = self.calls.lock();
+        if calls.close_reason.is_none() {
+            change(&mut calls);
+        }
+        let waker = calls.waker.take();
+        drop(calls);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+/// A forwarded request. Dropping it before the last chunk of its response cancels it.
+pub(crate) struct Call<'a> {
+    stream: &'a PeerRequestStream,
+    number: u64,
+    is_complete: bool,
+}
+
+impl Call<'_> {
+    /// Sends `request`, and returns the first chunk of the response.
     ///
     /// # Errors
-    /// Fails if the stream has closed or the peer did not accept the request.
-    ///
-    /// # Cancel safety
-    /// Dropping the future cancels a request that has not been sent yet. After that, the peer
-    /// abandons the request at its deadline.
-    pub async fn call(
-        &self,
+    /// Fails if the connection has closed or the peer did not accept the request.
+    pub(crate) async fn send(
+        &mut self,
         request: wire::ForwardedRequest,
     ) -> Result<wire::ForwardedResponse, Status> {
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let (reply, receiver) = oneshot::channel();
-        // Reserving fails only while the stream is closing. Register anyway, to receive the closing
-        // error like every other caller.
-        let permit = self.requests.reserve().await;
-        self.pending.lock().as_mut().map_err(|status| status.clone())?.insert(number, reply);
-        if let Ok(permit) = permit {
-            permit.send(wire::ForwardedRequest { number, ..request });
+        let (number, (reply, receiver)) = (self.number, oneshot::channel());
+        self.stream.update(move |calls| {
+            calls.awaited.insert(number, reply);
+            calls.unsent.insert(number, wire::ForwardedRequest { number, ..request });
+        });
+        let Ok(response) = receiver.await else {
+            let reason = self.stream.close_reason();
+            return Err(reason.unwrap_or_else(|| Status::unavailable("no response")));
+        };
+        self.is_complete = response.remaining_bytes == 0;
+        if response.error.is_empty() {
+            Ok(response)
+        } else {
+            Err(Status::unavailable(response.error))
         }
-        match receiver.await {
-            Ok(response) if response.error.is_empty() => Ok(response),
-            Ok(response) => Err(Status::unavailable(response.error)),
-            Err(_) => {
-                Err(self.close_reason().unwrap_or_else(|| Status::unavailable("no response")))
+    }
+
+    /// Requests and returns the next chunk of the response.
+    ///
+    /// # Errors
+    /// Fails if the connection has closed.
+    pub(crate) async fn next_chunk(&mut self) -> Result<wire::ForwardedResponse, Status> {
+        self.send(self.control(Action::NextChunk)).await
+    }
+
+    fn control(&self, action: Action) -> wire::ForwardedRequest {
+        wire::ForwardedRequest { number: self.number, action: action.into(), ..Default::default() }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        if self.is_complete {
+            return;
+        }
+        self.stream.update(|calls| {
+            calls.awaited.remove(&self.number);
+            // A cancelled request must not be sent, because its client may have retried it through
+            // another node.
+            let unsent = calls.unsent.remove(&self.number);
+            if unsent.is_none_or(|request| request.action() != Action::Call) {
+                calls.unsent.insert(self.number, self.control(Action::Cancel));
             }
-        }
+        });
     }
 }
 
-/// Returns whether the caller is still waiting for request `number`, and removes the request from
-/// `pending` if not. A cancelled request must not be sent, because its client may have retried it
-/// through another node.
-fn is_awaited(pending: &PendingRequests, number: u64) -> bool {
-    let Ok(pending) = &mut *pending.lock() else { return false };
-    let is_awaited = pending.get(&number).is_some_and(|reply| !reply.is_closed());
-    if !is_awaited {
-        pending.remove(&number);
-    }
-    is_awaited
-}
-
-/// Sends requests and routes each response to its caller until the stream closes.
+/// Sends requests and routes each response to its caller until the connection fails.
 async fn run(
-    mut peer: Peer,
-    mut queue: mpsc::Receiver<wire::ForwardedRequest>,
-    pending: &Arc<PendingRequests>,
-) -> Result<Infallible, Status> {
-    // Returning drops `_open`, which ends the request stream. Otherwise the connection would keep
-    // accepting requests that never get a response.
-    let (_open, closed) = oneshot::channel::<()>();
-    let requests = futures::stream::poll_fn(move |context| queue.poll_recv(context));
-    let shared = pending.clone();
-    let requests =
-        requests.filter(move |request| std::future::ready(is_awaited(&shared, request.number)));
-    let requests = net::bind_stream_to_node(requests.take_until(closed));
-    let mut responses = peer.calls(requests).await?.into_inner();
-    while let Some(response) = responses.message().await? {
-        let reply =
-            pending.lock().as_mut().ok().and_then(|senders| senders.remove(&response.number));
-        if let Some(reply) = reply {
-            // The caller may have been dropped.
-            let _ = reply.send(response);
+    mut stream: FramedStream,
+    purpose: Purpose,
+    calls: &Mutex<Calls>,
+) -> io::Result<Infallible> {
+    stream.set_frame_bytes_max(FORWARDED_FRAME_BYTES_MAX);
+    let next_unsent = || calls.lock().unsent.pop_first();
+    loop {
+        let is_busy = poll_fn(|context| -> Poll<io::Result<bool>> {
+            stream.write(context)?;
+            while let Poll::Ready((response, _)) =
+                stream.poll_receive::<wire::ForwardedResponse>(context)?
+            {
+                let reply = calls.lock().awaited.remove(&response.number);
+                if let Some(reply) = reply {
+                    // The caller may have been dropped.
+                    let _ = reply.send(response);
+                }
+            }
+            if stream.queue().is_full() {
+                return Poll::Pending;
+            }
+            let mut calls = calls.lock();
+            if calls.unsent.is_empty() {
+                calls.waker = Some(context.waker().clone());
+                return Poll::Pending;
+            }
+            Poll::Ready(Ok(calls.awaited.len() > 1))
+        })
+        .await?;
+        // This task runs right after the caller that woke it (Tokio's LIFO slot). Yielding lets the
+        // other ready callers queue their requests for the same write. It is skipped for a single
+        // request, and for long polls, whose number does not indicate the load.
+        if is_busy && purpose == Purpose::ForwardSmall {
+            tokio::task::yield_now().await;
+        }
+        while !stream.queue().is_full()
+            && let Some((_, request)) = next_unsent()
+        {
+            stream.queue().push(&request);
         }
     }
-    Err(Status::unavailable("the peer closed the request stream"))
 }

@@ -90,6 +90,11 @@ impl BrokerRequest for SendMessages {
         true
     }
 
+    fn payload_bytes(&self) -> usize {
+        // A length prefix and a queue ID take at most five bytes each.
+        self.messages.iter().map(|message| message.bytes().len() + 10).sum()
+    }
+
     fn decoded_bytes(&self) -> usize {
         self.messages.iter().map(Record::decoded_bytes).sum()
     }

@@ -72,15 +72,21 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns the approximate encoded size of the messages that the request carries. A follower
+    /// uses it to size the buffer in which it forwards the request.
+    fn payload_bytes(&self) -> usize {
+        0
+    }
+
     /// Returns the memory that the decoded request uses in addition to its encoded size, if that
     /// can be significant.
     fn decoded_bytes(&self) -> usize {
         0
     }
 
-    /// Returns whether a follower may forward the request on one stream that many requests share,
-    /// instead of in an RPC of its own. This suits high-volume requests whose response is small
-    /// when the request is small.
+    /// Returns whether a follower may forward the request on its connection for small requests,
+    /// which the leader handles in one task. This suits high-volume requests that need little CPU
+    /// time, and whose response is small when the request is small.
     fn is_multiplexed(&self) -> bool {
         false
     }

@@ -1,21 +1,30 @@
 //! Forwarding between nodes: client requests go to the leader, and notifications go to the node
 //! that their client is connected to.
 
-use std::pin::Pin;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
-use futures::future::BoxFuture;
+use futures::future::{AbortHandle, Abortable, BoxFuture};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use raftmq_env::task;
+use raftmq_proto::framed::{FramedStream, Purpose};
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::forwarded_request::Action;
 use raftmq_proto::raftmq::relay_server::Relay;
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinError;
+use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::create::AutoCreate;
 use super::members::{
@@ -24,7 +33,7 @@ use super::members::{
 };
 use super::read_index::GetReadIndex;
 use super::throughput::{GetConsumed, GetSendLatency, GetThroughput};
-use super::{REQUESTS_MAX, handle_as_leader};
+use super::{LONG_POLLS_MAX, REQUESTS_MAX, handle_as_leader};
 use crate::admission::memory::{RequestPermit, ResponsePermit, response_budget_exceeded};
 use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
@@ -34,14 +43,19 @@ use crate::consume::{
     ReportPull, SendBack, SubscribeLite,
 };
 use crate::node::Node;
-use crate::peers::request_stream::{STREAM_QUEUE_CAPACITY, STREAMED_BYTES_MAX};
-use crate::peers::{Peer, request_with_timeout};
+use crate::peers::request_stream::STREAMED_BYTES_MAX;
+use crate::peers::{FORWARDED_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use crate::produce::{EndTransaction, Recall, ReserveSends, SendMessages};
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError};
 
 /// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
-/// reads the rest once its memory budget allows.
+/// requests the rest once its memory budget allows.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// The encoded size in bytes that is enough for the names and numbers of a typical request.
+const SMALL_FIELDS_BYTES: usize = 256;
+/// The maximum number of unfinished requests on one connection: as many as the forwarding node
+/// admits.
+const CALLS_MAX: usize = REQUESTS_MAX + LONG_POLLS_MAX;
 /// The delay before an abandoned request is failed. If the forwarding node is alive and has
 /// responded itself, its response arrives first, and the client ignores the second one.
 const ABANDON_DELAY: Duration = Duration::from_millis(200);
@@ -65,17 +79,7 @@ pub(super) async fn forward_to_leader<C: BrokerRequest>(
     context: &RequestContext,
     request: &C,
 ) -> Result<Result<C::Response, HandleError>, Status> {
-    let invalid_address =
-        || Status::unavailable(format!("the address {peer_address:?} is invalid"));
-    let encoded = Bytes::from(encode(request)?);
-    if request.is_multiplexed() && encoded.len() <= STREAMED_BYTES_MAX {
-        let stream = node.peers.request_stream(peer_address).ok_or_else(invalid_address)?;
-        let response = stream.call(envelope::<C>(context, encoded));
-        let response = tokio::time::timeout_at(context.deadline, response).await;
-        return decode_outcome::<C>(&response.map_err(|_| deadline_exceeded())??.part);
-    }
-    let peer = node.peers.peer(peer_address).ok_or_else(invalid_address)?;
-    Box::pin(forward_dedicated::<C>(peer, context, encoded)).await
+    forward(node, peer_address, node.raft.broker_group_id(), context, request).await
 }
 
 /// Forwards a request to the leader of another broker group.
@@ -91,7 +95,7 @@ pub(super) async fn forward_to_broker_group<C: BrokerRequest>(
     let response = async {
         let leader =
             node.broker_group_leader(broker_group_id).await.map_err(Status::unavailable)?;
-        forward_dedicated::<C>(leader, context, encode(request)?.into()).await
+        forward(node, &leader, broker_group_id, context, request).await
     };
     response.await.unwrap_or_else(|status| {
         tracing::debug!(%status, "failed to forward the request to another broker group");
@@ -99,27 +103,46 @@ pub(super) async fn forward_to_broker_group<C: BrokerRequest>(
     })
 }
 
-/// Forwards a request in a dedicated gRPC call and reassembles the chunked response.
-async fn forward_dedicated<C: BrokerRequest>(
-    mut peer: Peer,
+/// Forwards a request to a node of the given broker group, and reassembles the chunked response.
+async fn forward<C: BrokerRequest>(
+    node: &Node,
+    peer_address: &str,
+    broker_group_id: u64,
     context: &RequestContext,
-    request: Bytes,
+    request: &C,
 ) -> Result<Result<C::Response, HandleError>, Status> {
-    let message = envelope::<C>(context, request);
-    let mut chunks =
-        peer.call(request_with_timeout(context.remaining(), message)).await?.into_inner();
-    let mut response = Vec::new();
-    while let Some(wire::ForwardedResponse { part, .. }) = chunks.message().await? {
-        if response.len() == CHUNK_BYTES_MAX {
-            // The leader buffers the remaining chunks until this node has capacity, but no longer
-            // than the client's deadline.
-            let reserved = context.response_permit.reserve_forwarded(response.len());
-            if !tokio::time::timeout_at(context.deadline, reserved).await.unwrap_or(false) {
-                return Ok(Err(response_budget_exceeded().into()));
-            }
+    let encoded = Bytes::from(encode_with_capacity(request, request.payload_bytes())?);
+    let purpose = match encoded.len() {
+        ..=STREAMED_BYTES_MAX if request.is_multiplexed() => Purpose::ForwardSmall,
+        ..=STREAMED_BYTES_MAX => Purpose::ForwardGeneral,
+        bytes if bytes <= PEER_MESSAGE_BYTES_MAX => Purpose::ForwardLarge,
+        bytes => {
+            return Err(Status::out_of_range(format!(
+                "the request has {bytes} bytes, but at most {PEER_MESSAGE_BYTES_MAX} are forwarded"
+            )));
         }
-        response.extend_from_slice(&part);
-        context.response_permit.resize(response.len());
+    };
+    let stream = node.peers.request_stream(peer_address, broker_group_id, purpose);
+    let mut call = stream.call();
+    let first = timeout_at(context.deadline, call.send(envelope::<C>(context, encoded))).await;
+    let mut chunk = first.map_err(|_| deadline_exceeded())??;
+    if chunk.remaining_bytes == 0 {
+        context.response_permit.resize_unless_small(chunk.part.len());
+        return decode_outcome::<C>(&chunk.part);
+    }
+    // The leader buffers the remaining chunks until this node has capacity, but no longer than the
+    // client's deadline.
+    let bytes = chunk.part.len() + chunk.remaining_bytes.min(u32::MAX.into()) as usize;
+    let reserved = context.response_permit.reserve_forwarded(bytes, chunk.part.len());
+    if !timeout_at(context.deadline, reserved).await.unwrap_or(false) {
+        return Ok(Err(response_budget_exceeded().into()));
+    }
+    let mut response = Vec::with_capacity(bytes.min(PEER_MESSAGE_BYTES_MAX));
+    response.extend_from_slice(&chunk.part);
+    while chunk.remaining_bytes > 0 {
+        let next = timeout_at(context.deadline, call.next_chunk()).await;
+        chunk = next.map_err(|_| deadline_exceeded())??;
+        response.extend_from_slice(&chunk.part);
     }
     decode_outcome::<C>(&response)
 }
@@ -134,6 +157,7 @@ fn envelope<C: BrokerRequest>(context: &RequestContext, call: Bytes) -> wire::Fo
         call,
         user: context.access.user.as_deref().unwrap_or_default().to_owned(),
         number: 0,
+        action: Action::Call.into(),
         awaited_request_id: context.awaited_request_id,
     }
 }
@@ -153,8 +177,17 @@ fn decode_outcome<C: BrokerRequest>(
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, Status> {
+    encode_with_capacity(value, 0)
+}
+
+/// Encodes `value` into a buffer that starts with room for `payload_bytes` and a few small fields.
+/// A buffer that has to grow copies its content each time.
+fn encode_with_capacity(value: &impl Serialize, payload_bytes: usize) -> Result<Vec<u8>, Status> {
+    let mut bytes = Vec::with_capacity(payload_bytes + SMALL_FIELDS_BYTES);
     // Encode field names, so that nodes of adjacent versions stay compatible.
-    rmp_serde::to_vec_named(value).map_err(|error| Status::internal(error.to_string()))
+    rmp_serde::encode::write_named(&mut bytes, value)
+        .map_err(|error| Status::internal(error.to_string()))?;
+    Ok(bytes)
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Status> {
@@ -165,78 +198,13 @@ fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Status> {
     })
 }
 
-/// The gRPC service that handles requests and notifications forwarded by other nodes.
-pub struct ForwardService {
-    node: Node,
-    /// The runtime that serves clients. Forwarded requests arrive on the Raft runtime, which has
-    /// few threads.
-    runtime: task::Handle,
-}
-
-impl ForwardService {
-    pub fn new(node: Node) -> Self {
-        Self { node, runtime: task::Handle::current() }
-    }
-}
-
-/// Fails a client's request through another of its connections if the forwarding node abandons the
-/// request, as it does when it dies.
-struct AbandonGuard<'a> {
-    service: &'a ForwardService,
-    /// The client ID and [`RequestContext::awaited_request_id`], while the request is pending.
-    awaited: Option<(String, i32)>,
-}
-
-impl Drop for AbandonGuard<'_> {
-    fn drop(&mut self) {
-        let Some((client_id, request_id)) = self.awaited.take() else { return };
-        let node = self.service.node.clone();
-        self.service.runtime.spawn(async move {
-            tokio::time::sleep(ABANDON_DELAY).await;
-            // After a leader change, the forwarding node has moved the request to the new leader.
-            if node.leading_term().is_some() {
-                let notification = Notification::RequestAbandoned(request_id);
-                node.notify(&Recipient::Client(client_id), &notification).await;
-            }
-        });
-    }
+/// The gRPC service that handles notifications and queries from other nodes.
+pub(super) struct ForwardService {
+    pub(super) node: Node,
 }
 
 #[tonic::async_trait]
 impl Relay for ForwardService {
-    type CallStream = Pin<Box<dyn Stream<Item = Result<wire::ForwardedResponse, Status>> + Send>>;
-
-    async fn call(
-        &self,
-        request: Request<wire::ForwardedRequest>,
-    ) -> Result<Response<Self::CallStream>, Status> {
-        let request = request.into_inner();
-        let _permit = reserve_memory(&self.node, &request)?;
-        let node = self.node.clone();
-        let awaited = request.awaited_request_id.map(|id| (request.client_id.clone(), id));
-        let mut guard = AbandonGuard { service: self, awaited };
-        let task = self.runtime.spawn(async move { handle_forwarded(&node, request).await });
-        let joined = AbortOnDropHandle::new(task).await;
-        guard.awaited = None;
-        let response = joined.map_err(|error| Status::internal(error.to_string()))??;
-        Ok(Response::new(Box::pin(response.into_chunks(self.node.clone()))))
-    }
-
-    type CallsStream = Self::CallStream;
-
-    async fn calls(
-        &self,
-        request: Request<Streaming<wire::ForwardedRequest>>,
-    ) -> Result<Response<Self::CallsStream>, Status> {
-        let (sender, mut receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-        let task = serve_stream(self.node.clone(), request.into_inner(), sender);
-        let task = AbortOnDropHandle::new(self.runtime.spawn(task));
-        Ok(Response::new(Box::pin(futures::stream::poll_fn(move |context| {
-            let _ = &task;
-            receiver.poll_recv(context).map(|response| response.map(Ok))
-        }))))
-    }
-
     async fn notify(
         &self,
         request: Request<wire::ForwardedNotification>,
@@ -291,33 +259,186 @@ fn reserve_memory(node: &Node, request: &wire::ForwardedRequest) -> Result<Reque
     if permit.add(request.call.len()) { Ok(permit) } else { Err(Status::resource_exhausted(text)) }
 }
 
-/// Handles the requests of a multiplexed stream concurrently, each until its deadline.
-async fn serve_stream(
+/// Handles the requests that another node forwards on `stream`, until the connection fails. The
+/// requests have no timers here, because the forwarding node cancels them at their deadline.
+pub(super) async fn serve_connection(
     node: Node,
-    mut requests: Streaming<wire::ForwardedRequest>,
-    responses: mpsc::Sender<wire::ForwardedResponse>,
-) {
-    let node = Arc::new(node);
-    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
-    while let Ok(Some(request)) = requests.message().await {
-        // This cannot fail, because the semaphore is never closed.
-        let Ok(permit) = permits.clone().acquire_owned().await else { return };
-        let (node, responses) = (node.clone(), responses.clone());
-        task::spawn(async move {
-            let (number, timeout) = (request.number, Duration::from_millis(request.timeout_ms));
-            let handling = async {
-                let _memory_permit = reserve_memory(&node, &request)?;
-                tokio::time::timeout(timeout, handle_forwarded(&node, request))
-                    .await
-                    .map_err(|_| deadline_exceeded())?
-            };
-            let (part, error) = match handling.await {
-                Ok(response) => (response.bytes, String::new()),
-                Err(status) => (Bytes::new(), status.to_string()),
-            };
-            // An error means that the forwarding node has disconnected.
-            let _ = responses.send(wire::ForwardedResponse { part, number, error }).await;
-            drop(permit);
+    purpose: Purpose,
+    mut stream: FramedStream,
+) -> io::Result<Infallible> {
+    stream.set_frame_bytes_max(FORWARDED_FRAME_BYTES_MAX);
+    let mut calls = ForwardedCalls::new(node, purpose);
+    poll_fn(|context| {
+        // A peer that does not read its responses cannot add more.
+        while calls.sendable.len() < CALLS_MAX
+            && let Poll::Ready((request, _)) = stream.poll_receive(context)?
+        {
+            calls.accept(request);
+        }
+        calls.poll_handlers(context);
+        let was_blocked = calls.sendable.len() >= CALLS_MAX;
+        stream.write_from(context, |queue, _| {
+            calls.next_chunk().inspect(|chunk| queue.push(chunk)).is_some()
+        })?;
+        if was_blocked && calls.sendable.len() < CALLS_MAX {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+type HandlerResult = Result<EncodedResponse, Status>;
+
+/// The unfinished requests of one connection. The maps are keyed by call number.
+struct ForwardedCalls {
+    node: Arc<Node>,
+    purpose: Purpose,
+    handlers: FuturesUnordered<Abortable<BoxFuture<'static, (u64, HandlerResult)>>>,
+    running: BTreeMap<u64, AbortHandle>,
+    /// The responses whose next chunk may be sent.
+    sendable: BTreeMap<u64, HandlerResult>,
+    /// The responses whose next chunk the forwarding node has not requested yet.
+    paused: BTreeMap<u64, EncodedResponse>,
+}
+
+impl ForwardedCalls {
+    fn new(node: Node, purpose: Purpose) -> Self {
+        Self {
+            node: Arc::new(node),
+            purpose,
+            handlers: FuturesUnordered::new(),
+            running: BTreeMap::new(),
+            sendable: BTreeMap::new(),
+            paused: BTreeMap::new(),
+        }
+    }
+
+    fn accept(&mut self, request: wire::ForwardedRequest) {
+        let number = request.number;
+        match request.action() {
+            Action::Call => {
+                if let Err(status) = self.start(request) {
+                    self.sendable.insert(number, Err(status));
+                }
+            }
+            Action::NextChunk => {
+                if let Some(response) = self.paused.remove(&number) {
+                    self.sendable.insert(number, Ok(response));
+                }
+            }
+            Action::Cancel => {
+                if let Some(handler) = self.running.remove(&number) {
+                    handler.abort();
+                }
+                self.sendable.remove(&number);
+                self.paused.remove(&number);
+            }
+        }
+    }
+
+    fn start(&mut self, mut request: wire::ForwardedRequest) -> Result<(), Status> {
+        if self.handlers.len() + self.paused.len() >= CALLS_MAX {
+            return Err(Status::resource_exhausted(format!(
+                "the connection has reached its limit of {CALLS_MAX} requests; retry with backoff"
+            )));
+        }
+        let permit = reserve_memory(&self.node, &request)?;
+        if self.purpose == Purpose::ForwardGeneral {
+            // A long poll would otherwise keep the connection's whole read buffer allocated.
+            request.call = Bytes::copy_from_slice(&request.call);
+        }
+        let (number, node) = (request.number, self.node.clone());
+        let abandon_guard = request.awaited_request_id.map(|request_id| AbandonGuard {
+            node: node.clone(),
+            runtime: task::Handle::current(),
+            awaited: Some((request.client_id.clone(), request_id)),
+        });
+        let handler = async move {
+            let _permit = permit;
+            let result = handle_forwarded(&node, request).await;
+            if let Some(guard) = abandon_guard {
+                guard.disarm();
+            }
+            (number, result)
+        };
+        // Small requests run in the connection's task. Those that share a log entry then need only
+        // one wake-up, and their responses leave in one write.
+        let handler = if self.purpose == Purpose::ForwardSmall {
+            handler.boxed()
+        } else {
+            let failed = move |error: JoinError| (number, Err(Status::internal(error.to_string())));
+            let task = AbortOnDropHandle::new(task::spawn(handler));
+            task.map(move |joined| joined.unwrap_or_else(failed)).boxed()
+        };
+        let (abort, registration) = AbortHandle::new_pair();
+        self.handlers.push(Abortable::new(handler, registration));
+        self.running.insert(number, abort);
+        Ok(())
+    }
+
+    /// Polls the handlers that were woken. This must not depend on whether the peer reads its
+    /// responses, because a handler can hold up the requests of other clients.
+    fn poll_handlers(&mut self, context: &mut Context<'_>) {
+        loop {
+            // Once the task's budget is used up, all remaining handlers would be polled in vain.
+            let next = pin!(tokio::task::unconstrained(self.handlers.next())).poll(context);
+            let Poll::Ready(Some(finished)) = next else { return };
+            if let Ok((number, result)) = finished {
+                self.running.remove(&number);
+                self.sendable.insert(number, result);
+            }
+        }
+    }
+
+    /// Returns the next chunk to send, if any.
+    fn next_chunk(&mut self) -> Option<wire::ForwardedResponse> {
+        let (number, result) = self.sendable.pop_first()?;
+        let mut chunk = wire::ForwardedResponse { number, ..Default::default() };
+        match result {
+            Ok(mut response) => {
+                chunk.part = response.bytes.split_to(response.bytes.len().min(CHUNK_BYTES_MAX));
+                chunk.remaining_bytes = response.bytes.len() as u64;
+                if chunk.remaining_bytes > 0 {
+                    self.paused.insert(number, response);
+                } else if !response.receipt_handles.is_empty() {
+                    // The whole response is passed to the transport. That does not confirm the
+                    // deliveries, because the follower may be frozen or about to crash.
+                    consume::record_forwarded_deliveries(&self.node, &response.receipt_handles);
+                }
+            }
+            Err(status) => chunk.error = status.to_string(),
+        }
+        Some(chunk)
+    }
+}
+
+/// Fails a client's request through another of its connections if the forwarding node abandons the
+/// request, as it does when it dies.
+struct AbandonGuard {
+    node: Arc<Node>,
+    runtime: task::Handle,
+    /// The client ID and [`RequestContext::awaited_request_id`], while the request is pending.
+    awaited: Option<(String, i32)>,
+}
+
+impl AbandonGuard {
+    fn disarm(mut self) {
+        self.awaited = None;
+    }
+}
+
+impl Drop for AbandonGuard {
+    fn drop(&mut self) {
+        let Some((client_id, request_id)) = self.awaited.take() else { return };
+        let node = self.node.clone();
+        self.runtime.spawn(async move {
+            tokio::time::sleep(ABANDON_DELAY).await;
+            // After a leader change, the forwarding node has moved the request to the new leader.
+            if node.leading_term().is_some() {
+                let notification = Notification::RequestAbandoned(request_id);
+                node.notify(&Recipient::Client(client_id), &notification).await;
+            }
         });
     }
 }
@@ -326,27 +447,7 @@ async fn serve_stream(
 struct EncodedResponse {
     bytes: Bytes,
     receipt_handles: Vec<String>,
-    permit: Arc<ResponsePermit>,
-}
-
-impl EncodedResponse {
-    fn into_chunks(
-        self,
-        node: Node,
-    ) -> impl Stream<Item = Result<wire::ForwardedResponse, Status>> {
-        let Self { mut bytes, receipt_handles, permit } = self;
-        futures::stream::iter(std::iter::from_fn(move || {
-            if bytes.is_empty() {
-                // The whole response has been passed to the transport. That does not confirm the
-                // deliveries, because the follower may be frozen or about to crash.
-                consume::record_forwarded_deliveries(&node, &receipt_handles);
-                permit.resize(0);
-                return None;
-            }
-            let part = bytes.split_to(bytes.len().min(CHUNK_BYTES_MAX));
-            Some(Ok(wire::ForwardedResponse { part, ..Default::default() }))
-        }))
-    }
+    _permit: Arc<ResponsePermit>,
 }
 
 async fn handle_forwarded(
@@ -365,7 +466,7 @@ async fn handle_forwarded(
     if let Err(error) = owner_check {
         let bytes = encode(&Outcome::<()>::Refused(error))?.into();
         let permit = context.response_permit;
-        return Ok(EncodedResponse { bytes, receipt_handles: Vec::new(), permit });
+        return Ok(EncodedResponse { bytes, receipt_handles: Vec::new(), _permit: permit });
     }
     handle_by_name(node, context, &request.name, &request.call).await
 }
@@ -429,23 +530,26 @@ fn handle_as<'a, C: BrokerRequest>(
         };
         let bytes = Bytes::from(encode(&outcome)?);
         context.response_permit.resize_unless_small(bytes.len());
-        Ok(EncodedResponse { bytes, receipt_handles, permit: context.response_permit })
+        Ok(EncodedResponse { bytes, receipt_handles, _permit: context.response_permit })
     })
 }
 
 #[cfg(test)]
+#[cfg(not(feature = "simulation"))]
 mod tests {
+    use std::error::Error as _;
+
+    use raftmq_env::net;
     use raftmq_proto::ids::QueueId;
     use raftmq_proto::raftmq::Message;
-    use raftmq_proto::raftmq::relay_server::RelayServer;
-    use raftmq_transport::Listener;
-    use tonic::Code;
-    use tonic::transport::Server;
+    use raftmq_raft_store::{PeerRoutes, RaftGroup};
+    use tokio::sync::mpsc;
 
     use super::*;
     use crate::clients::{ClientKind, Profile, test_profile};
     use crate::log::Record;
     use crate::node::test_util::single_node_fixture;
+    use crate::service::peer_routes;
     use raftmq_filter::Filter;
     use raftmq_state::ApplyError;
     use tokio::time::Instant;
@@ -454,31 +558,46 @@ mod tests {
         decode(&encode(value).unwrap()).unwrap()
     }
 
-    #[tokio::test]
+    /// Serves `routes` on the peer port of `raft`, and returns its address.
+    fn serve(raft: &RaftGroup, routes: PeerRoutes) -> String {
+        let listener = net::Listener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        raft.serve_peers(listener, 100, routes).unwrap();
+        address
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn large_forwarded_requests_are_rejected_when_over_budget() {
-        let (node, _raft, _directory) = single_node_fixture().await;
-        let service = ForwardService::new(node.clone());
-        let call = async |bytes| {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let (leader, group_id) = (serve(&raft, peer_routes(&node)), node.raft.broker_group_id());
+        let stream = node.peers.request_stream(&leader, group_id, Purpose::ForwardLarge);
+        let is_over_budget = async |bytes| {
             let call = Bytes::from(vec![0_u8; bytes]);
             let call = wire::ForwardedRequest { name: "none".into(), call, ..Default::default() };
-            service.call(Request::new(call)).await.err().unwrap().code()
+            let status = stream.call().send(call).await.unwrap_err();
+            assert!(status.source().is_none(), "{status}");
+            status.message().contains("memory limit")
         };
         let other_requests = node.memory.request_permit(None);
         other_requests.add(64 << 20);
-        assert_eq!(call(1 << 20).await, Code::ResourceExhausted);
-        assert_eq!(call(1 << 10).await, Code::Unimplemented, "small requests have a reserve");
+        assert!(is_over_budget(1 << 20).await);
+        assert!(!is_over_budget(1 << 10).await, "small requests have a reserve");
         drop(other_requests);
-        assert_eq!(call(1 << 20).await, Code::Unimplemented);
+        assert!(!is_over_budget(1 << 20).await);
         assert_eq!(node.memory.request_bytes(), 0);
+        raft.shutdown().await;
     }
 
-    /// Starts a server for `service` and returns its address.
-    async fn serve(service: impl Relay) -> String {
-        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let server = Server::builder().add_service(RelayServer::new(service));
-        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
-        address
+    #[tokio::test(flavor = "multi_thread")]
+    async fn request_for_another_broker_group_is_rejected() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let (leader, other) = (serve(&raft, peer_routes(&node)), !node.raft.broker_group_id());
+        let (context, request) = (RequestContext::for_test(&node), ack("t"));
+        let status = forward(&node, &leader, other, &context, &request).await.unwrap_err();
+        assert!(status.message().contains("addressed to") && status.source().is_none(), "{status}");
+        raft.shutdown().await;
     }
 
     /// Returns a request that uses the multiplexed stream and fails with an error containing
@@ -491,16 +610,11 @@ mod tests {
     async fn multiplexed_requests_receive_matching_responses() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let leader = serve(ForwardService::new(node.clone())).await;
-        let (context, stream) =
-            (RequestContext::for_test(&node), node.peers.request_stream(&leader).unwrap());
-        let unknown = wire::ForwardedRequest { timeout_ms: 10_000, ..Default::default() };
-        assert!(stream.call(unknown).await.is_err(), "an unknown request must fail");
-        let requests = (0..3 * STREAM_QUEUE_CAPACITY).map(async |number| {
+        let (leader, context) = (serve(&raft, peer_routes(&node)), RequestContext::for_test(&node));
+        let requests = (0..1000).map(async |number| {
             let name = format!("n{number}n");
-            let request = envelope::<Ack>(&context, encode(&ack(&name)).unwrap().into());
-            let response = stream.call(request).await.unwrap();
-            let error = decode_outcome::<Ack>(&response.part).unwrap().unwrap_err();
+            let outcome = forward_to_leader(&node, &leader, &context, &ack(&name)).await;
+            let error = outcome.unwrap().unwrap_err();
             assert!(format!("{error:?}").contains(&name), "{name}: {error:?}");
         });
         futures::future::join_all(requests).await;
@@ -510,18 +624,20 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn broken_stream_fails_pending_requests_and_is_reopened() {
         let (node, _raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let group_id = node.raft.broker_group_id();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let leader = listener.local_addr().unwrap().to_string();
         let (context, request) = (RequestContext::for_test(&node), ack("t"));
         for _ in 0..2 {
-            let requests = (0..2 * STREAM_QUEUE_CAPACITY)
-                .map(|_| forward_to_leader(&node, &leader, &context, &request));
+            let requests = (0..500).map(|_| forward_to_leader(&node, &leader, &context, &request));
             let drop_connections = async {
                 loop {
                     drop(listener.accept().await);
                 }
             };
-            let before = node.peers.request_stream(&leader).unwrap();
+            let stream = || node.peers.request_stream(&leader, group_id, Purpose::ForwardSmall);
+            let before = stream();
             let outcomes = tokio::select! {
                 outcomes = futures::future::join_all(requests) => outcomes,
                 outcomes = drop_connections => outcomes,
@@ -529,69 +645,59 @@ mod tests {
             // Callers of `forward_to_leader` recognize a broken connection by the status having an
             // `Error::source`.
             for status in outcomes.into_iter().map(Result::unwrap_err) {
-                assert!(std::error::Error::source(&status).is_some(), "{status}");
+                assert!(status.source().is_some(), "{status}");
             }
-            assert!(!Arc::ptr_eq(&before, &node.peers.request_stream(&leader).unwrap()));
+            assert!(!Arc::ptr_eq(&before, &stream()));
         }
     }
 
     /// A byte that is never a valid MessagePack marker.
     const INVALID_MARKER: u8 = 0xc1;
 
-    /// A mock leader whose responses have four full chunks and cannot be decoded.
-    struct LargeResponseLeader;
-
-    #[tonic::async_trait]
-    impl Relay for LargeResponseLeader {
-        type CallStream =
-            Pin<Box<dyn Stream<Item = Result<wire::ForwardedResponse, Status>> + Send>>;
-
-        async fn call(
-            &self,
-            _: Request<wire::ForwardedRequest>,
-        ) -> Result<Response<Self::CallStream>, Status> {
-            let part = Bytes::from(vec![INVALID_MARKER; CHUNK_BYTES_MAX]);
-            let parts = (0..4).map(move |_| {
-                Ok(wire::ForwardedResponse { part: part.clone(), ..Default::default() })
-            });
-            Ok(Response::new(Box::pin(futures::stream::iter(parts))))
-        }
-
-        type CallsStream = Self::CallStream;
-
-        async fn calls(
-            &self,
-            _: Request<Streaming<wire::ForwardedRequest>>,
-        ) -> Result<Response<Self::CallsStream>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn notify(
-            &self,
-            _: Request<wire::ForwardedNotification>,
-        ) -> Result<Response<wire::NotifyResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn notify_members(
-            &self,
-            _: Request<wire::ChangedGroups>,
-        ) -> Result<Response<wire::NotifyMembersResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn query_connections(
-            &self,
-            _: Request<wire::ConnectionQuery>,
-        ) -> Result<Response<wire::ConnectionReport>, Status> {
-            Err(Status::unimplemented(""))
+    /// Serves a connection as a leader whose responses have four full chunks and cannot be decoded.
+    async fn respond_in_chunks(mut stream: FramedStream) -> io::Result<Infallible> {
+        let mut remaining = BTreeMap::new();
+        loop {
+            let (request, _) = stream.receive::<wire::ForwardedRequest>().await?;
+            if request.action() != Action::Cancel {
+                let chunks = remaining.entry(request.number).or_insert(4);
+                *chunks -= 1;
+                stream.queue().push(&wire::ForwardedResponse {
+                    part: vec![INVALID_MARKER; CHUNK_BYTES_MAX].into(),
+                    number: request.number,
+                    remaining_bytes: *chunks * CHUNK_BYTES_MAX as u64,
+                    ..Default::default()
+                });
+            }
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn stalled_clients_do_not_block_the_connections_to_the_leader() {
+    async fn large_response_is_sent_on_request_and_freed_by_a_cancellation() {
         let (node, _raft, _directory) = single_node_fixture().await;
-        let leader = serve(LargeResponseLeader).await;
+        let mut calls = ForwardedCalls::new(node.clone(), Purpose::ForwardGeneral);
+        let (permit, bytes) = (node.memory.response_permit("c", ""), 3 * CHUNK_BYTES_MAX);
+        permit.resize(bytes);
+        let bytes = vec![0; bytes].into();
+        let response = EncodedResponse { bytes, receipt_handles: Vec::new(), _permit: permit };
+        calls.sendable.insert(0, Ok(response));
+        for (chunks, action) in [(2, Action::NextChunk), (1, Action::Cancel)] {
+            let chunk = calls.next_chunk().unwrap();
+            assert_eq!(chunk.remaining_bytes, chunks * CHUNK_BYTES_MAX as u64);
+            assert!(calls.next_chunk().is_none() && node.memory.response_bytes() > 0);
+            calls.accept(wire::ForwardedRequest { action: action.into(), ..Default::default() });
+        }
+        assert!(calls.next_chunk().is_none());
+        assert_eq!(node.memory.response_bytes(), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stalled_clients_do_not_block_the_connections_to_the_leader() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let mut routes = peer_routes(&node);
+        routes.forwarding.serve = Arc::new(|_, stream| respond_in_chunks(stream).boxed());
+        let leader = serve(&raft, routes);
 
         let unread = node.memory.response_permit("lazy", "10.0.0.1:1");
         unread.resize(32 << 20);
@@ -618,7 +724,7 @@ mod tests {
         }
         let outcome = tokio::time::timeout(timeout, forward_for(&other)).await;
         let status = outcome.expect("unread responses should not block other clients").unwrap_err();
-        assert_eq!(status.code(), Code::InvalidArgument, "{status}");
+        assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
     }
 
     #[test]
@@ -673,10 +779,13 @@ mod tests {
         let wait = Duration::from_secs(20);
         let context = RequestContext::new(&node, "c".to_owned(), String::new(), wait);
         let context = RequestContext { awaited_request_id: Some(7), ..context };
-        let pull = envelope::<Pull>(&context, encode(&Pull::for_test(0, wait)).unwrap().into());
-        let service = ForwardService::new(node.clone());
-        let mut call = service.call(Request::new(pull));
-        assert!(futures::poll!(&mut call).is_pending());
+        let (leader, pull) = (serve(&raft, peer_routes(&node)), Pull::for_test(0, wait));
+        let mut call = Box::pin(forward_to_leader(&node, &leader, &context, &pull));
+        // The leader charges the request to its budget when it receives it.
+        while node.memory.request_bytes() == 0 {
+            assert!(futures::poll!(&mut call).is_pending());
+            tokio::task::yield_now().await;
+        }
         drop(call);
         let received = tokio::time::timeout(wait, notifications.recv()).await;
         assert!(matches!(received, Ok(Some((Notification::RequestAbandoned(7), _)))));

@@ -355,7 +355,7 @@ mod tests {
     ) {
         for count in 1.. {
             let (mut connection, _) = listener.accept().await.unwrap();
-            let mut bytes = [0; 64];
+            let mut bytes = [0; 16];
             connection.read_exact(&mut bytes).await.unwrap();
             drop(connection);
             leaders.send_replace(next(count));

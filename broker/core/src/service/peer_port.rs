@@ -1,23 +1,28 @@
 //! The services that a node offers to other nodes, in addition to Raft.
 
-use raftmq_env::net;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use raftmq_env::{net, task};
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
 use raftmq_proto::raftmq::relay_server::RelayServer;
+use raftmq_raft_store::{ForwardingServer, PeerRoutes};
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
 use super::admin_api::{AdminOrigin, AdminService};
-use super::forward::ForwardService;
+use super::forward::{ForwardService, serve_connection};
 use crate::node::Node;
 use crate::peers::{BrokerGroupCheck, PEER_MESSAGE_BYTES_MAX};
 use crate::tasks::metadata_sync::MetadataSyncService;
 
-/// Returns the gRPC services of the peer port: forwarded client requests, forwarded admin requests,
-/// and the sync of metadata (topics, consumer groups and users) with other broker groups.
-pub fn peer_routes(node: &Node) -> Routes {
+/// Returns the services of the peer port: forwarded client requests, notifications, forwarded admin
+/// requests, and the sync of metadata (topics, consumer groups and users) with other broker groups.
+/// Forwarded client requests run on the current runtime.
+pub fn peer_routes(node: &Node) -> PeerRoutes {
     let group_check = BrokerGroupCheck { raft: node.raft.clone(), protects_connections: true };
-    let forward = RelayServer::new(ForwardService::new(node.clone()))
+    let forward = RelayServer::new(ForwardService { node: node.clone() })
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let admin = AdminServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
     let metadata_sync = DefinitionsServer::new(MetadataSyncService(node.clone()));
@@ -26,7 +31,18 @@ pub fn peer_routes(node: &Node) -> Routes {
     // unprotected, or they could fill the port.
     let remote_check = BrokerGroupCheck { protects_connections: false, ..group_check.clone() };
     let metadata_sync = InterceptedService::new(metadata_sync, remote_check);
-    Routes::new(net::bind_service_to_node(InterceptedService::new(forward, group_check.clone())))
-        .add_service(net::bind_service_to_node(InterceptedService::new(admin, group_check)))
-        .add_service(net::bind_service_to_node(metadata_sync))
+    let grpc = Routes::new(net::bind_service_to_node(InterceptedService::new(
+        forward,
+        group_check.clone(),
+    )))
+    .add_service(net::bind_service_to_node(InterceptedService::new(admin, group_check)))
+    .add_service(net::bind_service_to_node(metadata_sync));
+    let node = node.clone();
+    let forwarding = ForwardingServer {
+        runtime: task::Handle::current(),
+        serve: Arc::new(move |purpose, stream| {
+            serve_connection(node.clone(), purpose, stream).boxed()
+        }),
+    };
+    PeerRoutes { grpc, forwarding }
 }

@@ -1,5 +1,6 @@
 //! Generates random malformed or abusive network input for a server's ports.
 
+use raftmq_proto::framed::Purpose;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
@@ -44,6 +45,11 @@ impl Input {
             8 => once(oversized_length(port, random), AfterWrite::KeepOpen),
             9 if port == Port::Http => once(http1(random), AfterWrite::KeepOpen),
             _ if port == Port::Http => once(http1(random), AfterWrite::Read),
+            9 if port == Port::Peer => {
+                let preamble = Purpose::Append.preamble().to_vec();
+                once([preamble, garbage(random, 2000)].concat(), AfterWrite::Read)
+            }
+            11 if port == Port::Peer => once(invalid_request::append(random), AfterWrite::Read),
             9 | 10 => {
                 let path = path(port, random);
                 once(http2::request(path, &garbage(random, 2000)), AfterWrite::Read)
@@ -166,8 +172,6 @@ fn path(port: Port, random: &mut ChaCha8Rng) -> &'static str {
             "/grpc.health.v1.Health/Check",
         ],
         Port::Peer => &[
-            "/raftmq.v1.Peer/Append",
-            "/raftmq.v1.Peer/AppendOne",
             "/raftmq.v1.Peer/Vote",
             "/raftmq.v1.Peer/TransferLeader",
             "/raftmq.v1.Peer/OfferSnapshot",

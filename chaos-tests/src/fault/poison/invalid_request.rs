@@ -3,6 +3,7 @@
 use prost::Message as _;
 use prost_types::Duration;
 use raftmq_proto::checksum::Checksummed as _;
+use raftmq_proto::framed::{self, Purpose};
 use raftmq_proto::{raftmq as wire, v2};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -120,35 +121,44 @@ fn client_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
     }
 }
 
+fn vote(random: &mut ChaCha8Rng) -> wire::Vote {
+    wire::Vote {
+        term: extreme_number(random),
+        node_id: [1, 2, 3, UNKNOWN_NODE_ID].choose(random).copied().unwrap_or(UNKNOWN_NODE_ID),
+        committed: random.random_bool(0.7),
+    }
+}
+
+fn log_id(random: &mut ChaCha8Rng) -> Option<wire::LogId> {
+    let absent = random.random_bool(0.2);
+    (!absent).then(|| wire::LogId { term: extreme_number(random), index: extreme_number(random) })
+}
+
+/// Returns the bytes of a framed connection to a node of another broker group, with an append or a
+/// heartbeat that has arbitrary terms and log indexes.
+pub(super) fn append(random: &mut ChaCha8Rng) -> Vec<u8> {
+    let append = wire::AppendRequest {
+        vote: Some(vote(random)),
+        prev_log_id: log_id(random),
+        leader_commit: log_id(random),
+    };
+    let (purpose, frame) = if random.random() {
+        (Purpose::Append, framed::encode(&append))
+    } else {
+        let heartbeat = wire::Heartbeat { append: Some(append), ..Default::default() };
+        (Purpose::Heartbeat, framed::encode(&heartbeat))
+    };
+    let target = format!("{:016x}/1/0000000000000000", extreme_number(random));
+    [&purpose.preamble()[..], &framed::encode(&wire::Hello { target })[..], &frame[..]].concat()
+}
+
 /// Returns a Raft request with a valid checksum but arbitrary terms and log indexes, or a request
 /// to join a nonexistent broker group. A node of another broker group could send such requests to a
 /// stale address.
 fn peer_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
-    let vote = Some(wire::Vote {
-        term: extreme_number(random),
-        node_id: [1, 2, 3, UNKNOWN_NODE_ID].choose(random).copied().unwrap_or(UNKNOWN_NODE_ID),
-        committed: random.random_bool(0.7),
-    });
-    let log_id = |random: &mut ChaCha8Rng| {
-        let absent = random.random_bool(0.2);
-        (!absent)
-            .then(|| wire::LogId { term: extreme_number(random), index: extreme_number(random) })
-    };
-    match random.random_range(0..6) {
-        0 | 1 => {
-            let request = wire::AppendRequest {
-                vote,
-                prev_log_id: log_id(random),
-                leader_commit: log_id(random),
-                ..Default::default()
-            };
-            let path = ["/raftmq.v1.Peer/AppendOne", "/raftmq.v1.Peer/Append"];
-            (
-                path.choose(random).copied().unwrap_or(path[0]),
-                request.with_checksum().encode_to_vec(),
-            )
-        }
-        2 => {
+    let vote = Some(vote(random));
+    match random.random_range(0..4) {
+        0 => {
             let request = wire::VoteRequest {
                 vote,
                 last_log_id: log_id(random),
@@ -158,7 +168,7 @@ fn peer_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
             };
             ("/raftmq.v1.Peer/Vote", request.with_checksum().encode_to_vec())
         }
-        3 => {
+        1 => {
             let request = wire::TransferLeaderRequest {
                 from_leader: vote,
                 to_node_id: random.random_range(1..4),
@@ -167,7 +177,7 @@ fn peer_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
             };
             ("/raftmq.v1.Peer/TransferLeader", request.with_checksum().encode_to_vec())
         }
-        4 => {
+        2 => {
             let file = wire::SnapshotFile {
                 name: invalid_name(random),
                 size_bytes: extreme_number(random),

@@ -71,7 +71,8 @@ impl StartupLogServer {
     }
 
     async fn serve(self) -> io::Result<()> {
-        let incoming = net::incoming(net::Listener::bind(&self.address)?, CONNECTIONS_MAX)?;
+        // Dropping the receiver closes all framed connections, which need Raft.
+        let (incoming, _) = net::incoming(net::Listener::bind(&self.address)?, CONNECTIONS_MAX)?;
         tracing::info!("serving log entries to peers during startup");
         let service = net::bind_service_to_node(service_fn(move |call| self.clone().handle(call)));
         // With a shutdown signal, dropping this future closes the connections, so peers reconnect.

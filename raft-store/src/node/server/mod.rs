@@ -1,32 +1,26 @@
-//! The gRPC service that handles requests from the other nodes of the group.
+//! Handles requests from the other nodes of the group: appends and heartbeats in `framed`, and all
+//! others in the gRPC service of this module.
 //!
 //! A node rejects Raft messages until the group has admitted its volume (data directory), and votes
 //! only after it is confirmed as the process at its member address. It always rejects Raft messages
 //! for another node, volume or group, or with an implausibly high term.
 
+pub(super) mod framed;
 pub(super) mod snapshot;
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
-use futures::{Stream, StreamExt};
-use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use raftmq_proto::checksum::Checksummed;
 use raftmq_proto::limits::TERM_STEP_MAX;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::append_response::Result as Outcome;
 use raftmq_proto::raftmq::peer_server::Peer;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use self::snapshot::ChunkStream;
-use crate::commit_log::format;
-use crate::network::{TRANSFER_RATE_HEADER, is_term_reserved};
+use crate::network::is_term_reserved;
 use crate::node::Member;
-use crate::types::{self, NodeId, TypeConfig};
+use crate::types::{self, TypeConfig};
 use raftmq_env::net;
 
 pub(super) type RpcResult<T> = Result<Response<T>, Status>;
@@ -48,6 +42,10 @@ impl PeerService {
     fn check_may_read<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.member.target_identity().check_group(request.metadata())?;
         net::protect_connection(request);
+        self.check_is_admitted()
+    }
+
+    fn check_is_admitted(&self) -> Result<(), Status> {
         if self.member.is_admitted() {
             return Ok(());
         }
@@ -66,80 +64,10 @@ impl PeerService {
     fn unavailable(&self, reason: &str) -> Status {
         Status::unavailable(format!("node {} {reason}", self.member.config.node_id))
     }
-
-    /// Returns whether this node follows the leader with `vote`, after Raft has processed all
-    /// earlier messages.
-    async fn follows(&self, vote: types::Vote) -> bool {
-        let (sender, receiver) = tokio::sync::oneshot::channel();
-        // `Raft::with_raft_state` is equivalent, but logs an error if the caller is dropped.
-        let request = self.member.raft.external_request(move |state| {
-            let _ = sender.send(*state.vote_ref() == vote);
-        });
-        request.await.is_ok() && receiver.await == Ok(true)
-    }
 }
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    type AppendStream = Pin<Box<dyn Stream<Item = Result<wire::AppendResponse, Status>> + Send>>;
-
-    async fn append(
-        &self,
-        request: Request<Streaming<wire::AppendRequest>>,
-    ) -> RpcResult<Self::AppendStream> {
-        self.check_admitted(&request)?;
-        let leader = ConnectedLeader { member: self.member.clone(), node_id: None };
-        let state = (request.into_inner(), leader);
-        let requests = futures::stream::unfold(state, |(mut incoming, mut leader)| async move {
-            let message = incoming.message().await.ok()?;
-            leader.node_id =
-                message.as_ref().and_then(|append| append.vote).map(|vote| vote.node_id);
-            match append_from_wire(&leader.member, message?) {
-                Ok(request) => {
-                    leader.member.admit_backlog(&request).await;
-                    Some((request, (incoming, leader)))
-                }
-                Err(status) => {
-                    tracing::warn!(error = status.message(), "rejected an append");
-                    leader.node_id.take();
-                    None
-                }
-            }
-        });
-        let results = self.member.raft.stream_append(requests);
-        let responses = results.map(|result| result.map(append_response).map_err(internal));
-        Ok(Response::new(Box::pin(responses)))
-    }
-
-    async fn append_one(
-        &self,
-        request: Request<wire::AppendRequest>,
-    ) -> RpcResult<wire::AppendResponse> {
-        self.check_admitted(&request)?;
-        let (header, _, message) = request.into_parts();
-        let request = append_from_wire(&self.member, message)?;
-        *self.member.last_leader_contact.lock() = Some(raftmq_env::time::Instant::now());
-        self.member.address_book.read_heartbeat_headers(&header);
-        let rate = header.get(TRANSFER_RATE_HEADER).and_then(|rate| rate.to_str().ok());
-        if let Some(rate) = rate.and_then(|rate| rate.parse::<u64>().ok()) {
-            self.member.backlog_throttle.bytes_per_second.store(rate, Ordering::Relaxed);
-        }
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let is_heartbeat = request.entries.is_empty();
-        let vote = request.vote;
-        // Raft responds only once earlier entries are flushed. Answer a heartbeat from the current
-        // leader sooner, because a slow follower disk would otherwise cost the leader its lease.
-        let result = tokio::select! {
-            biased;
-            response = self.member.raft.append_entries(request) => {
-                response.map_err(internal)?.into_stream_result(previous, last)
-            }
-            true = self.follows(vote), if is_heartbeat => Ok(last),
-        };
-        Ok(Response::new(append_response(result)))
-    }
-
     async fn vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
         self.member.check_candidate(request.get_ref().last_log_id)?;
         self.check_may_vote(&request)?;
@@ -253,21 +181,6 @@ impl Peer for PeerService {
     }
 }
 
-/// Reports the leader as disconnected if its append stream breaks without a clean end. This is a
-/// drop guard, because Raft may drop the stream before the stream yields the error.
-struct ConnectedLeader {
-    member: Arc<Member>,
-    node_id: Option<NodeId>,
-}
-
-impl Drop for ConnectedLeader {
-    fn drop(&mut self) {
-        if let Some(node_id) = self.node_id {
-            self.member.on_leader_disconnected(node_id);
-        }
-    }
-}
-
 /// Decodes the vote of a message, and rejects a term that is implausibly far ahead.
 fn validate_vote(member: &Member, vote: Option<wire::Vote>) -> Result<types::Vote, Status> {
     let vote = vote.unwrap_or_default();
@@ -283,38 +196,6 @@ fn validate_vote(member: &Member, vote: Option<wire::Vote>) -> Result<types::Vot
 
 fn verified<M: Checksummed>(message: M) -> Result<M, Status> {
     message.verified().map_err(|error| Status::data_loss(error.to_string()))
-}
-
-fn append_from_wire(
-    member: &Member,
-    message: wire::AppendRequest,
-) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
-    let message = verified(message)?;
-    let entries = decode_entries(message.frames)?;
-    let previous = message.prev_log_id.map(types::from_position);
-    let sent = previous.into_iter().chain(entries.iter().map(|entry| entry.log_id));
-    member.check_history(sent.map(|id| types::position(&id)))?;
-    Ok(AppendEntriesRequest {
-        vote: validate_vote(member, message.vote)?,
-        prev_log_id: previous,
-        leader_commit: message.leader_commit.map(types::from_position),
-        entries,
-    })
-}
-
-fn decode_entries(frames: Bytes) -> Result<Vec<types::Entry>, Status> {
-    let frames =
-        format::decode_frames(frames).map_err(|error| Status::data_loss(error.to_string()))?;
-    frames.into_iter().map(|frame| types::entry_from_frame(frame).map_err(internal)).collect()
-}
-
-fn append_response(result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
-    let outcome = match result {
-        Ok(id) => Outcome::Flushed(wire::Flushed { log_id: id.as_ref().map(types::position) }),
-        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(types::position(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_to_wire(&vote)),
-    };
-    wire::AppendResponse { result: Some(outcome), crc32c: 0 }.with_checksum()
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {
