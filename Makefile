@@ -29,9 +29,9 @@ sim: ## Run the deterministic simulation: SEEDS=1..200, optionally with PLAN=swa
 chaos: ## Run one failure drill: DRILL=kill-leader SEED=1, or no DRILL to list the drills
 	@chaos-tests/run.sh $(if $(DRILL),drill $(DRILL) --seed $(or $(SEED),1),list)
 
-bench: ## Run a benchmark on an idle machine: SUITE=name, or no SUITE to list the suites
+bench: ## Compare RaftMQ with other brokers on an idle machine; SUITE=list lists the other suites
 	@benchmarks/run.sh $(SUITE)
 
 release: ## Build the release archives (docs/upgrades.md)
-	@scripts/setup.sh build
+	@ROCKSDB_COMPILE=1 scripts/setup.sh build
 	deploy/release.sh

@@ -26,7 +26,10 @@ run_part() {
             serial_test --test clients --include-ignored $scenario
         done
         ;;
-    catch-up) serial_test --test migrate --ignored ;;
+    catch-up)
+        build_client_drivers
+        RUST_LOG=info serial_test --test migrate --ignored
+        ;;
     console) broker/console/tests/check.sh ;;
     drills)
         build_client_drivers

@@ -1,14 +1,9 @@
 #!/usr/bin/env bash
-# `make bench SUITE=name`: runs one benchmark suite. The machine must be idle.
+# `make bench`: runs one benchmark suite, by default the comparison with other brokers. The machine
+# must be idle.
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/../scripts/common.sh"
-
-if [ $# -eq 0 ]; then
-    echo "make bench SUITE=name"
-    list_cases benchmarks/run.sh
-    exit
-fi
 
 prepare() {
     scripts/setup.sh test python
@@ -16,8 +11,26 @@ prepare() {
     build_release
 }
 
-case $1 in
-throughput) ## send and receive rates, written to docs/performance.md; OLD=path/to/raftmq compares two builds
+case ${1:-compare} in
+list) ## this list
+    echo "make bench SUITE=name"
+    list_cases benchmarks/run.sh
+    ;;
+compare) ## the default: NATS, RocketMQ and Kafka, written to docs/performance.md; OPTIONS=--help lists the options
+    read -r -a options <<< "${OPTIONS:-}"
+    scripts/setup.sh matplotlib
+    if ! [[ ${OPTIONS:-} =~ --help|--render ]]; then
+        scripts/setup.sh java nats
+        raise_descriptor_limit
+        [[ -n ${RAFTMQ_BIN:-} || ${OPTIONS:-} = *--binary* ]] || build_dist
+    fi
+    exec "$TOOLS/matplotlib/bin/python" benchmarks/compare.py "${options[@]}"
+    ;;
+quick) ## BINARIES="old new" compares RaftMQ binaries in about a minute, with the same OPTIONS
+    read -r -a options <<< "${BINARIES:?set it to the paths of the binaries} ${OPTIONS:-}"
+    exec python3 benchmarks/compare.py --quick "${options[@]}"
+    ;;
+throughput) ## send and receive rates of the native client, written to docs/performance.md
     prepare
     benchmarks/throughput.sh
     ;;
@@ -25,13 +38,6 @@ scale) ## sends under background load, written to docs/performance.md; ROWS="top
     prepare
     read -r -a rows <<< "${ROWS:-}"
     python3 benchmarks/scale.py "${rows[@]}"
-    ;;
-peers) ## sends and reads compared with Apache RocketMQ, written to docs/performance.md
-    prepare
-    build_debug
-    build_client_drivers
-    python3 benchmarks/peers.py
-    RUST_LOG=info benchmarks/limits.sh catch-up
     ;;
 faults) ## the same process faults in RaftMQ and in Apache RocketMQ
     prepare
@@ -42,10 +48,10 @@ memory) ## the memory of three nodes must level off under steady load
     prepare
     benchmarks/memory.sh
     ;;
-limits) ## latency and complexity limits; PARTS="broker complexity clients console drills" selects some
+limits) ## latency and complexity limits; PARTS="broker complexity clients catch-up console drills" selects some
     prepare
-    read -r -a parts <<< "${PARTS:-broker complexity clients console drills}"
+    read -r -a parts <<< "${PARTS:-broker complexity clients catch-up console drills}"
     PARTS='' benchmarks/limits.sh "${parts[@]}"
     ;;
-*) fail "unknown suite \"$1\"; \`make bench\` lists the suites" ;;
+*) fail "unknown suite \"$1\"; \`make bench SUITE=list\` lists the suites" ;;
 esac

@@ -8,8 +8,8 @@ WORKDIR /src
 COPY . .
 # For backups in object stores: --build-arg FEATURES=object-store
 ARG FEATURES=
-RUN cargo build --release --locked -p raftmq --features "$FEATURES" \
-    && deploy/image.sh target/release/raftmq /image
+RUN ROCKSDB_COMPILE=1 cargo build --profile dist --locked -p raftmq --features "$FEATURES" \
+    && deploy/image.sh target/dist/raftmq /image
 
 FROM scratch
 COPY --from=build /image /

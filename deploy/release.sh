@@ -18,19 +18,19 @@ rm -rf "$out"
 mkdir -p "$out"
 
 for machine in x86_64 aarch64; do
-    target=$machine-unknown-linux-gnu libraries=/usr/lib/$machine-linux-gnu
-    if [ ! -d "$(rustc --print target-libdir --target "$target")" ] || [ ! -e "$libraries/librocksdb.so" ] \
-        || ! command -v "$machine-linux-gnu-gcc" > /dev/null; then
+    target=$machine-unknown-linux-gnu
+    if [ ! -d "$(rustc --print target-libdir --target "$target")" ] \
+        || ! command -v "$machine-linux-gnu-g++" > /dev/null; then
         echo "skipping $machine: it needs \`rustup target add $target\`, and Debian's" \
-            "C compiler and librocksdb-dev for that architecture" >&2
+            "C++ compiler for that architecture" >&2
         continue
     fi
     linker=CARGO_TARGET_$(tr a-z- A-Z_ <<< "$target")_LINKER
-    env "$linker=$machine-linux-gnu-gcc" ROCKSDB_LIB_DIR="$libraries" \
-        cargo build --release --locked --package raftmq --features "$FEATURES" --target "$target"
+    env "$linker=$machine-linux-gnu-gcc" ROCKSDB_COMPILE=1 \
+        cargo build --profile dist --locked --package raftmq --features "$FEATURES" --target "$target"
     name=raftmq-$version-$machine
     mkdir "$out/$name"
-    cp "${CARGO_TARGET_DIR:-target}/$target/release/raftmq" "$out/$name/"
+    cp "${CARGO_TARGET_DIR:-target}/$target/dist/raftmq" "$out/$name/"
     cp -r README.md README.zh-CN.md LICENSE CHANGELOG.md SECURITY.md docs "$out/$name/"
     tar --create --gzip --owner=0 --group=0 --directory "$out" --file "$out/$name.tar.gz" "$name"
     rm -r "${out:?}/$name"

@@ -2,7 +2,7 @@
 """sbom.py FILE [ROOT]: writes a CycloneDX SBOM of raftmq to FILE.
 
 It lists the crates of the binary built with $FEATURES, and the Debian packages that own the programs and libraries
-under ROOT. Without ROOT, RocksDB is the only package listed.
+under ROOT. RocksDB is linked statically, and is listed as the crate librocksdb-sys, whose version includes RocksDB's.
 """
 
 import json
@@ -61,8 +61,7 @@ def main():
     if len(sys.argv) not in (2, 3):
         sys.exit(__doc__)
     path, *roots = map(Path, sys.argv[1:])
-    names = owners(roots[0].resolve()) if roots else ["librocksdb-dev"]
-    components = [*crates(), *packages(names)]
+    components = [*crates(), *(packages(owners(roots[0].resolve())) if roots else [])]
     sbom = {"bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1, "components": components}
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(sbom, indent=1))

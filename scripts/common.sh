@@ -45,6 +45,12 @@ build_release() {
     export RAFTMQ_BIN=$CARGO_TARGET_DIR/release/raftmq
 }
 
+# Builds target/dist/raftmq like a release archive: with LTO, and with the bundled RocksDB.
+build_dist() {
+    ROCKSDB_COMPILE=1 scripts/setup.sh build
+    ROCKSDB_COMPILE=1 cargo build --locked --profile dist --package raftmq
+}
+
 # Installs the toolchains of the official clients and builds a driver for each of them.
 build_client_drivers() {
     local directory client

@@ -117,7 +117,7 @@ run_shard() {
     lint) ## licences and advisories of dependencies, shell scripts, and the GitHub workflow
         scripts/setup.sh cargo-deny shellcheck actionlint
         check_dependencies
-        shellcheck --external-sources .ci/run {scripts,benchmarks,chaos-tests,simulation,fuzz,broker/console/tests}/*.sh
+        shellcheck --external-sources .ci/run {scripts,benchmarks,benchmarks/java,chaos-tests,simulation,fuzz,broker/console/tests}/*.sh
         actionlint
         ;;
     *) fail "unknown shard \"$1\"; \`make extended\` lists the shards" ;;

@@ -10,9 +10,6 @@ use futures::{StreamExt as _, stream};
 use raftmq_chaos_tests::check::{self, Finding, Verdict};
 use raftmq_chaos_tests::drill::{self, Drill, Options, Requirement};
 use raftmq_chaos_tests::report::Run;
-use raftmq_chaos_tests::rocketmq::Cluster;
-use raftmq_chaos_tests::rocketmq::config::Durability;
-use raftmq_chaos_tests::rocketmq::single::RocketMq;
 use raftmq_chaos_tests::{Shard, compare, history, probe, selftest};
 
 /// Prints a line. A closed pipe, as in `chaos list | head`, is not an error.
@@ -119,16 +116,6 @@ enum Command {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Start Apache RocketMQ with the topic `bench` and print its gRPC endpoint
-    /// (`make bench SUITE=peers`)
-    ///
-    /// RocketMQ stops when this command exits. Requires Java and Maven.
-    Rocketmq {
-        /// Start three brokers that flush before acknowledging, instead of one broker with Apache's
-        /// defaults
-        #[arg(long)]
-        replicas: bool,
-    },
 }
 
 /// Returns the process exit code for a verdict.
@@ -187,17 +174,6 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             let (verdict, table) = compare::compare(&runner.runs, seed).await?;
             say!("{table}");
             Ok(verdict)
-        }
-        Command::Rocketmq { replicas: false } => {
-            let (_servers, endpoint) = RocketMq::with_proxy(&runner.runs, "bench").await?;
-            say!("{endpoint}");
-            std::future::pending().await
-        }
-        Command::Rocketmq { replicas: true } => {
-            let cluster = Cluster::start(&runner.runs, Durability::Strict).await?;
-            cluster.create_topic_and_group("bench").await?;
-            say!("{}", cluster.endpoint());
-            std::future::pending().await
         }
     }
 }

@@ -326,7 +326,7 @@ async fn catch_up(driver: &Driver, group: &str) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a benchmark: make bench SUITE=peers"]
+#[ignore = "a benchmark: make bench SUITE=limits PARTS=catch-up"]
 async fn a_remoting_consumer_catches_up_as_fast_as_on_rocketmq() -> anyhow::Result<()> {
     let directory = paths::scratch("catch-up")?;
     Client::RemotingJava.build()?;

@@ -17,8 +17,6 @@ pub enum Kind {
     Broker,
     /// A standalone gRPC proxy.
     Proxy,
-    /// A broker and a proxy in one process, as in Apache's quick start.
-    BrokerWithProxy,
 }
 
 impl Kind {
@@ -26,7 +24,7 @@ impl Kind {
         match self {
             Self::NameServer => "org.apache.rocketmq.namesrv.NamesrvStartup",
             Self::Broker => "org.apache.rocketmq.broker.BrokerStartup",
-            Self::Proxy | Self::BrokerWithProxy => "org.apache.rocketmq.proxy.ProxyStartup",
+            Self::Proxy => "org.apache.rocketmq.proxy.ProxyStartup",
         }
     }
 
@@ -36,14 +34,13 @@ impl Kind {
         match self {
             Self::NameServer => ["-Xms128m", "-Xmx256m"],
             Self::Broker | Self::Proxy => ["-Xms512m", "-Xmx512m"],
-            Self::BrokerWithProxy => ["-Xms4g", "-Xmx4g"],
         }
     }
 
     fn file_option(self) -> &'static str {
         match self {
             Self::NameServer | Self::Broker => "-c",
-            Self::Proxy | Self::BrokerWithProxy => "-pc",
+            Self::Proxy => "-pc",
         }
     }
 }

@@ -2,12 +2,9 @@
 
 use std::path::Path;
 
-use tokio::net::TcpStream;
-
 use super::config::render;
 use super::servers::{Kind, Servers};
-use super::{START_TIMEOUT, broker_ports, create_topic_and_group, free_port};
-use crate::eventually;
+use super::{broker_ports, free_port};
 use crate::process::Process;
 
 /// A RocketMQ name server and one broker.
@@ -34,35 +31,6 @@ impl RocketMq {
         let settings = render(&settings) + overrides;
         let broker = servers.configure_and_start(Kind::Broker, "broker", directory, &settings)?;
         Ok(Self { name_server, _processes: [name_server_process, broker] })
-    }
-
-    /// Starts a name server and a broker with an embedded proxy, and creates a topic and a consumer
-    /// group named `topic`. Also returns the gRPC endpoint.
-    pub async fn with_proxy(directory: &Path, topic: &str) -> anyhow::Result<(Self, String)> {
-        let servers = Servers::fetch()?;
-        let (name_server_port, grpc_port, ports) = (free_port(), free_port(), broker_ports());
-        let (name_server_process, name_server) =
-            start_name_server(&servers, directory, name_server_port)?;
-        let broker_file = directory.join("broker.conf");
-        std::fs::write(&broker_file, render(&broker_settings(directory, &name_server, ports)))?;
-        let proxy = serde_json::json!({
-            "proxyMode": "LOCAL",
-            "brokerConfigPath": broker_file,
-            "namesrvAddr": name_server,
-            "grpcServerPort": grpc_port,
-            "remotingListenPort": free_port(),
-        });
-        let broker_process = servers.configure_and_start(
-            Kind::BrokerWithProxy,
-            "proxy",
-            directory,
-            &proxy.to_string(),
-        )?;
-        let endpoint = format!("127.0.0.1:{grpc_port}");
-        eventually("the proxy", START_TIMEOUT, async || Ok(TcpStream::connect(&endpoint).await?))
-            .await?;
-        create_topic_and_group(ports.0, &[name_server_port], topic).await?;
-        Ok((Self { name_server, _processes: [name_server_process, broker_process] }, endpoint))
     }
 }
 

@@ -1,0 +1,314 @@
+"""Starts, pauses and inspects the servers that compare.py measures. Every node is a separate process on 127.0.0.1."""
+
+import base64
+import collections
+import contextlib
+import itertools
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+import uuid
+from pathlib import Path
+
+from launcher import broker_arguments, eventually, kill, request, wait_until_ready
+
+ROOT = Path(__file__).resolve().parent.parent
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
+FIRST_PORT = int(os.environ.get("BENCH_PORT", "9081"))
+PORTS_PER_SERVER = 40
+JAVA_START_TIMEOUT_S = 180
+
+
+class Failure(Exception):
+    """A measurement could not be completed."""
+
+
+def output(*command, timeout_s=120):
+    """Runs a command and returns its standard output."""
+    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s)
+    if done.returncode:
+        raise Failure(f"{' '.join(map(str, command))} exited with {done.returncode}: {done.stderr[-2000:]}")
+    return done.stdout
+
+
+def cpu_us(pid):
+    """Returns the CPU time of a process, including its threads that have exited."""
+    # Linux derives the ID of a process's CPU clock from its PID; see clock_getcpuclockid(3).
+    return time.clock_gettime_ns((~pid << 3) | 2) / 1000
+
+
+def compiler_us(pid):
+    """Returns the time that the JIT compiler threads of a JVM have run or waited for a core, or 0 for another program."""
+    total = 0
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        # The thread may exit while it is being read.
+        with contextlib.suppress(OSError):
+            if "CompilerThre" in (task / "comm").read_text():
+                total += sum(map(int, (task / "schedstat").read_text().split()[:2])) / 1000
+    return total
+
+
+def counter(pid, file, name):
+    """Returns the value of a `name: value` line in /proc/PID/FILE."""
+    return int(re.search(rf"^{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)[1])
+
+
+def fetch(profile):
+    """Downloads one class path of java/pom.xml, and returns its directory."""
+    output(ROOT / "benchmarks/java/fetch.sh", profile, TARGET / "bench" / profile, timeout_s=900)
+    return TARGET / "bench" / profile / "lib"
+
+
+def jar_version(directory, artifact):
+    return next(directory.glob(f"{artifact}-[0-9]*.jar")).stem.removeprefix(f"{artifact}-")
+
+
+class Server:
+    """The processes of one system. As a context manager, it starts them, and then kills them and deletes their data."""
+
+    name = None
+    # The protocols of the clients that are measured.
+    protocols = ()
+    # Java servers need a warm-up, so they are paused between rounds instead of being restarted.
+    is_java = False
+    used_ports = set()
+
+    def __enter__(self):
+        self.port = next(it for it in itertools.count(FIRST_PORT, PORTS_PER_SERVER) if it not in Server.used_ports)
+        Server.used_ports.add(self.port)
+        self.address = f"127.0.0.1:{self.port}"
+        self.directory = Path(tempfile.mkdtemp(prefix="raftmq-bench-"))
+        self.processes = {}
+        # The number of acknowledged messages in each topic.
+        self.acknowledged = collections.Counter()
+        try:
+            self.start()
+        except BaseException as error:
+            self.__exit__(type(error))
+            raise
+        return self
+
+    def __exit__(self, error_type, *_):
+        kill(*self.processes.values())
+        if error_type and issubclass(error_type, Exception):
+            for log in sorted(self.directory.glob("*.out")):
+                print(f"--- the last output of {self.name} {log.stem}\n{log.read_text(errors='replace')[-1500:]}")
+        shutil.rmtree(self.directory)
+        Server.used_ports.remove(self.port)
+        # Pending disk writes must not slow down the next server.
+        os.sync()
+
+    def spawn(self, name, command, **variables):
+        with open(self.directory / f"{name}.out", "w") as log:
+            self.processes[name] = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory, env=os.environ | variables,
+            )
+
+    def configure(self, name, settings):
+        """Writes a properties file and returns its path."""
+        path = self.directory / f"{name}.conf"
+        path.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        return path
+
+    def wait_for_port(self, port, timeout_s=30):
+        def is_listening():
+            if exited := [name for name, process in self.processes.items() if process.poll() is not None]:
+                raise Failure(f"{self.name} process {exited[0]} exited during startup")
+            return socket.create_connection(("127.0.0.1", port)).close() is None
+
+        eventually(f"port {port}", is_listening, timeout_s, interval_s=0.05)
+
+    def nodes(self):
+        return {name: process for name, process in self.processes.items() if name != "name server"}
+
+    def pause(self):
+        """Stops the nodes, so that they use no CPU time while another server is measured."""
+        for process in self.nodes().values():
+            process.send_signal(signal.SIGSTOP)
+        os.sync()
+
+    @contextlib.contextmanager
+    def resumed(self):
+        for process in self.nodes().values():
+            process.send_signal(signal.SIGCONT)
+        try:
+            yield self
+        finally:
+            self.pause()
+
+    def create_topic(self, topic):
+        """Does nothing for the systems whose Java client creates the topic."""
+
+    def status(self, client):
+        """Returns the number of messages in the client's topic (`stored`), and the name of the `leader` process."""
+        return client.command("status")
+
+
+class RaftMq(Server):
+    """A name server and one broker group."""
+
+    name = "RaftMQ"
+
+    def __init__(self, binary, node_count, flush):
+        self.binary, self.node_count, self.flush = binary, node_count, flush
+        # RocketMQ has no gRPC without a proxy, so a single node is compared with it over remoting only.
+        self.protocols = ("remoting", "gRPC") if node_count > 1 else ("remoting",)
+
+    def start(self):
+        self.version = output(self.binary, "--version").split()[-1]
+        listeners = [f"--listen={self.address}", f"--http-listen=127.0.0.1:{self.port + 3}"]
+        self.spawn("name server", [self.binary, "namesrv", *listeners])
+        self.wait_for_port(self.port)
+        ports = {node: range(self.port + 10 * node, self.port + 10 * node + 4) for node in range(1, self.node_count + 1)}
+        for node, own in ports.items():
+            arguments = broker_arguments(node, self.directory / str(node), own, {id: it[1] for id, it in ports.items()})
+            self.spawn(str(node), [self.binary, *arguments, f"--name-servers={self.address}", f"--flush={self.flush}"])
+        for own in ports.values():
+            self.wait_for_port(own[3])
+            wait_until_ready(own[3])
+        self.admin_address = ",".join(f"127.0.0.1:{own[2]}" for own in ports.values())
+
+    def admin(self, *arguments):
+        return output(self.binary, *arguments, f"--admin={self.admin_address}", "--output=json")
+
+    def create_topic(self, topic):
+        self.admin("topic", "create", topic)
+        self.admin("group", "create", topic)
+
+    def status(self, client):
+        queues = json.loads(self.admin("topic", "describe", client.topic))["queues"]
+        leader = json.loads(self.admin("cluster", "status"))[0]["leader_id"]
+        return {"stored": sum(queue["message_count"] for queue in queues), "leader": str(leader)}
+
+    def index_bytes(self):
+        """Stops the first node, and returns the size of its state store, which contains all indexes."""
+        # A snapshot writes the changes that are only in memory.
+        self.admin("cluster", "snapshot")
+        self.processes["1"].terminate()
+        self.processes["1"].wait(120)
+        return sum(file.stat().st_size for file in (self.directory / "1/state").rglob("*") if file.is_file())
+
+
+class Echo(Server):
+    """RaftMQ's gRPC stack without storage."""
+
+    name = "echo server"
+
+    def __init__(self, binary):
+        self.binary = binary
+
+    def start(self):
+        self.spawn("echo", [self.binary, "bench", "echo-server", f"--listen={self.address}"])
+        self.wait_for_port(self.port)
+
+    def status(self, client):
+        return {"stored": None, "leader": "echo"}
+
+
+class Nats(Server):
+    """Three NATS servers with JetStream."""
+
+    name = "NATS"
+    protocols = ("NATS",)
+
+    def __init__(self, fsync):
+        self.fsync = fsync
+
+    def start(self):
+        self.version = output("nats-server", "--version").split()[-1].removeprefix("v")
+        ports = [self.port + 10 * node for node in range(3)]
+        for port in ports:
+            # The Java client expects the name of a server to be its client port.
+            settings = {
+                "server_name": str(port),
+                "listen": f"127.0.0.1:{port}",
+                "http": f"127.0.0.1:{port + 2}",
+                "jetstream": {"store_dir": str(self.directory / str(port))} | ({"sync_interval": "always"} if self.fsync else {}),
+                "cluster": {
+                    "name": "bench",
+                    "listen": f"127.0.0.1:{port + 1}",
+                    "routes": [f"nats://127.0.0.1:{other + 1}" for other in ports if other != port],
+                },
+            }
+            path = self.directory / f"{port}.conf"
+            path.write_text(json.dumps(settings, indent=1))
+            self.spawn(str(port), ["nats-server", "--config", path])
+        for port in ports:
+            self.wait_for_port(port + 2)
+            wait_until_ready(port + 2, "/healthz")
+            if json.loads(request(port + 2, "/jsz"))["config"].get("sync_always", False) != self.fsync:
+                raise Failure(f"NATS {self.version} ignored the setting sync_interval")
+
+
+class RocketMq(Server):
+    """A name server and one broker with Apache's defaults, which acknowledges from memory."""
+
+    name = "RocketMQ"
+    protocols = ("remoting",)
+    is_java = True
+
+    def start(self):
+        home = TARGET / "rocketmq-servers"
+        output("env", f"SERVERS_OUT={home}", ROOT / "chaos-tests/rocketmq/build.sh", timeout_s=900)
+        self.version = jar_version(home / "lib", "rocketmq-broker")
+        java = [
+            "java", "-XX:+UseG1GC", "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
+            "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED", "--add-opens=java.base/java.lang=ALL-UNNAMED",
+            f"-Duser.home={self.directory}", "-cp", home / "lib/*",
+        ]
+        settings = self.configure("namesrv", {"bindAddress": "127.0.0.1", "listenPort": self.port})
+        name_server = ["-Xmx256m", "org.apache.rocketmq.namesrv.NamesrvStartup", "-c", settings]
+        self.spawn("name server", java + name_server, ROCKETMQ_HOME=str(self.directory))
+        self.wait_for_port(self.port, JAVA_START_TIMEOUT_S)
+        settings = self.configure("broker", {
+            "namesrvAddr": self.address, "bindAddress": "127.0.0.1", "brokerIP1": "127.0.0.1",
+            "listenPort": self.port + 10, "haListenPort": self.port + 11,
+        })
+        # Apache's start script also pre-touches the heap, but requests 8 GiB.
+        broker = ["-Xms2g", "-Xmx2g", "-XX:+AlwaysPreTouch", "org.apache.rocketmq.broker.BrokerStartup", "-c", settings]
+        self.spawn("broker", java + broker, ROCKETMQ_HOME=str(self.directory))
+        self.wait_for_port(self.port + 10, JAVA_START_TIMEOUT_S)
+
+
+class Kafka(Server):
+    """Three Kafka brokers, which acknowledge from memory. The first one is also the KRaft controller."""
+
+    name = "Kafka"
+    protocols = ("Kafka",)
+    is_java = True
+
+    def start(self):
+        library = fetch("kafka")
+        self.version = jar_version(library, "kafka-server")
+        cluster_id = base64.urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("=")
+        controller = f"127.0.0.1:{self.port + 1}"
+        for node in range(3):
+            settings = self.configure(node, {
+                "node.id": node,
+                "process.roles": "broker" if node else "broker,controller",
+                "listeners": f"PLAINTEXT://127.0.0.1:{self.port + 10 * node}" + ("" if node else f",CONTROLLER://{controller}"),
+                "controller.listener.names": "CONTROLLER",
+                "controller.quorum.voters": f"0@{controller}",
+                "log.dirs": self.directory / str(node),
+                "min.insync.replicas": 2,
+                # A pause must not be mistaken for a failure.
+                "broker.session.timeout.ms": 3_600_000,
+                "replica.lag.time.max.ms": 3_600_000,
+                # These settings limit each broker to about 1 GiB of disk space.
+                "log.segment.bytes": 256 << 20,
+                "log.retention.bytes": 512 << 20,
+                "log.retention.check.interval.ms": 5000,
+                "log.segment.delete.delay.ms": 0,
+            })
+            format_storage = ["kafka.tools.StorageTool", "format", f"--cluster-id={cluster_id}", "--config", settings]
+            output("java", "-XX:TieredStopAtLevel=1", "-cp", library / "*", *format_storage)
+            # The heap size and the collector are those of Kafka's start script.
+            self.spawn(str(node), ["java", "-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-cp", library / "*", "kafka.Kafka", settings])
+        for node in range(3):
+            self.wait_for_port(self.port + 10 * node, JAVA_START_TIMEOUT_S)
