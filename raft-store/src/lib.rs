@@ -19,7 +19,7 @@
 //! Invariant on log indexes: first unpurged <= applied + 1 <= committed + 1 <= last + 1. A
 //! committed entry is on the disks of a quorum, which need not include this node.
 //!
-//! Raft runs on a dedicated Tokio runtime, and a dedicated thread writes the log. "Raft thesis" in
+//! Raft and `apply` run on one dedicated thread, and another one writes the log. "Raft thesis" in
 //! comments refers to Ongaro, *Consensus: Bridging Theory and Practice* (2014).
 //!
 //! # Examples

@@ -224,7 +224,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let position = types::position(&log_id);
         let Some(incoming) = &self.incoming else { return self.log.reset_after(position, 0).await };
         // Raft also purges after installing a snapshot, whose last entry may not be in this log.
-        match incoming.received()?.filter(|arrived| arrived.files.last() == Some(position)) {
+        let incoming = incoming.clone();
+        let received = raftmq_env::task::spawn_blocking(move || incoming.received()).await??;
+        match received.filter(|arrived| arrived.files.last() == Some(position)) {
             Some(arrived) => self.log.reset_after(position, arrived.keep_before).await,
             None => self.log.purge(position).await,
         }

@@ -453,6 +453,10 @@ impl Apply for CheckedMachine {
         self.machine.time_ms(body)
     }
 
+    fn may_block(&self, body: &Bytes) -> bool {
+        self.machine.may_block(body)
+    }
+
     fn on_batch_applied(&mut self) {
         self.machine.on_batch_applied();
     }

@@ -538,6 +538,22 @@ pub fn entry_time_ms(body: &[u8]) -> Option<u64> {
     (header[0] == VERSION).then(|| u64::from_le_bytes(*time_ms))
 }
 
+/// Returns whether an entry body has only the frequent commands that send and consume messages.
+/// They are short, and read the disk only for old messages.
+pub(crate) fn has_only_message_commands(body: &[u8]) -> bool {
+    let mut rest = body.get(ENTRY_HEADER_BYTES..).unwrap_or_default();
+    while let Some((&[kind, _, _, _, length @ ..], after)) =
+        rest.split_first_chunk::<COMMAND_HEADER_BYTES>()
+    {
+        // The numbers are `ChangeInvisible`, `EndTransaction` and `LockQueues`.
+        if !matches!(kind, SEND | POP | ACK | RENEW | COMMIT_OFFSETS | 8 | 18 | 27) {
+            return false;
+        }
+        rest = after.get(u32::from_le_bytes(length) as usize..).unwrap_or_default();
+    }
+    true
+}
+
 /// Decodes an entry body into the leader's timestamp and the commands.
 ///
 /// # Errors

@@ -40,6 +40,8 @@ pub static LONG_READS: raftmq_env::sync::Mutex<BTreeSet<String>> =
 #[derive(Debug, Default)]
 pub struct SharedState {
     lock: RwLock<State>,
+    /// A copy of `State::time_ms` that can be read without the lock.
+    time_ms: AtomicU64,
     /// The number of times that a writer held the lock for too long, in debug builds. It is not
     /// global, because some tests apply huge log entries and would fail the other tests in the same
     /// process.
@@ -58,6 +60,16 @@ impl SharedState {
     #[track_caller]
     pub fn write(&self) -> StateGuard<RwLockWriteGuard<'_, State>> {
         StateGuard::new(self.lock.write(), Some(self.long_lock_hold_count.clone()))
+    }
+
+    /// Returns the timestamp of the last applied batch of entries, as Unix time in milliseconds. It
+    /// never blocks.
+    pub fn time_ms(&self) -> u64 {
+        self.time_ms.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn publish_time_ms(&self, time_ms: u64) {
+        self.time_ms.store(time_ms, Ordering::Release);
     }
 
     /// Collects the results of `map` for all topics, in ID order. The lock is released

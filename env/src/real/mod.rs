@@ -81,7 +81,7 @@ pub mod task {
     use std::sync::{LazyLock, mpsc};
     /// Blocks this thread for a duration.
     pub use std::thread::sleep as pause;
-    use std::time::Duration;
+    use std::time::{Duration, Instant};
     use std::{io, iter};
 
     #[allow(deprecated, reason = "the replacement would add a crate dependency")]
@@ -89,6 +89,7 @@ pub mod task {
     use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
     pub use tokio::runtime::Handle;
     pub use tokio::spawn;
+    use tokio::sync::oneshot;
     pub use tokio::task::spawn_blocking;
 
     /// Runs a future that performs blocking file reads on tokio's blocking thread pool.
@@ -153,32 +154,34 @@ pub mod task {
 
     /// The maximum time to wait for in-progress work when a [`DedicatedRuntime`] is dropped.
     const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-    /// The maximum time for which sockets and timers go unpolled while a worker thread is blocked.
-    const DRIVER_WAKE_INTERVAL: Duration = Duration::from_millis(100);
 
-    /// A dedicated runtime for tasks that must not queue behind other work. Dropping it stops its
-    /// threads and waits for them, because RocksDB crashes if a thread uses it while the process
-    /// exits.
+    /// A runtime on one dedicated thread, for tasks that must not queue behind other work. Dropping
+    /// it stops its threads and waits for them, because RocksDB crashes if a thread uses it while
+    /// the process exits.
     pub struct DedicatedRuntime {
         handle: Handle,
-        runtime: Option<tokio::runtime::Runtime>,
+        /// The thread, and the sender whose drop stops it.
+        thread: Option<(std::thread::JoinHandle<()>, oneshot::Sender<()>)>,
     }
 
     impl DedicatedRuntime {
-        /// Starts `count` worker threads named `name`. Must be called within a tokio runtime.
+        /// Starts a thread named `name`.
         ///
         /// # Errors
         /// Returns an error if the runtime cannot be created for lack of system resources.
-        pub fn new(name: &str, count: usize) -> io::Result<Self> {
-            let runtime = tokio::runtime::Builder::new_multi_thread()
-                .worker_threads(count)
-                .thread_name(name)
-                // By default, RocksDB counts every key comparison, and these counters are unused.
-                .on_thread_start(|| set_perf_stats(PerfStatsLevel::Disable))
+        pub fn new(name: &str) -> io::Result<Self> {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .thread_name(format!("{name}-io"))
                 .enable_all()
                 .build()?;
-            spawn(wake_driver_periodically(runtime.handle().clone()));
-            Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
+            let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+            let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+                // By default, RocksDB counts every key comparison, and these counters are unused.
+                set_perf_stats(PerfStatsLevel::Disable);
+                let _ = runtime.block_on(stopped);
+                runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            })?;
+            Ok(Self { handle, thread: Some((thread, stop)) })
         }
 
         /// Returns the handle for spawning tasks on this runtime.
@@ -189,29 +192,16 @@ pub mod task {
 
     impl Drop for DedicatedRuntime {
         fn drop(&mut self) {
-            let Some(runtime) = self.runtime.take() else { return };
-            // Shut down on a separate thread, because tokio does not allow a task to block on a
-            // runtime's shutdown.
-            let joined =
-                std::thread::spawn(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).join();
-            if joined.is_err() {
-                tracing::warn!("failed to shut down a dedicated runtime cleanly");
-            }
-        }
-    }
-
-    /// Periodically wakes an idle worker of `runtime`, so that sockets and timers are polled while
-    /// another worker is blocked. When the worker that polled the I/O driver starts a task, tokio
-    /// does not wake a replacement, and the other workers sleep until a task is spawned from
-    /// outside.
-    async fn wake_driver_periodically(runtime: Handle) {
-        loop {
-            let wakeup = runtime.spawn(async {});
-            tokio::time::sleep(DRIVER_WAKE_INTERVAL).await;
-            // The task is awaited only after it has normally finished, so that its completion
-            // causes no extra wake-up. An error means that the runtime has shut down.
-            if wakeup.await.is_err() {
-                return;
+            let Some((thread, stop)) = self.thread.take() else { return };
+            drop(stop);
+            // A task may be blocked on a full disk indefinitely.
+            let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+            while !thread.is_finished() {
+                if Instant::now() >= deadline {
+                    let name = thread.thread().name();
+                    return tracing::warn!(name, "a thread did not stop in time");
+                }
+                pause(Duration::from_millis(1));
             }
         }
     }
@@ -286,23 +276,6 @@ pub mod task {
             for name in spawn_transfer(names).await.unwrap() {
                 assert_eq!(name.as_deref(), Some("transfer"));
             }
-        }
-
-        #[tokio::test]
-        async fn timers_fire_while_one_worker_is_blocked() {
-            let threads = DedicatedRuntime::new("test", 2).unwrap();
-            let (unblock, unblocked) = mpsc::channel::<()>();
-            let blocked = threads.handle().spawn(async move {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-                // The timeout keeps the test from hanging if the other timer never fires.
-                unblocked.recv_timeout(Duration::from_secs(20))
-            });
-            let timer = threads.handle().spawn(async {
-                tokio::time::sleep(Duration::from_millis(60)).await;
-            });
-            timer.await.unwrap();
-            assert!(!blocked.is_finished());
-            drop(unblock);
         }
     }
 }

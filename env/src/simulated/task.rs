@@ -58,8 +58,8 @@ pub use self::spawn_blocking_future as spawn_transfer;
 pub struct DedicatedRuntime(Handle);
 
 impl DedicatedRuntime {
-    pub fn new(_: &str, count: usize) -> io::Result<Self> {
-        Ok(Self(Handle { process: Process::current(), threads: Pool::new(count) }))
+    pub fn new(_: &str) -> io::Result<Self> {
+        Ok(Self(Handle { process: Process::current(), threads: Pool::new(1) }))
     }
 
     pub fn handle(&self) -> &Handle {

@@ -58,7 +58,7 @@ pub enum Leadership {
 /// Spawns the task that derives the leadership from Raft's metrics and publishes it.
 pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
     let (sender, receiver) = watch::channel(Leadership::None);
-    member.runtime.clone().spawn(async move {
+    member.peer_runtime.clone().spawn(async move {
         let mut metrics = member.raft.server_metrics();
         loop {
             let published = sender.borrow().clone();
@@ -187,7 +187,7 @@ impl Member {
     pub(crate) fn on_leader_disconnected(self: &Arc<Self>, leader: NodeId) {
         tracing::info!(leader, "the leader's append connection closed");
         let member = self.clone();
-        self.runtime.spawn(async move { campaign_if_leader_is_dead(&member, leader).await });
+        self.peer_runtime.spawn(async move { campaign_if_leader_is_dead(&member, leader).await });
     }
 }
 

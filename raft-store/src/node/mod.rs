@@ -8,7 +8,13 @@
 //! (data directory). It votes only as a *member*, whose volume the group relies on, and once it is
 //! *confirmed* as the only process that uses its node id.
 //!
-//! Raft runs on a dedicated runtime, so that heartbeats and votes do not queue behind client work.
+//! A node has three dedicated threads, so that none of this work queues behind client requests:
+//!
+//! - The *replica* thread runs openraft, the proposer, the sockets for appends and heartbeats, and
+//!   `apply`. An entry therefore needs no other thread but the log writer. It must never block.
+//! - The *peer* thread runs the gRPC server for votes and snapshots, and manages the leadership and
+//!   the membership.
+//! - The *maintenance* thread repairs, scrubs and rebuilds, and may block on the disk.
 
 mod backup;
 mod bootstrap;
@@ -64,8 +70,6 @@ use crate::types::{NodeId, TypeConfig};
 use crate::{feature_level, files, segments};
 use raftmq_env::task::DedicatedRuntime;
 
-/// The threads of the Raft runtime. One handles heartbeats while the other is in a slow read.
-const RAFT_THREADS: usize = 2;
 /// The maximum concurrent requests per gRPC connection from a peer.
 const STREAMS_MAX: u32 = 16_384;
 
@@ -165,7 +169,10 @@ pub struct Member {
     /// The members whose state hash was equal to this node's in the last comparison.
     matching_peers: Mutex<Vec<NodeId>>,
     installation: Mutex<Option<install::Installation>>,
+    /// The runtime of the replica thread.
     pub(crate) runtime: raftmq_env::task::Handle,
+    /// The runtime of the peer thread.
+    peer_runtime: raftmq_env::task::Handle,
     pub(crate) address_book: AddressBook,
     /// A random id of this process, which distinguishes processes with copies of one volume.
     run_id: u64,
@@ -230,7 +237,8 @@ pub struct PeerRoutes {
 pub struct RaftGroup {
     member: Arc<Member>,
     leadership: watch::Receiver<Leadership>,
-    threads: DedicatedRuntime,
+    /// The maintenance, peer and replica threads, in the order in which they stop.
+    threads: [DedicatedRuntime; 3],
     /// The lock on the data directory.
     _lock: raftmq_env::fs::File,
 }
@@ -268,8 +276,10 @@ impl RaftGroup {
         let mut log_store = LogStore::new(log.clone(), Some(incoming.clone()));
         log_store.segments = Some(segments.clone());
 
-        let threads = DedicatedRuntime::new("raft", RAFT_THREADS)?;
-        let runtime = threads.handle().clone();
+        let [maintenance, peer, replica_thread] =
+            ["maintenance", "peer", "replica"].map(DedicatedRuntime::new);
+        let threads = [maintenance?, peer?, replica_thread?];
+        let [maintenance, peer, runtime] = threads.each_ref().map(|thread| thread.handle().clone());
         let openraft_config = Arc::new(openraft_config(&config)?);
         let address_book = AddressBook::default();
         let network = Network {
@@ -310,7 +320,8 @@ impl RaftGroup {
             is_quarantined: AtomicBool::new(false),
             matching_peers: Mutex::default(),
             installation: Mutex::new(None),
-            runtime: runtime.clone(),
+            runtime,
+            peer_runtime: peer.clone(),
             address_book,
             run_id: rand::random(),
             confirmed: AtomicBool::new(false),
@@ -330,16 +341,16 @@ impl RaftGroup {
         });
         member.runtime.spawn(ticker::run(member.clone()));
         let leadership = leadership::watch(member.clone());
-        runtime.spawn(bootstrap::maintain_membership(member.clone()));
-        runtime.spawn(unverified_tail::verify_tail(member.clone()));
-        runtime.spawn(membership::reconcile(member.clone()));
+        peer.spawn(bootstrap::maintain_membership(member.clone()));
+        peer.spawn(unverified_tail::verify_tail(member.clone()));
+        peer.spawn(membership::reconcile(member.clone()));
         segments.request_scan();
-        runtime.spawn(segments::repair_forever(segments.clone()));
-        runtime.spawn(segments::scrub_forever(segments, member.config.scrub_interval));
-        runtime.spawn(watchdog::watch_disk(member.clone()));
-        runtime.spawn(watchdog::watch_free_space(member.clone()));
-        runtime.spawn(install::remove_obsolete_snapshots(member.clone()));
-        runtime.spawn(rebuild::verify_forever(member.clone(), corruption));
+        maintenance.spawn(segments::repair_forever(segments.clone()));
+        maintenance.spawn(segments::scrub_forever(segments, member.config.scrub_interval));
+        peer.spawn(watchdog::watch_disk(member.clone()));
+        maintenance.spawn(watchdog::watch_free_space(member.clone()));
+        maintenance.spawn(install::remove_obsolete_snapshots(member.clone()));
+        maintenance.spawn(rebuild::verify_forever(member.clone(), corruption));
         Ok(Self { member, leadership, threads, _lock: lock })
     }
 
@@ -358,7 +369,7 @@ impl RaftGroup {
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         // This runtime runs the listener, the TLS handshakes and the gRPC server. Each framed
         // connection moves to the runtime that handles its messages.
-        let runtime = &self.member.runtime;
+        let runtime = &self.member.peer_runtime;
         let _runtime_guard = runtime.enter();
         let (incoming, framed) = raftmq_env::net::incoming(listener, connections_max)?;
         runtime.spawn(peer_service.accept_framed(framed, forwarding));
@@ -480,6 +491,11 @@ impl Member {
         } else if let Err(error) = self.shared.store.flush() {
             tracing::warn!(%error, "failed to flush the state store");
         }
+    }
+
+    /// Runs `task` on the replica thread, which it must not block, until the node stops.
+    pub fn spawn_on_replica_thread(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(task);
     }
 
     /// Returns the state store.

@@ -162,7 +162,7 @@ impl Member {
         let fetch = async move {
             group.fetch_with_timeout(entries, bytes_max, tokio::time::Instant::now()).await
         };
-        raftmq_env::task::block_on(self.runtime.spawn(fetch)).unwrap_or_else(|_| {
+        raftmq_env::task::block_on(self.peer_runtime.spawn(fetch)).unwrap_or_else(|_| {
             Err(ReadError::Remote(format!("log entry {index} is not on this disk")))
         })
     }

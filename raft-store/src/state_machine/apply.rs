@@ -37,6 +37,12 @@ pub trait Apply: Send + Sync + 'static {
         0
     }
 
+    /// Returns whether applying `body` may read the disk or take long. Such an entry is applied on
+    /// the blocking thread pool, and every other entry on the thread that also sends heartbeats.
+    fn may_block(&self, _body: &Bytes) -> bool {
+        false
+    }
+
     /// Notifies the state machine that a run of consecutive entries has been applied.
     fn on_batch_applied(&mut self) {}
 }

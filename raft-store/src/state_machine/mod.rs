@@ -13,11 +13,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
+use tokio::sync::OwnedMutexGuard;
 
 pub use self::apply::Apply;
 use self::entry_cache::EntryCache;
@@ -34,6 +36,8 @@ use raftmq_env::time::Instant;
 
 /// The maximum number of entries applied between two calls of `Apply::on_batch_applied`.
 const APPLY_ENTRIES_MAX: usize = 64;
+/// The time after which applying lets the other tasks of the replica thread run.
+const APPLY_TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The number of state hashes (running hashes of all writes) kept for comparison with peers.
 const HASHES_MAX: usize = 1 << 16;
@@ -200,12 +204,17 @@ impl StateMachine {
     }
 
     /// Applies `entries` and sends their replies, then lets the broker wake waiting consumers.
-    fn apply_chunk(
-        &self,
-        replica: &mut Replica,
-        entries: Vec<EntryResponder<TypeConfig>>,
-    ) -> io::Result<()> {
+    async fn apply_chunk(&self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        let mut replica = self.replica.clone().lock_owned().await;
+        let mut busy = Duration::ZERO;
         for (entry, responder) in entries {
+            if busy >= APPLY_TIME_SLICE {
+                replica.machine.on_batch_applied();
+                tokio::task::yield_now().await;
+                busy = Duration::ZERO;
+            }
+            // Wait here: waiting in `Apply::apply` would block readers too.
+            self.shared.store.wait_for_capacity().await;
             let (started, next) = (Instant::now(), self.shared.applied().next_index());
             // openraft's conformance suite has no log, and applies entries with gaps.
             assert!(
@@ -213,24 +222,44 @@ impl StateMachine {
                 "applying entry {}, but expected index {next}",
                 entry.log_id
             );
-            match (&entry.payload, &self.log) {
-                // Tag the store with the Raft group's id, which is known once a term has begun.
-                (EntryPayload::Blank, Some(log)) => {
-                    group_file::write_if_missing(&self.shared.directory, log.identity().group_id)
+            let reply;
+            (replica, reply) = match &entry.payload {
+                EntryPayload::Normal(body)
+                    if !body.seals && !replica.machine.may_block(&body.commands) =>
+                {
+                    let reply = replica.apply(entry)?;
+                    (replica, reply)
                 }
-                (EntryPayload::Membership(membership), _) => {
-                    self.check_feature_level(membership)?
-                }
-                _ => (),
-            }
-            let reply = replica.apply(entry)?;
-            metrics::histogram!("raftmq_apply_seconds").record(started.elapsed().as_secs_f64());
+                _ => self.apply_on_blocking_pool(replica, entry).await?,
+            };
+            let elapsed = started.elapsed();
+            busy += elapsed;
+            metrics::histogram!("raftmq_apply_seconds").record(elapsed.as_secs_f64());
             if let Some(responder) = responder {
                 responder.send(reply);
             }
         }
         replica.machine.on_batch_applied();
         Ok(())
+    }
+
+    async fn apply_on_blocking_pool(
+        &self,
+        mut replica: OwnedMutexGuard<Replica>,
+        entry: Entry,
+    ) -> io::Result<(OwnedMutexGuard<Replica>, Reply)> {
+        if let EntryPayload::Membership(membership) = &entry.payload {
+            self.check_feature_level(membership)?;
+        }
+        let group_id = self.log.as_ref().map(|log| log.identity().group_id);
+        let apply = move || {
+            // Tag the store with the Raft group's id, which is known once a term has begun.
+            if let (EntryPayload::Blank, Some(group_id)) = (&entry.payload, group_id) {
+                group_file::write_if_missing(&replica.shared.directory, group_id);
+            }
+            replica.apply(entry).map(|reply| (replica, reply))
+        };
+        raftmq_env::task::spawn_blocking(apply).await?
     }
 }
 
@@ -253,9 +282,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let (Some(log), Some((last, _))) = (&self.log, entries.last()) {
                 log.wait_flushed(last.log_id.index).await;
             }
-            // Wait here: waiting in `Apply::apply` would block readers too.
-            self.shared.store.wait_for_capacity().await;
-            self.apply_chunk(&mut *self.replica.lock().await, entries)?;
+            self.apply_chunk(entries).await?;
         }
         Ok(())
     }
@@ -283,14 +310,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotFiles>>> {
         let purged = self.log.as_ref().and_then(CommitLog::purged);
+        let snapshots = self.snapshots.clone();
         let is_usable =
-            |snapshot: &SnapshotFiles| snapshot.has_all_files() && snapshot.last() >= purged;
-        let mut newest = self.snapshots.pin_newest().filter(is_usable);
+            move |snapshot: &SnapshotFiles| snapshot.has_all_files() && snapshot.last() >= purged;
+        let find_usable = move || snapshots.pin_newest().filter(is_usable);
+        let mut newest = raftmq_env::task::spawn_blocking(find_usable).await?;
         // Raft stops if there is no snapshot for a follower that lacks purged entries.
         if let (None, Some(log), Some(_)) = (&newest, &self.log, purged) {
             tracing::warn!("no readable snapshot; building a new one");
             self.snapshots.rebuild(log, &self.shared.store).await?;
-            newest = self.snapshots.pin_newest();
+            let snapshots = self.snapshots.clone();
+            newest = raftmq_env::task::spawn_blocking(move || snapshots.pin_newest()).await?;
         }
         newest.map(SnapshotFiles::into_snapshot).transpose()
     }

@@ -28,6 +28,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures::future::join_all;
+use raftmq_env::task;
 use raftmq_raft_store::{ProposeError, RaftHandle, Reply};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -219,16 +220,14 @@ impl Submitted {
 }
 
 impl Proposer {
-    /// Spawns the task that proposes to `raft`. The task exits when the last handle is dropped.
+    /// Spawns the task that proposes to `raft` on the replica thread. The task exits when the last
+    /// handle is dropped. Replies are delivered on the current runtime.
     pub fn start(raft: RaftHandle, state: Arc<SharedState>, extend: ExtendFn) -> Self {
         let (small, small_backlog) = Queue::new(raft.clone());
         let (large, large_backlog) = Queue::new(raft.clone());
-        raftmq_env::task::spawn(run(
-            raft,
-            state,
-            extend,
-            Batcher::new(small_backlog, large_backlog),
-        ));
+        let batcher = Batcher::new(small_backlog, large_backlog);
+        let task = run(raft.clone(), state, extend, batcher, task::Handle::current());
+        raft.spawn_on_replica_thread(task);
         Self { small, large }
     }
 
@@ -271,7 +270,13 @@ impl Proposer {
     }
 }
 
-async fn run(raft: RaftHandle, state: Arc<SharedState>, extend: ExtendFn, mut batcher: Batcher) {
+async fn run(
+    raft: RaftHandle,
+    state: Arc<SharedState>,
+    extend: ExtendFn,
+    mut batcher: Batcher,
+    clients: task::Handle,
+) {
     let mut inflight = Vec::new();
     // Whether the oldest entry in flight is a minor batch, which does not count towards the limit.
     let mut is_oldest_minor = false;
@@ -289,12 +294,6 @@ async fn run(raft: RaftHandle, state: Arc<SharedState>, extend: ExtendFn, mut ba
             }
             first = batcher.next(), if can_propose => {
                 let Some(first) = first else { break };
-                // A task that was just woken runs before all others (Tokio's LIFO slot). Yielding
-                // lets other ready callers submit first, so that their commands share an entry. It
-                // also wakes another thread, which is wasteful when commands arrive one by one.
-                if batcher.was_batched {
-                    tokio::task::yield_now().await;
-                }
                 batcher.fill(first);
                 if batcher.batch.is_minor() && !batcher.is_backlogged {
                     continue;
@@ -305,8 +304,8 @@ async fn run(raft: RaftHandle, state: Arc<SharedState>, extend: ExtendFn, mut ba
         let batch = batcher.next_batch(Instant::now());
         is_oldest_minor |= inflight.is_empty() && batch.is_minor();
         let extend = (counted == 0 && batch.has_sends && !batch.is_large()).then_some(&extend);
-        last_ms = clock::not_before(state.read().time_ms.max(last_ms));
-        inflight.push(Box::pin(propose(&raft, last_ms, batch, extend).await));
+        last_ms = clock::not_before(state.time_ms().max(last_ms));
+        inflight.push(Box::pin(propose(&raft, last_ms, batch, extend, clients.clone()).await));
     }
     join_all(inflight).await;
 }
@@ -320,8 +319,7 @@ async fn wait_until(deadline: Option<Instant>) {
 }
 
 /// Waits until at least one in-flight entry completes, and removes the completed ones.
-/// `FuturesOrdered` is avoided because it wakes its own task after polling all its futures, which
-/// makes Tokio wake another thread.
+/// `FuturesOrdered` is avoided because it wakes its own task after polling all its futures.
 async fn wait_for_completion<F: Future<Output = ()>>(inflight: &mut Vec<Pin<Box<F>>>) {
     let count = inflight.len();
     poll_fn(|context| {
@@ -445,8 +443,6 @@ struct Batcher {
     large_first: bool,
     /// Whether the previous entry was full, which enables fair queuing.
     is_backlogged: bool,
-    /// Whether several commands were queued when the batch was last filled.
-    was_batched: bool,
     /// The current limit on entries in flight, based on the size of the previous entry.
     inflight_max: usize,
     /// The time of the last entry with sends.
@@ -464,7 +460,6 @@ impl Batcher {
             overflow: None,
             large_first: false,
             is_backlogged: false,
-            was_batched: false,
             inflight_max: 1,
             last_send: None,
             send_interval: PROGRESS_DELAY_MAX,
@@ -503,7 +498,7 @@ impl Batcher {
             self.small.schedule_received();
             self.large.schedule_received();
         }
-        let (held_count, mut next) = (self.batch.proposals.len(), Some(first));
+        let mut next = Some(first);
         self.is_backlogged = loop {
             let Some(proposal) = next else { break false };
             if !self.batch.fits(&proposal.command) {
@@ -519,7 +514,6 @@ impl Batcher {
             let small = self.overflow.take().or_else(|| self.small.try_next());
             next = small.or_else(|| self.large.try_next());
         };
-        self.was_batched = self.batch.proposals.len() > held_count + 1;
     }
 
     /// Returns the time until which a minor batch waits for a send, or `None` if it does not wait.
@@ -545,12 +539,14 @@ impl Batcher {
     }
 }
 
-/// Submits one entry to Raft. The returned future waits for it to be applied and sends the replies.
+/// Submits one entry to Raft. The returned future waits for it to be applied, and sends the replies
+/// from the runtime `clients`.
 async fn propose(
     raft: &RaftHandle,
     time_ms: u64,
     batch: Batch,
     extend: Option<&ExtendFn>,
+    clients: task::Handle,
 ) -> impl Future<Output = ()> + Send + use<> {
     let proposals = batch.proposals.into_iter();
     let (mut commands, mut replies): (Vec<_>, Vec<_>) =
@@ -569,17 +565,29 @@ async fn propose(
             Ok(applied) => applied.await,
             Err(error) => Err(error),
         };
-        match outcome.map(|reply| downcast_replies(reply, replies.len())) {
-            Ok(outcomes) => {
-                for (reply, outcome) in replies.into_iter().zip(outcomes) {
-                    // The caller may have been dropped.
-                    let _ = reply.send(Ok(outcome));
-                }
+        if replies.len() == 1 {
+            send_replies(replies, outcome);
+        } else {
+            // One task wakes all callers, so that the replies cross threads once.
+            clients.spawn(async move { send_replies(replies, outcome) });
+        }
+    }
+}
+
+fn send_replies(
+    replies: Vec<oneshot::Sender<ProposeResult>>,
+    outcome: Result<Reply, ProposeError>,
+) {
+    match outcome.map(|reply| downcast_replies(reply, replies.len())) {
+        Ok(outcomes) => {
+            for (reply, outcome) in replies.into_iter().zip(outcomes) {
+                // The caller may have been dropped.
+                let _ = reply.send(Ok(outcome));
             }
-            Err(error) => {
-                for reply in replies {
-                    let _ = reply.send(Err(error.clone()));
-                }
+        }
+        Err(error) => {
+            for reply in replies {
+                let _ = reply.send(Err(error.clone()));
             }
         }
     }

@@ -199,9 +199,14 @@ impl Apply for Applier {
         command::entry_time_ms(body).unwrap_or(0)
     }
 
+    fn may_block(&self, body: &Bytes) -> bool {
+        !command::has_only_message_commands(body)
+    }
+
     fn on_batch_applied(&mut self) {
         let (next_due_ms, acl) = {
             let state = self.state.read();
+            self.state.publish_time_ms(state.time_ms);
             (state.next_due_ms, state.acl.clone())
         };
         self.next_due
