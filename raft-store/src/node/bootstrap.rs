@@ -421,8 +421,11 @@ impl Member {
     /// Takes a new volume id because the data directory is an older copy. The node may have lost
     /// acknowledged entries and votes, so it must catch up as a learner before it votes again.
     async fn rejoin_after_rollback(&self, recorded_epoch: u64) {
-        let text = "the data directory is an older copy: this node rejoins as a learner";
-        tracing::error!(epoch = self.log.identity().epoch, recorded_epoch, "{text}");
+        tracing::error!(
+            epoch = self.log.identity().epoch,
+            recorded_epoch,
+            "the data directory is an older copy: this node rejoins as a learner"
+        );
         self.confirmed.store(false, Ordering::Release);
         self.admitted.store(false, Ordering::Release);
         self.raft.runtime_config().elect(false);

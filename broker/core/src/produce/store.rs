@@ -23,13 +23,13 @@ pub(super) async fn store(
         }
         // The lite topic (a named queue that is created on first use) expired, or the topic moved
         // to another broker group. A retry recreates the lite topic or finds the new broker group.
-        (CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved), _) => {
-            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
-        }
-        // The retry is rejected by `check_topic`, whose error names the topic and the remedy.
-        (CommandReply::Rejected(ApplyError::TopicNotWritable), _) => {
-            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
-        }
+        // If the topic is not writable, `check_topic` rejects the retry and names the remedy.
+        (
+            CommandReply::Rejected(
+                ApplyError::LiteTopicGone | ApplyError::TopicMoved | ApplyError::TopicNotWritable,
+            ),
+            _,
+        ) => Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown)),
         (CommandReply::Rejected(rejection), _) => Err(rejection.into()),
         (other, _) => panic!("unexpected reply to a send: {other:?}"),
     }
