@@ -175,6 +175,32 @@ pub fn find_duplicate(
     newest.filter(|entry| entry.time_ms >= now_ms.saturating_sub(DEDUP_WINDOW_MS))
 }
 
+/// Adds the shards in which applying `send` at `time_ms` looks for duplicates to the filters, if
+/// they are missing. Only the applier may call this, and it must not hold the state lock.
+pub(crate) fn fill_filters(
+    state: &SharedState,
+    store: &StateStore,
+    send: &command::Send,
+    time_ms: u64,
+) {
+    let start_ms = time_ms.saturating_sub(DEDUP_WINDOW_MS);
+    let fill = |message_id: &[u8]| {
+        let name = message_id_name(send.topic_id, message_id);
+        let shards = state.read().message_id_index.unfiltered_shards(&name, start_ms);
+        for shard in shards {
+            let hashes = shard.hashes(store);
+            state.write().message_id_index.fill_filter(&shard, &hashes);
+        }
+    };
+    for message in &send.messages {
+        fill(&message.message_id[..]);
+        if let command::IdRule::Reused(send_id) = message.id_rule {
+            let id = String::from_utf8_lossy(&message.message_id);
+            fill(command::replacement_id(&id, send_id).as_bytes());
+        }
+    }
+}
+
 /// Calls `visit` with the (queue ID, offset) of the messages that have this key hash, once per
 /// generation that has any, newest first, until `visit` breaks. Each call gets at most
 /// `positions_max` positions. The caller must not hold the state lock.

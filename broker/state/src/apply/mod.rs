@@ -82,6 +82,9 @@ pub struct Applier {
     queues_to_wake: Vec<TopicQueue>,
     lite_topics_to_wake: Vec<TopicQueue>,
     is_metadata_changed: bool,
+    /// Whether the deduplication filters are still incomplete after loading. Until then, one entry
+    /// can read the message IDs of a large part of the deduplication window.
+    is_filling_filters: bool,
     /// Set once offline recovery, which rebuilds a broker group from a backup or from stopped
     /// nodes, has skipped entries of which no intact copy exists. Never set on a running node.
     gaps: Option<gaps::Gaps>,
@@ -99,6 +102,7 @@ impl Applier {
             queues_to_wake: Vec::new(),
             lite_topics_to_wake: Vec::new(),
             is_metadata_changed: false,
+            is_filling_filters: false,
             gaps: None,
         }
     }
@@ -140,6 +144,10 @@ impl Apply for Applier {
             } else if let Command::TrimQueues(command) = command {
                 let candidates = trim_candidates(&self.state.read(), &command.queues);
                 prefetch_candidates(store, LogIndex(command.before_log_index), &candidates);
+            } else if let Command::Send(send) = command
+                && self.is_filling_filters
+            {
+                key_index::fill_filters(&self.state, store, send, time_ms);
             }
         }
         let mut state = self.state.write();
@@ -172,6 +180,9 @@ impl Apply for Applier {
         }
         context.collect_garbage();
         context.finish();
+        if self.is_filling_filters {
+            self.is_filling_filters = state.message_id_index.has_unfiltered_shards();
+        }
         self.is_metadata_changed |= state.revision != revision;
         // Write before unlocking, so that readers never see a change that the store lacks.
         write(batch);
@@ -191,6 +202,7 @@ impl Apply for Applier {
         // Dropping the previous state can take seconds, so do it outside the lock.
         let previous = std::mem::replace(&mut *self.state.write(), loaded);
         drop(previous);
+        self.is_filling_filters = self.state.read().message_id_index.has_unfiltered_shards();
         self.is_metadata_changed = true;
         self.on_batch_applied();
     }
@@ -200,7 +212,7 @@ impl Apply for Applier {
     }
 
     fn may_block(&self, body: &Bytes) -> bool {
-        !command::has_only_message_commands(body)
+        self.is_filling_filters || !command::has_only_message_commands(body)
     }
 
     fn on_batch_applied(&mut self) {
@@ -414,9 +426,9 @@ impl ApplyContext<'_> {
 
     /// Returns the row of the original send if the message ID is within the deduplication
     /// window.
-    fn find_duplicate(&mut self, name: &[u8]) -> Option<DedupEntry> {
+    fn find_duplicate(&self, name: &[u8]) -> Option<DedupEntry> {
         let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
-        let index = &mut self.state.message_id_index;
+        let index = &self.state.message_id_index;
         let (value, hour_ms) = index.find_newest(self.store, name, window_start)?;
         let entry = key_index::decode_dedup_entry(&value, hour_ms);
         (entry.time_ms >= window_start).then_some(entry)

@@ -8,8 +8,8 @@
 //! - When the journal is full, the buffers are *spilled*: each becomes a *page*, a key that never
 //!   changes. The pages of a shard are adjacent, so a lookup costs one short scan per generation.
 //! - Each generation of the deduplication window has a Bloom filter, so that the lookup of a new
-//!   message ID rarely reads the store. Startup reads no page. Instead, the first lookup in each
-//!   shard adds the shard's names to the filter. Filters never affect a result or a write.
+//!   message ID rarely reads the store. Startup reads no page. Instead, the names of a shard are
+//!   added to the filter before its first lookup. Filters never affect a result or a write.
 //!
 //! The hash has a seed that clients do not know, so they cannot direct their names to one shard.
 //! `docs/formats.md` specifies the encoding.
@@ -141,8 +141,12 @@ impl Generation {
 
     fn write(&self, batch: &mut Batch) {
         let value = [self.seed, self.end_ms, self.row_count as u64, self.spill_count.into()];
-        let key = keys::key(self.kind.generations(), (self.hour, self.number));
+        let key = keys::key(self.kind.generations(), self.id());
         batch.put(&key, value.map(u64::to_be_bytes).as_flattened());
+    }
+
+    fn id(&self) -> (u32, u32) {
+        (self.hour, self.number)
     }
 
     fn shard_count(&self) -> usize {
@@ -162,7 +166,7 @@ impl Generation {
     }
 
     fn page_key(&self, shard: usize, spill: u32) -> Vec<u8> {
-        keys::key(self.kind.pages(), ((self.hour, self.number), (shard as u32, spill)))
+        keys::key(self.kind.pages(), (self.id(), (shard as u32, spill)))
     }
 
     /// Calls `visit` for each row in the pages of a shard, oldest first, until it returns `false`.
@@ -205,19 +209,14 @@ impl Resident {
         buffer.extend_from_slice(row.bytes);
     }
 
-    /// Returns the value of the newest row with this name. Adds the names of its shard to the
-    /// filter if they are missing.
-    fn find_newest(&mut self, store: &StateStore, name: &[u8], hash: u64) -> Option<Vec<u8>> {
-        let (generation, shard) = (self.generation, self.generation.shard(hash));
+    /// Returns the value of the newest row with this name.
+    fn find_newest(&self, store: &StateStore, name: &[u8], hash: u64) -> Option<Vec<u8>> {
+        let shard = self.generation.shard(hash);
         if let Some(row) = rows(self.buffer(shard)).filter(|row| row.name == name).last() {
             return Some(row.value.to_vec());
         }
-        let was_filtered = std::mem::replace(&mut self.is_filtered[shard], true);
         let mut newest = None;
-        generation.scan(store, shard, |row| {
-            if !was_filtered {
-                self.filter.insert(generation.hash(row.name));
-            }
+        self.generation.scan(store, shard, |row| {
             if row.name == name {
                 newest = Some(row.value.to_vec());
             }
@@ -267,16 +266,25 @@ impl Shard {
         name: &[u8],
         newest: Option<Self>,
     ) -> impl Iterator<Item = Self> {
-        let id = |generation: &Generation| (generation.hour, generation.number);
-        let end = newest.as_ref().map(|shard| id(&shard.generation));
+        let end = newest.as_ref().map(|shard| shard.generation.id());
         let older = Generation::read_since(store, kind, 0).into_iter().rev();
-        let older = older.filter(move |generation| end.is_none_or(|end| id(generation) < end));
+        let older = older.filter(move |generation| end.is_none_or(|end| generation.id() < end));
         newest.into_iter().chain(older.map(move |generation| Self::new(generation, name)))
     }
 
     /// Returns the start of the hour in which the rows were added, as Unix time in milliseconds.
     pub(crate) fn start_ms(&self) -> u64 {
         self.generation.start_ms()
+    }
+
+    /// Returns the hashes of the names in the pages, for [`LookupTable::fill_filter`].
+    pub(crate) fn hashes(&self, store: &StateStore) -> Vec<u64> {
+        let mut hashes = Vec::new();
+        self.generation.scan(store, self.number, |row| {
+            hashes.push(self.generation.hash(row.name));
+            true
+        });
+        hashes
     }
 
     /// Returns the result of `decode` for the values of the oldest `count_max` rows with this name,
@@ -440,13 +448,13 @@ impl LookupTable {
     /// Returns the value of the newest row with this name and the start of its hour, including the
     /// rows of the log entry being applied. Ignores generations that ended before `start_ms`.
     pub(crate) fn find_newest(
-        &mut self,
+        &self,
         store: &StateStore,
         name: &[u8],
         start_ms: u64,
     ) -> Option<(Vec<u8>, u64)> {
         let mut seed_and_hash = None;
-        for resident in self.residents.iter_mut().rev() {
+        for resident in self.residents.iter().rev() {
             let generation = &resident.generation;
             if generation.end_ms < start_ms {
                 break;
@@ -464,6 +472,32 @@ impl LookupTable {
             }
         }
         None
+    }
+
+    /// Returns whether a filter lacks the names of a shard, which is the case only after loading.
+    pub(crate) fn has_unfiltered_shards(&self) -> bool {
+        self.residents.iter().any(|resident| resident.is_filtered.contains(&false))
+    }
+
+    /// Returns the shards of `name` whose names are not in a filter yet. Ignores generations that
+    /// ended before `start_ms`.
+    pub(crate) fn unfiltered_shards(&self, name: &[u8], start_ms: u64) -> Vec<Shard> {
+        let unfiltered = |resident: &Resident| {
+            let shard = Shard::new(resident.generation, name);
+            let is_current = resident.generation.end_ms >= start_ms;
+            (is_current && !resident.is_filtered[shard.number]).then_some(shard)
+        };
+        self.residents.iter().filter_map(unfiltered).collect()
+    }
+
+    /// Adds the result of [`Shard::hashes`] to the filter of the shard's generation.
+    pub(crate) fn fill_filter(&mut self, shard: &Shard, hashes: &[u64]) {
+        let id = shard.generation.id();
+        let resident = self.residents.iter_mut().find(|resident| resident.generation.id() == id);
+        if let Some(resident) = resident {
+            hashes.iter().for_each(|hash| resident.filter.insert(*hash));
+            resident.is_filtered[shard.number] = true;
+        }
     }
 
     /// Returns the shards that may have this name, among the generations in memory, newest first.
@@ -531,7 +565,7 @@ mod tests {
             self.table = LookupTable::load(&self.store, Kind::MessageId, self.time_ms);
         }
 
-        fn newest(&mut self, number: usize) -> Option<u8> {
+        fn newest(&self, number: usize) -> Option<u8> {
             self.table.find_newest(&self.store, &name(number), 0).map(|(value, _)| value[0])
         }
 
@@ -560,7 +594,7 @@ mod tests {
             }
             restarting.restart();
             assert_eq!(steady.store.applied(), restarting.store.applied(), "step {step}");
-            for fixture in [&mut steady, &mut restarting] {
+            for fixture in [&steady, &restarting] {
                 assert_eq!(fixture.newest(0), Some(step as u8));
                 assert!((0..=step).all(|step| fixture.newest(step * STEP + 1) == Some(100)));
                 assert_eq!(fixture.newest((step + 1) * STEP), None);
@@ -575,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn lookups_refill_the_filter_after_a_restart() {
+    fn filter_is_refilled_by_shard_after_a_restart() {
         let mut fixture = Fixture::new();
         fixture.add(0..3000, 1, false);
         fixture.time_ms = BUCKET_MS;
@@ -586,7 +620,12 @@ mod tests {
         assert_eq!((reads(&fixture, 0..3000), reads(&fixture, 3000..4000)), (3000, 0));
         fixture.restart();
         assert_eq!(reads(&fixture, 3000..4000), 1000);
-        assert!((4000..7000).all(|number| fixture.newest(number).is_none()));
+        for number in 4000..7000 {
+            for shard in fixture.table.unfiltered_shards(&name(number), 0) {
+                fixture.table.fill_filter(&shard, &shard.hashes(&fixture.store));
+            }
+        }
+        assert!(!fixture.table.has_unfiltered_shards());
         assert_eq!((reads(&fixture, 0..3000), reads(&fixture, 3000..4000)), (3000, 0));
     }
 

@@ -103,6 +103,11 @@ impl Replica {
         self.apply_entry(position, command::encode_entry(time_ms, &encoded))
     }
 
+    /// Returns whether an entry with this command would be applied on the blocking thread pool.
+    pub fn may_block(&self, command: &Command) -> bool {
+        self.applier.may_block(&command::encode_entry(0, &[command::encode(command)]))
+    }
+
     /// Applies an encoded entry body at `position`.
     pub fn apply_entry(&mut self, position: LogPosition, body: Bytes) -> Vec<CommandReply> {
         self.bodies.insert(position.index, body.clone());
