@@ -31,6 +31,8 @@ use crate::keys::{self, BUCKET_MS, table};
 const SHARD_COUNTS: [usize; 3] = [128, 512, 2048];
 /// The average number of rows per shard at which a generation is full.
 const SHARD_ROWS: usize = 2048;
+/// A longer row counts as several rows, so that long names cannot make a shard slow to scan.
+const ROW_BYTES: usize = 64;
 /// The size of the journal at which the buffers are spilled. It bounds their memory and the time
 /// that a spill takes.
 const JOURNAL_BYTES_MAX: usize = 2 << 20;
@@ -109,7 +111,8 @@ struct Generation {
     seed: u64,
     /// An upper bound on the time at which a row was added, as Unix time in milliseconds.
     end_ms: u64,
-    /// The number of rows that were added. The stored value excludes the rows of the journal.
+    /// The number of rows that were added; see [`ROW_BYTES`]. The stored value excludes the rows of
+    /// the journal.
     row_count: usize,
     /// The number of times that the buffers were spilled.
     spill_count: u32,
@@ -200,7 +203,7 @@ impl Resident {
     fn add(&mut self, row: Row<'_>) {
         let hash = self.generation.hash(row.name);
         self.filter.insert(hash);
-        self.generation.row_count += 1;
+        self.generation.row_count += row.bytes.len().div_ceil(ROW_BYTES);
         let buffer = &mut self.buffers[self.generation.shard(hash)];
         if row.replaces {
             let others = rows(buffer).filter(|other| other.name != row.name);
@@ -627,6 +630,17 @@ mod tests {
         }
         assert!(!fixture.table.has_unfiltered_shards());
         assert_eq!((reads(&fixture, 0..3000), reads(&fixture, 3000..4000)), (3000, 0));
+    }
+
+    #[test]
+    fn long_names_fill_a_generation_sooner() {
+        let Fixture { table, store, .. } = &mut Fixture::new();
+        let mut batch = store.batch(0);
+        for number in 0..SHARD_COUNTS[0] * SHARD_ROWS / 16 {
+            table.add(&mut batch, 1, &name(number).repeat(32), false, |_, _| ());
+        }
+        table.finish_entry(&mut batch, 1);
+        assert_eq!(table.residents.len(), 2);
     }
 
     #[test]
