@@ -134,30 +134,37 @@ pub(crate) fn decode_dedup_entry(mut value: &[u8], hour_ms: u64) -> DedupEntry {
 /// Iterates over the rows with this name in `shards`, newest first.
 fn dedup_entries(
     store: &StateStore,
-    name: &[u8],
+    name: Name,
     shards: impl Iterator<Item = Shard>,
 ) -> impl Iterator<Item = DedupEntry> {
     shards.flat_map(move |shard| {
         let decode = |value: &[u8]| decode_dedup_entry(value, shard.start_ms());
-        shard.find(store, name, usize::MAX, decode).into_iter().rev()
+        shard.find(store, &name, usize::MAX, decode).into_iter().rev()
     })
 }
 
-/// Returns the newest entry of each message with this ID, newest first. Only the first entry can
-/// describe a message that is not enqueued. The caller must not hold the state lock.
+/// Iterates over the newest entry of each message with this ID, newest first, and reads a
+/// generation only when it is reached. Only the first entry can describe a message that is not
+/// enqueued. The caller must not hold the state lock.
 pub fn by_message_id(
     state: &SharedState,
     store: &StateStore,
     topic_id: TopicId,
     message_id: &[u8],
-) -> Vec<DedupEntry> {
+) -> impl Iterator<Item = DedupEntry> {
     let name = message_id_name(topic_id, message_id);
     let newest = state.read().message_id_index.newest_shard(&name);
-    let shards = Shard::all(store, Kind::MessageId, &name, newest);
-    let mut entries: Vec<_> = dedup_entries(store, &name, shards).collect();
+    let shards = Shard::all(store, Kind::MessageId, name.clone(), newest);
     // A message has another row for each reuse of its ID, and one from before it was enqueued.
-    entries.dedup_by(|older, newer| older.position.is_none() || older.position == newer.position);
-    entries
+    let mut newer: Option<DedupEntry> = None;
+    dedup_entries(store, name, shards).filter(move |entry| {
+        let is_other_message =
+            newer.is_none_or(|newer| entry.position.is_some() && entry.position != newer.position);
+        if is_other_message {
+            newer = Some(*entry);
+        }
+        is_other_message
+    })
 }
 
 /// Returns the earlier message that a send with this ID would duplicate at `now_ms`. It rarely
@@ -171,7 +178,7 @@ pub fn find_duplicate(
 ) -> Option<DedupEntry> {
     let name = message_id_name(topic_id, message_id);
     let shards = state.read().message_id_index.recent_shards(&name);
-    let newest = dedup_entries(store, &name, shards.into_iter()).next();
+    let newest = dedup_entries(store, name, shards.into_iter()).next();
     newest.filter(|entry| entry.time_ms >= now_ms.saturating_sub(DEDUP_WINDOW_MS))
 }
 
@@ -267,7 +274,7 @@ pub fn pending_message(
     topic_id: TopicId,
     message_id: &[u8],
 ) -> Option<(wire::TimerRecord, IndexEntry)> {
-    let newest = by_message_id(state, store, topic_id, message_id).into_iter().next()?;
+    let newest = by_message_id(state, store, topic_id, message_id).next()?;
     if newest.position.is_some() {
         return None;
     }

@@ -99,9 +99,6 @@ impl Search<'_> {
         let id = message_id.as_bytes();
         let mut found = Vec::new();
         for dedup_entry in key_index::by_message_id(&self.node.state, store, self.topic.id(), id) {
-            if found.len() >= self.count {
-                break;
-            }
             let message = match dedup_entry.position {
                 Some((queue_id, _)) if !self.includes_queue(queue_id) => continue,
                 Some((queue_id, offset)) => {
@@ -114,6 +111,9 @@ impl Search<'_> {
                 None => self.describe_unqueued(id, &dedup_entry)?,
             };
             found.push(message);
+            if found.len() >= self.count {
+                break;
+            }
         }
         Ok(found)
     }

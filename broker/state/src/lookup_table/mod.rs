@@ -266,13 +266,13 @@ impl Shard {
     pub(crate) fn all(
         store: &StateStore,
         kind: Kind,
-        name: &[u8],
+        name: impl AsRef<[u8]>,
         newest: Option<Self>,
     ) -> impl Iterator<Item = Self> {
         let end = newest.as_ref().map(|shard| shard.generation.id());
         let older = Generation::read_since(store, kind, 0).into_iter().rev();
         let older = older.filter(move |generation| end.is_none_or(|end| generation.id() < end));
-        newest.into_iter().chain(older.map(move |generation| Self::new(generation, name)))
+        newest.into_iter().chain(older.map(move |generation| Self::new(generation, name.as_ref())))
     }
 
     /// Returns the start of the hour in which the rows were added, as Unix time in milliseconds.

@@ -26,7 +26,7 @@ fn send_numbers(numbers: std::ops::Range<u64>) -> Command {
 
 fn offsets_by_id(replica: &Replica, id: &str) -> Vec<u64> {
     let rows = key_index::by_message_id(&replica.state, &replica.store, TopicId(1), id.as_bytes());
-    rows.iter().map(|row| row.position.unwrap().1.get()).collect()
+    rows.map(|row| row.position.unwrap().1.get()).collect()
 }
 
 fn offsets_by_key(replica: &Replica, key_hash: u64) -> Vec<u64> {
