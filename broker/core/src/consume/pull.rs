@@ -439,8 +439,8 @@ impl Pull {
         let pulled = self.with_progress(pulled.ok()?.0, position.epoch);
         let sizes = pulled.sizes().collect::<Vec<_>>();
         caller.response_permit.resize(sizes.iter().sum::<u64>() as usize);
-        // Drop the filter to keep the report small. A large request is forwarded in a dedicated
-        // call, which would resize the caller's permit and so release the charge for `pulled`.
+        // Drop the filter to keep the report small. Forwarding a large request would resize the
+        // caller's permit and so release the charge for `pulled`.
         let pull = Self { filter: Filter::All, ..self.clone() };
         let is_filtered = self.filter != Filter::All;
         let report = ReportPull { pull, topic_id: found.topic_id, is_filtered, sizes };

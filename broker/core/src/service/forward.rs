@@ -127,7 +127,11 @@ async fn forward<C: BrokerRequest>(
     let first = timeout_at(context.deadline, call.send(envelope::<C>(context, encoded))).await;
     let mut chunk = first.map_err(|_| deadline_exceeded())??;
     if chunk.remaining_bytes == 0 {
-        context.response_permit.resize_unless_small(chunk.part.len());
+        // A small response needs no charge, and the permit may hold one for data that the caller
+        // already has, such as the messages of a pull that a follower serves itself.
+        if purpose != Purpose::ForwardSmall {
+            context.response_permit.resize_unless_small(chunk.part.len());
+        }
         return decode_outcome::<C>(&chunk.part);
     }
     // The leader buffers the remaining chunks until this node has capacity, but no longer than the
@@ -618,6 +622,17 @@ mod tests {
             assert!(format!("{error:?}").contains(&name), "{name}: {error:?}");
         });
         futures::future::join_all(requests).await;
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn multiplexed_request_keeps_the_memory_charge_of_its_caller() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let (leader, context) = (serve(&raft, peer_routes(&node)), RequestContext::for_test(&node));
+        context.response_permit.resize(1 << 20);
+        assert!(forward_to_leader(&node, &leader, &context, &ack("t")).await.is_ok());
+        assert_eq!(node.memory.response_bytes(), 1 << 20);
         raft.shutdown().await;
     }
 
