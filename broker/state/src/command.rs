@@ -64,7 +64,11 @@ const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
 pub const SEND: u8 = 1;
 const POP: u8 = 6;
 const ACK: u8 = 7;
+const DEAD_LETTER: u8 = 9;
 const RENEW: u8 = 10;
+const FIRE_TIMERS: u8 = 16;
+const END_TRANSACTION: u8 = 18;
+const REDRIVE: u8 = 19;
 const COMMIT_OFFSETS: u8 = 32;
 const ENTRY_HEADER_BYTES: usize = 16;
 const COMMAND_HEADER_BYTES: usize = 8;
@@ -338,6 +342,11 @@ impl EncodedCommand {
         matches!(self.kind, ACK | RENEW | COMMIT_OFFSETS)
     }
 
+    /// Returns whether the command may append messages that were stored earlier to a queue.
+    pub fn may_requeue(&self) -> bool {
+        matches!(self.kind, DEAD_LETTER | FIRE_TIMERS | END_TRANSACTION | REDRIVE)
+    }
+
     /// Decodes the command if it is a send whose topic satisfies `filter`. The record offsets are
     /// relative to the command's body.
     pub fn decode_send_if(&self, filter: impl FnOnce(TopicId) -> bool) -> Option<Send> {
@@ -369,17 +378,17 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::Pop(message) => (POP, message.encode_to_vec().into()),
         Command::Ack(message) => (ACK, message.encode_to_vec().into()),
         Command::ChangeInvisible(message) => (8, message.encode_to_vec().into()),
-        Command::DeadLetter(message) => (9, message.encode_to_vec().into()),
+        Command::DeadLetter(message) => (DEAD_LETTER, message.encode_to_vec().into()),
         Command::Renew(message) => (RENEW, message.encode_to_vec().into()),
         Command::ReleaseClient(message) => (11, message.encode_to_vec().into()),
         Command::Trim(message) => (12, message.encode_to_vec().into()),
         Command::SetOffsets(message) => (13, message.encode_to_vec().into()),
         Command::Subscribe(message) => (14, message.encode_to_vec().into()),
         Command::Unsubscribe(message) => (15, message.encode_to_vec().into()),
-        Command::FireTimers(message) => (16, message.encode_to_vec().into()),
+        Command::FireTimers(message) => (FIRE_TIMERS, message.encode_to_vec().into()),
         Command::Recall(message) => (17, message.encode_to_vec().into()),
-        Command::EndTransaction(message) => (18, message.encode_to_vec().into()),
-        Command::Redrive(message) => (19, message.encode_to_vec().into()),
+        Command::EndTransaction(message) => (END_TRANSACTION, message.encode_to_vec().into()),
+        Command::Redrive(message) => (REDRIVE, message.encode_to_vec().into()),
         Command::Discard(message) => (20, message.encode_to_vec().into()),
         Command::Relocate(relocate) => (21, encode_relocate(relocate)),
         Command::UpdateTopic(message) => (22, message.encode_to_vec().into()),
@@ -545,8 +554,8 @@ pub(crate) fn has_only_message_commands(body: &[u8]) -> bool {
     while let Some((&[kind, _, _, _, length @ ..], after)) =
         rest.split_first_chunk::<COMMAND_HEADER_BYTES>()
     {
-        // The numbers are `ChangeInvisible`, `EndTransaction` and `LockQueues`.
-        if !matches!(kind, SEND | POP | ACK | RENEW | COMMIT_OFFSETS | 8 | 18 | 27) {
+        // The numbers are `ChangeInvisible` and `LockQueues`.
+        if !matches!(kind, SEND | POP | ACK | RENEW | COMMIT_OFFSETS | END_TRANSACTION | 8 | 27) {
             return false;
         }
         rest = after.get(u32::from_le_bytes(length) as usize..).unwrap_or_default();
@@ -631,17 +640,17 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         POP => Command::Pop(message(body)?),
         ACK => Command::Ack(message(body)?),
         8 => Command::ChangeInvisible(message(body)?),
-        9 => Command::DeadLetter(message(body)?),
+        DEAD_LETTER => Command::DeadLetter(message(body)?),
         RENEW => Command::Renew(message(body)?),
         11 => Command::ReleaseClient(message(body)?),
         12 => Command::Trim(message(body)?),
         13 => Command::SetOffsets(message(body)?),
         14 => Command::Subscribe(message(body)?),
         15 => Command::Unsubscribe(message(body)?),
-        16 => Command::FireTimers(message(body)?),
+        FIRE_TIMERS => Command::FireTimers(message(body)?),
         17 => Command::Recall(message(body)?),
-        18 => Command::EndTransaction(message(body)?),
-        19 => Command::Redrive(message(body)?),
+        END_TRANSACTION => Command::EndTransaction(message(body)?),
+        REDRIVE => Command::Redrive(message(body)?),
         20 => Command::Discard(message(body)?),
         21 => Command::Relocate(decode_relocate(body, offset)?),
         22 => Command::UpdateTopic(message(body)?),

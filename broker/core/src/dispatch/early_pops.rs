@@ -196,7 +196,10 @@ fn sent_messages(
 ) -> BTreeMap<TopicId, SentMessages> {
     let has_requests = |topic_id| registry.groups(topic_id).next().is_some();
     let mut sent = BTreeMap::<TopicId, SentMessages>::new();
-    for send in commands.iter().filter_map(|command| command.decode_send_if(has_requests)) {
+    // Requeued messages would take the predicted offsets of later sends. They may pass the state
+    // machine's check, and may be too large to share a response.
+    let predictable = commands.iter().take_while(|command| !command.may_requeue());
+    for send in predictable.filter_map(|command| command.decode_send_if(has_requests)) {
         for message in send.messages {
             if message.visibility == Visibility::Immediate {
                 let queues = sent.entry(send.topic_id).or_default();
@@ -471,6 +474,16 @@ mod tests {
             let demand = Demand::AfterPop(QueueId(0), QueueOffset(offset));
             assert_eq!(assigned(&node, demand, [request(&node, 1)], &entry), expected);
         }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn offsets_are_not_predicted_after_a_command_that_requeues_messages() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        subscribe(&node, false).await;
+        let commit = Command::EndTransaction(wire::EndTransaction::default());
+        let entry = [send([in_group(0)]), commit, send([in_group(0)])];
+        assert_eq!(assigned(&node, waiting(), [request(&node, 32)], &entry), [[0]]);
         raft.shutdown().await;
     }
 
