@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
 use rocksdb::{
-    DB, DBCompressionType, FlushOptions, IteratorMode, LogLevel, Options, ReadOptions, WriteBatch,
-    WriteOptions,
+    DB, DBCompressionType, IteratorMode, LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use rustix::process::{Resource, getrlimit};
 
@@ -223,11 +222,10 @@ impl KvStore {
         false
     }
 
-    /// Starts a flush without waiting for it.
-    pub fn start_flush(&self) -> io::Result<()> {
-        let mut options = FlushOptions::default();
-        options.set_wait(false);
-        match self.db.flush_opt(&options) {
+    /// Flushes all writes to disk, unless RocksDB is behind or the disk is full. It waits for the
+    /// flush, because RocksDB would otherwise report a failure only to the next write.
+    pub fn try_flush(&self) -> io::Result<()> {
+        match self.db.flush() {
             // RocksDB is behind and is already flushing as fast as it can.
             Err(error) if error.kind() == rocksdb::ErrorKind::TryAgain => Ok(()),
             // RocksDB flushes automatically once disk space is available.

@@ -181,8 +181,8 @@ impl KvStore {
         0
     }
 
-    /// Starts a flush without waiting for it.
-    pub fn start_flush(&self) -> io::Result<()> {
+    /// Starts a flush. Unlike the production implementation, it does not wait for the result.
+    pub fn try_flush(&self) -> io::Result<()> {
         let inner = self.0.clone();
         task::spawn_blocking(move || {
             let mut files = inner.files.lock();

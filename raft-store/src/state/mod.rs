@@ -134,7 +134,7 @@ impl task::Worker for Checkpointer {
         let shared = &self.0;
         shared.is_checkpoint_requested.store(false, Ordering::Release);
         let started = raftmq_env::time::Instant::now();
-        let result = shared.checkpoint(KvStore::start_flush);
+        let result = shared.checkpoint(KvStore::try_flush);
         metrics::histogram!("raftmq_checkpoint_seconds").record(started.elapsed().as_secs_f64());
         let is_full = result.as_ref().is_err_and(is_disk_full);
         let was_full = shared.is_waiting_for_space.swap(is_full, Ordering::Relaxed);
