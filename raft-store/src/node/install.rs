@@ -118,7 +118,8 @@ impl Member {
                     let member = self.clone();
                     // The installation blocks on file writes.
                     raftmq_env::task::spawn_blocking_future(async move {
-                        let result = run(&member, vote, &offer).await;
+                        let installing = Box::pin(run(&member, vote, &offer));
+                        let result = member.until_stopped(installing).await;
                         member.segments.request_scan();
                         let outcome = result.map_err(|error| match error.kind() {
                             io::ErrorKind::InvalidData => Status::data_loss(error.to_string()),

@@ -592,7 +592,7 @@ impl Member {
         }
     }
 
-    /// Waits until Raft stops without a shutdown request, and returns the reason.
+    /// Waits until Raft stops, and returns the reason.
     pub async fn failed(&self) -> FatalError {
         // The full metrics change on every entry and tick, so watch the server metrics instead.
         let mut metrics = self.raft.server_metrics();
@@ -602,6 +602,16 @@ impl Member {
         }
         let fatal = self.metrics().running_state.err().map(|fatal| fatal.to_string());
         FatalError::Failed(fatal.unwrap_or_else(|| "raft has stopped".to_owned()))
+    }
+
+    /// Runs `work`, and cancels it when Raft stops. A future on a blocking thread needs this: a
+    /// stopping runtime waits for that thread, but no longer polls its sockets and timers.
+    async fn until_stopped<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        tokio::select! {
+            biased;
+            reason = self.failed() => Err(io::Error::other(reason)),
+            result = work => result,
+        }
     }
 }
 

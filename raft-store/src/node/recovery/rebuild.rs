@@ -168,8 +168,13 @@ async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     let Member { segments, snapshots, shared, log, .. } = &*member;
     // Use a separate directory, so that a snapshot sent by the leader cannot overwrite this one.
     let incoming = Incoming::new(member.config.directory.join(REBUILD_DIR));
-    let (offer, _guard) = request_snapshot(&segments.peers, &source, 0).await?;
-    install::fetch_state(&segments.peers, &incoming, snapshots, &offer).await?;
+    let download = async {
+        let (offer, guard) = request_snapshot(&segments.peers, &source, 0).await?;
+        install::fetch_state(&segments.peers, &incoming, snapshots, &offer).await?;
+        io::Result::Ok((offer, guard))
+    };
+    // The replay below must not be cancelled, because Raft may still apply the entries after it.
+    let (offer, _guard) = member.until_stopped(Box::pin(download)).await?;
     let snapshot = incoming.describe(&offer);
     // Raft must not see the state jump ahead of what it has applied.
     let last = snapshot.last().map(|last| last.index);
