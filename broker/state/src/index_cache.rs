@@ -4,43 +4,44 @@
 //! The cache does not serve queues from which individual messages were removed, because only the
 //! state store records which messages remain.
 
-use std::collections::{HashMap, VecDeque};
 use std::fmt;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{IndexEntry, Topic};
 
-/// The capacity of the cache, across all queues. Each entry takes about 150 bytes on every node.
+/// The capacity of the cache, across all queues. Each entry takes about 80 bytes on every node.
 const ENTRIES_MAX: usize = 16_384;
 
-/// A FIFO cache of index entries. It starts empty, so its contents may differ between replicas.
+type Key = (TopicId, QueueId, QueueOffset);
+
+/// A direct-mapped cache of index entries. It starts empty, so its contents may differ between
+/// replicas.
 #[derive(Default)]
 pub struct TailIndexCache {
-    /// The cached entries, by (topic ID, queue ID, offset).
-    entries: HashMap<(TopicId, QueueId, QueueOffset), IndexEntry, foldhash::fast::RandomState>,
-    /// The keys of `entries`, oldest first.
-    order: VecDeque<(TopicId, QueueId, QueueOffset)>,
+    /// Empty until the first entry is added.
+    slots: Vec<Option<(Key, IndexEntry)>>,
+}
+
+/// Returns the slot of `key`. Each queue uses consecutive slots, from a start that depends on it.
+fn slot((topic_id, queue_id, offset): Key) -> usize {
+    let ids = [topic_id.get(), queue_id.get()].map(u32::to_le_bytes);
+    xxh3_64(ids.as_flattened()).wrapping_add(offset.get()) as usize % ENTRIES_MAX
 }
 
 impl TailIndexCache {
-    /// Caches the index entry of a newly enqueued message, and evicts the oldest entry if the cache
-    /// is full.
-    pub(super) fn add(&mut self, key: (TopicId, QueueId, QueueOffset), entry: IndexEntry) {
-        self.entries.insert(key, entry);
-        self.order.push_back(key);
-        if self.order.len() > ENTRIES_MAX
-            && let Some(oldest) = self.order.pop_front()
-        {
-            self.entries.remove(&oldest);
-        }
+    /// Caches the index entry of a newly enqueued message, in place of an older entry.
+    pub(super) fn add(&mut self, key: Key, entry: IndexEntry) {
+        self.slots.resize(ENTRIES_MAX, None);
+        self.slots[slot(key)] = Some((key, entry));
     }
 
     /// Returns a cached index entry. On `None`, the caller must consult the state store.
     pub fn get(&self, topic: &Topic, queue_id: QueueId, offset: QueueOffset) -> Option<IndexEntry> {
-        let queue = topic.queue(queue_id)?;
-        let is_valid = queue.is_contiguous() && queue.min <= offset;
-        self.entries.get(&(topic.id(), queue_id, offset)).filter(|_| is_valid).copied()
+        let (queue, key) = (topic.queue(queue_id)?, (topic.id(), queue_id, offset));
+        let (cached_key, entry) = (*self.slots.get(slot(key))?)?;
+        (cached_key == key && queue.is_contiguous() && queue.min <= offset).then_some(entry)
     }
 }
 
