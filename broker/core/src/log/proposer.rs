@@ -4,6 +4,10 @@
 //! immediately. An entry costs far more CPU time on all nodes than an extra command in it, so
 //! entries are pipelined only after a large entry.
 //!
+//! Synchronous clients send their next command as soon as they get a response. If many of them are
+//! active, the proposer waits briefly until most have returned, so that they share one entry instead
+//! of alternating between several.
+//!
 //! Commands that only record the progress of consumers, such as acknowledgements, do not start an
 //! entry while sends are frequent. They wait briefly and join the entry of the next send. A small
 //! entry with only such commands does not delay the next entry.
@@ -24,13 +28,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_env::task;
 use raftmq_raft_store::{ProposeError, RaftHandle, Reply};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::log::clock;
@@ -61,6 +66,11 @@ const CLIENT_HEAD_START_BYTES: u64 = 16 << 10;
 /// The time after an entry with sends for which progress commands wait for the next entry. They
 /// wait only if such entries are on average less than half this time apart.
 const PROGRESS_DELAY_MAX: Duration = Duration::from_millis(5);
+/// The number of active commands from which the proposer waits for clients to return. With fewer,
+/// the wait would add more latency than it saves.
+const GATHER_COMMANDS_MIN: u64 = 6;
+/// The time for which the proposer waits for them. Tokio adds up to 1 ms.
+const GATHER_TIME_MAX: Duration = Duration::from_millis(1);
 
 /// The result of a proposal: the state machine's reply, or the reason why there is none.
 pub type ProposeResult = Result<CommandReply, ProposeError>;
@@ -100,6 +110,38 @@ struct Proposal {
     _bytes_permit: Option<OwnedSemaphorePermit>,
 }
 
+/// Counts the submitted urgent commands, so that the proposer can wait for several of them with
+/// one wake-up.
+#[derive(Default)]
+struct Arrivals {
+    count: AtomicU64,
+    /// The count for which the proposer waits.
+    awaited: AtomicU64,
+    reached: Notify,
+}
+
+impl Arrivals {
+    fn record(&self) {
+        if self.count.fetch_add(1, Ordering::SeqCst) + 1 == self.awaited.load(Ordering::SeqCst) {
+            self.reached.notify_waiters();
+        }
+    }
+
+    /// Waits until the next entry would have three quarters of the active commands: the `completed`
+    /// ones of the last entry, and those submitted after the first `proposed` ones.
+    async fn gather(&self, proposed: u64, completed: u64) {
+        let active = completed + self.count.load(Ordering::SeqCst).saturating_sub(proposed);
+        if active < GATHER_COMMANDS_MIN {
+            return;
+        }
+        let (awaited, reached) = (proposed + active * 3 / 4, self.reached.notified());
+        self.awaited.store(awaited, Ordering::SeqCst);
+        if self.count.load(Ordering::SeqCst) < awaited {
+            let _ = tokio::time::timeout(GATHER_TIME_MAX, reached).await;
+        }
+    }
+}
+
 /// A handle for proposing commands. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
@@ -114,15 +156,16 @@ struct Queue {
     slots: Arc<Semaphore>,
     /// One permit for each byte that may still be queued.
     byte_budget: Arc<Semaphore>,
+    arrivals: Arc<Arrivals>,
     raft: RaftHandle,
 }
 
 impl Queue {
-    fn new(raft: RaftHandle) -> (Self, FairQueue) {
+    fn new(raft: RaftHandle, arrivals: Arc<Arrivals>) -> (Self, FairQueue) {
         let (proposals, receiver) = mpsc::unbounded_channel();
         let [slots, byte_budget] =
             [QUEUE_LENGTH, QUEUE_BYTES_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        (Self { proposals, slots, byte_budget, raft }, FairQueue::new(receiver))
+        (Self { proposals, slots, byte_budget, arrivals, raft }, FairQueue::new(receiver))
     }
 
     async fn slot(&self) -> Result<Slot, ProposeError> {
@@ -131,6 +174,7 @@ impl Queue {
             permit,
             is_urgent: false,
             proposals: self.proposals.clone(),
+            arrivals: self.arrivals.clone(),
             raft: self.raft.clone(),
         })
     }
@@ -149,6 +193,7 @@ pub struct Slot {
     permit: OwnedSemaphorePermit,
     is_urgent: bool,
     proposals: mpsc::UnboundedSender<Proposal>,
+    arrivals: Arc<Arrivals>,
     raft: RaftHandle,
 }
 
@@ -186,6 +231,9 @@ impl Slot {
                 // A failed send drops `reply`, so the receiver reports that the proposer has
                 // stopped.
                 let _ = self.proposals.send(proposal);
+                if is_urgent {
+                    self.arrivals.record();
+                }
             }
             Err(error) => {
                 // This cannot fail, because the receiver is still in scope.
@@ -223,10 +271,11 @@ impl Proposer {
     /// Spawns the task that proposes to `raft` on the replica thread. The task exits when the last
     /// handle is dropped. Replies are delivered on the current runtime.
     pub fn start(raft: RaftHandle, state: Arc<SharedState>, extend: ExtendFn) -> Self {
-        let (small, small_backlog) = Queue::new(raft.clone());
-        let (large, large_backlog) = Queue::new(raft.clone());
+        let arrivals = Arc::new(Arrivals::default());
+        let (small, small_backlog) = Queue::new(raft.clone(), arrivals.clone());
+        let (large, large_backlog) = Queue::new(raft.clone(), arrivals.clone());
         let batcher = Batcher::new(small_backlog, large_backlog);
-        let task = run(raft.clone(), state, extend, batcher, task::Handle::current());
+        let task = run(raft.clone(), state, extend, batcher, arrivals, task::Handle::current());
         raft.spawn_on_replica_thread(task);
         Self { small, large }
     }
@@ -275,12 +324,15 @@ async fn run(
     state: Arc<SharedState>,
     extend: ExtendFn,
     mut batcher: Batcher,
+    arrivals: Arc<Arrivals>,
     clients: task::Handle,
 ) {
     let mut inflight = Vec::new();
     // Whether the oldest entry in flight is a minor batch, which does not count towards the limit.
     let mut is_oldest_minor = false;
     let mut last_ms = 0;
+    // The number of urgent commands in all entries, and in the last one unless it was pipelined.
+    let (mut proposed, mut last_count) = (0, 0);
     loop {
         let counted = inflight.len() - usize::from(is_oldest_minor);
         let can_propose = counted < batcher.inflight_max;
@@ -290,6 +342,9 @@ async fn run(
             biased;
             () = wait_for_completion(&mut inflight), if !inflight.is_empty() => {
                 is_oldest_minor = false;
+                if inflight.is_empty() && last_count > 0 && !batcher.is_backlogged {
+                    arrivals.gather(proposed, last_count).await;
+                }
                 continue;
             }
             first = batcher.next(), if can_propose => {
@@ -302,6 +357,8 @@ async fn run(
             () = wait_until(hold_until), if is_holding => (),
         }
         let batch = batcher.next_batch(Instant::now());
+        proposed += batch.urgent_count;
+        last_count = if batcher.inflight_max == 1 { batch.urgent_count } else { 0 };
         is_oldest_minor |= inflight.is_empty() && batch.is_minor();
         let extend = (counted == 0 && batch.has_sends && !batch.is_large()).then_some(&extend);
         last_ms = clock::not_before(state.time_ms().max(last_ms));
@@ -395,7 +452,7 @@ struct Batch {
     has_sends: bool,
     /// Whether any command does more than record the progress of consumers.
     has_other_than_progress: bool,
-    is_urgent: bool,
+    urgent_count: u64,
 }
 
 impl Batch {
@@ -412,7 +469,7 @@ impl Batch {
         self.changes += command.changes.max(1);
         self.has_sends |= command.kind == command::SEND;
         self.has_other_than_progress |= !command.is_progress();
-        self.is_urgent |= proposal.is_urgent;
+        self.urgent_count += u64::from(proposal.is_urgent);
         self.proposals.push(proposal);
     }
 
@@ -520,7 +577,7 @@ impl Batcher {
     /// Only sends predict a further entry: the pops of a consumer may be waiting for its
     /// acknowledgements.
     fn hold_until(&self) -> Option<Instant> {
-        let may_wait = !self.batch.is_urgent && self.send_interval < PROGRESS_DELAY_MAX / 2;
+        let may_wait = self.batch.urgent_count == 0 && self.send_interval < PROGRESS_DELAY_MAX / 2;
         self.last_send.filter(|_| may_wait).map(|last_send| last_send + PROGRESS_DELAY_MAX)
     }
 
@@ -603,6 +660,7 @@ fn downcast_replies(reply: Reply, count: usize) -> Vec<CommandReply> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
     use raftmq_proto::raftmq as wire;
 
     use super::*;
@@ -774,6 +832,22 @@ mod tests {
         assert_eq!(next_entry(&mut batcher).await, [(Some(2), 0)]);
         commands.extend(next_entry(&mut batcher).await);
         assert!((0..).zip(commands).all(|(number, command)| command == (Some(1), number)));
+    }
+
+    #[tokio::test]
+    async fn proposer_waits_for_returning_clients_only_if_many_are_active() {
+        let arrivals = Arrivals::default();
+        let submit = |count| (0..count).for_each(|_| arrivals.record());
+        submit(3);
+        assert!(arrivals.gather(2, 2).now_or_never().is_some());
+        // Eight commands have completed, and eight are queued.
+        submit(13);
+        let mut gathered = std::pin::pin!(arrivals.gather(8, 8));
+        assert!(gathered.as_mut().now_or_never().is_none());
+        submit(4);
+        assert!(gathered.now_or_never().is_some());
+        // The wait also ends if no client returns.
+        arrivals.gather(20, 12).await;
     }
 
     #[tokio::test]
