@@ -38,7 +38,7 @@ pub(super) struct Pipeline<'a, S> {
     stream: Option<FramedStream>,
     input: Fuse<S>,
     in_flight: usize,
-    /// The time of the last response, or of the first request after all were answered.
+    /// The time of the last response, or of the first request after all had a response.
     waiting_since: Instant,
     /// Enforces [`APPEND_RESPONSE_TIMEOUT`]. It is reset only after it expires.
     timer: Pin<Box<Sleep>>,

@@ -2,7 +2,7 @@
 //!
 //! openraft abandons a heartbeat when the next one is due. The connection, and an attempt to open
 //! it, therefore outlive each heartbeat. Heartbeats are numbered, so that a late response neither
-//! delays nor answers a later heartbeat.
+//! delays nor completes a later heartbeat.
 
 use std::io;
 use std::sync::atomic::Ordering;

@@ -438,7 +438,7 @@ mod tests {
             request(&node, 32),
             request(&node, 32),
         ];
-        // The entry has room for five deliveries.
+        // The entry has capacity for five deliveries.
         assert_eq!(assigned(&node, waiting(), requests, &entry), [vec![0, 1], vec![2, 3, 4]]);
         assert!(assigned(&node, waiting(), [request(&node, 1)], &entry[..1]).is_empty());
         raft.shutdown().await;

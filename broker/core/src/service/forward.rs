@@ -184,7 +184,7 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, Status> {
     encode_with_capacity(value, 0)
 }
 
-/// Encodes `value` into a buffer that starts with room for `payload_bytes` and a few small fields.
+/// Encodes `value` into a buffer that has capacity for `payload_bytes` and a few small fields.
 /// A buffer that has to grow copies its content each time.
 fn encode_with_capacity(value: &impl Serialize, payload_bytes: usize) -> Result<Vec<u8>, Status> {
     let mut bytes = Vec::with_capacity(payload_bytes + SMALL_FIELDS_BYTES);

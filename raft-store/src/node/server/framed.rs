@@ -266,7 +266,7 @@ impl PeerService {
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let is_heartbeat = request.entries.is_empty();
         let vote = request.vote;
-        // Raft responds only once earlier entries are flushed. Answer a heartbeat from the current
+        // Raft responds only once earlier entries are flushed. Respond to a heartbeat from the current
         // leader sooner, because a slow follower disk would otherwise cost the leader its lease.
         Ok(tokio::select! {
             biased;
