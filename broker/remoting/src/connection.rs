@@ -397,8 +397,12 @@ impl Session {
                 read_timeout = IDLE_TIMEOUT;
                 self.is_java.store(frame.language == "JAVA", Ordering::Relaxed);
             }
-            if is_send(frame.code) && !reservation.add(produce::overhead_bytes(&frame)) {
-                return Err(io::ErrorKind::OutOfMemory.into());
+            if is_send(frame.code) {
+                if !reservation.add(produce::overhead_bytes(&frame)) {
+                    return Err(io::ErrorKind::OutOfMemory.into());
+                }
+                // The end of the connection may be read before the send's task has started.
+                self.is_sending.store(true, Ordering::Relaxed);
             }
             if frame.is_response() {
                 self.handle_client_response(&frame);

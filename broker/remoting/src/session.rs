@@ -336,7 +336,6 @@ impl Session {
     /// Starts tracking the sends of `count` messages, of which the earliest began at `born_ms` by
     /// the producer's clock.
     pub(super) fn begin_send(&self, born_ms: i64, count: usize) -> TrackedSend {
-        self.is_sending.store(true, Ordering::Relaxed);
         let delay = self.send_delays.lock().delay(born_ms);
         self.service.node.sends.begin(count, delay)
     }

@@ -1133,6 +1133,28 @@ async fn a_lock_moves_to_another_node_only_for_a_consumer_with_the_same_start_ti
     assert!(new_route.gets_lock("g", "id", 0).await);
 }
 
+/// A node that resumes after a pause finds such connections in its listen queue.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_send_on_an_already_closed_connection_is_deduplicated_against_its_retry() {
+    let cluster = Cluster::start(1).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let mut client = Client::new(&cluster).await;
+    for number in 0..10 {
+        let attempt = |born_ms: u64| {
+            let send = Frame::request(codes::SEND_MESSAGE).with("bname", "broker-a.0");
+            let send = send.with("topic", "t").with("queueId", 0).with("bornTimestamp", born_ms);
+            let id = properties::encode([("UNIQ_KEY", number.to_string().as_str())]);
+            send.with("properties", id).with_body(number.to_string()).encode()
+        };
+        client.0.write_all(&attempt(1_100)).await.unwrap();
+        client.wait_for_frame(codes::SUCCESS).await;
+        let mut abandoned = Client::new(&cluster).await;
+        abandoned.0.write_all(&attempt(1_000)).await.unwrap();
+        abandoned.close().await;
+    }
+    assert_eq!(client.bodies("t").await.len(), 10);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_can_reject_broadcasting_push_consumers() {
     let cluster = Cluster::start(1).await;
