@@ -64,11 +64,13 @@ const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
 pub const SEND: u8 = 1;
 const POP: u8 = 6;
 const ACK: u8 = 7;
+const CHANGE_INVISIBLE: u8 = 8;
 const DEAD_LETTER: u8 = 9;
 const RENEW: u8 = 10;
 const FIRE_TIMERS: u8 = 16;
 const END_TRANSACTION: u8 = 18;
 const REDRIVE: u8 = 19;
+const LOCK_QUEUES: u8 = 27;
 const COMMIT_OFFSETS: u8 = 32;
 const ENTRY_HEADER_BYTES: usize = 16;
 const COMMAND_HEADER_BYTES: usize = 8;
@@ -377,7 +379,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::DeleteGroup(message) => (5, message.encode_to_vec().into()),
         Command::Pop(message) => (POP, message.encode_to_vec().into()),
         Command::Ack(message) => (ACK, message.encode_to_vec().into()),
-        Command::ChangeInvisible(message) => (8, message.encode_to_vec().into()),
+        Command::ChangeInvisible(message) => (CHANGE_INVISIBLE, message.encode_to_vec().into()),
         Command::DeadLetter(message) => (DEAD_LETTER, message.encode_to_vec().into()),
         Command::Renew(message) => (RENEW, message.encode_to_vec().into()),
         Command::ReleaseClient(message) => (11, message.encode_to_vec().into()),
@@ -396,7 +398,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::CreateLiteTopics(message) => (24, message.encode_to_vec().into()),
         Command::SubscribeLite(message) => (25, message.encode_to_vec().into()),
         Command::ExpireLiteTopics(message) => (26, message.encode_to_vec().into()),
-        Command::LockQueues(message) => (27, message.encode_to_vec().into()),
+        Command::LockQueues(message) => (LOCK_QUEUES, message.encode_to_vec().into()),
         Command::RecordBackup(message) => (28, message.encode_to_vec().into()),
         Command::PutUser(message) => (29, message.encode_to_vec().into()),
         Command::DeleteUser(message) => (30, message.encode_to_vec().into()),
@@ -554,8 +556,16 @@ pub(crate) fn has_only_message_commands(body: &[u8]) -> bool {
     while let Some((&[kind, _, _, _, length @ ..], after)) =
         rest.split_first_chunk::<COMMAND_HEADER_BYTES>()
     {
-        // The numbers are `ChangeInvisible` and `LockQueues`.
-        if !matches!(kind, SEND | POP | ACK | RENEW | COMMIT_OFFSETS | END_TRANSACTION | 8 | 27) {
+        if !matches!(
+            kind,
+            SEND | POP
+                | ACK
+                | RENEW
+                | COMMIT_OFFSETS
+                | END_TRANSACTION
+                | CHANGE_INVISIBLE
+                | LOCK_QUEUES
+        ) {
             return false;
         }
         rest = after.get(u32::from_le_bytes(length) as usize..).unwrap_or_default();
@@ -639,7 +649,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         5 => Command::DeleteGroup(message(body)?),
         POP => Command::Pop(message(body)?),
         ACK => Command::Ack(message(body)?),
-        8 => Command::ChangeInvisible(message(body)?),
+        CHANGE_INVISIBLE => Command::ChangeInvisible(message(body)?),
         DEAD_LETTER => Command::DeadLetter(message(body)?),
         RENEW => Command::Renew(message(body)?),
         11 => Command::ReleaseClient(message(body)?),
@@ -658,7 +668,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         24 => Command::CreateLiteTopics(message(body)?),
         25 => Command::SubscribeLite(message(body)?),
         26 => Command::ExpireLiteTopics(message(body)?),
-        27 => Command::LockQueues(message(body)?),
+        LOCK_QUEUES => Command::LockQueues(message(body)?),
         28 => Command::RecordBackup(message(body)?),
         29 => Command::PutUser(message(body)?),
         30 => Command::DeleteUser(message(body)?),

@@ -119,7 +119,7 @@ async fn wait_for_next_scan(node: &Node) {
 /// Returns as soon as a scan may have work to do within `IDLE_INTERVAL`.
 async fn wait_for_work(node: &Node) {
     // Read the position before the state, which then reflects at least this entry.
-    let next_index = node.raft.applied().position.map_or(0, |position| position.index + 1);
+    let next_index = node.raft.applied().next_index();
     let has_work = {
         let state = node.state.read();
         let until_ms = clock::not_before(state.time_ms) + IDLE_INTERVAL.as_millis() as u64;
