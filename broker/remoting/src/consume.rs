@@ -110,7 +110,7 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let (clients, client_id) = (&request.node().clients, request.caller.client_id.as_str());
     let version = request.int_field("subVersion").unwrap_or(0);
     if flags & FLAG_SUBSCRIPTION == 0 {
-        check_broadcasting(request, group)?;
+        check_broadcasting(request, group).await?;
     }
     // The filter comes from a heartbeat, unless the pull includes one or reads a retry topic.
     let local_filter = (flags & FLAG_SUBSCRIPTION == 0 && !topic.starts_with(names::RETRY_PREFIX))
@@ -200,11 +200,15 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
 
 /// Rejects a broadcasting consumer of a group that does not allow it. RocketMQ checks only pulls
 /// without a subscription, which come from push consumers (`PullMessageProcessor`).
-fn check_broadcasting(request: &ClientRequest<'_>, group: &str) -> Result<(), RequestError> {
+async fn check_broadcasting(request: &ClientRequest<'_>, group: &str) -> Result<(), RequestError> {
     let node = request.node();
     let is_disabled =
         node.state.read().group(group).is_some_and(|group| group.broadcasting_disabled);
-    if is_disabled && node.clients.is_broadcasting(&request.caller.client_id, group) {
+    // The first pulls of the Go client precede its heartbeat.
+    if is_disabled
+        && let Some(client_id) = request.session.wait_for_member(group).await
+        && node.clients.is_broadcasting(&client_id, group)
+    {
         return Err(Restriction::BroadcastingDisabled(group.to_owned()).into());
     }
     Ok(())

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raftmq_core::clients::connections::ConnectionId;
-use raftmq_core::clients::notification::{ClientQueryResponse, Notification};
+use raftmq_core::clients::connections::{ConnectionId, Outlet};
+use raftmq_core::clients::notification::{ClientQueryResponse, Notification, Responder};
 use raftmq_core::clients::sends::{DelayEstimator, TrackedSend};
 use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
@@ -138,8 +138,10 @@ impl Session {
         let address_strings = addresses.map(|address| address.to_string());
         let (client, joined_groups, is_java, disconnected) = Default::default();
         service.node.sends.connection_opened(&address_strings[0]);
+        let outlet =
+            Outlet { address: address_strings[0].clone(), notifications: notifications.clone() };
         Self {
-            connection_id: service.node.connections.open(),
+            connection_id: service.node.connections.open(outlet),
             locked_groups: Mutex::default(),
             is_sending: AtomicBool::default(),
             send_delays: Mutex::default(),
@@ -235,12 +237,14 @@ impl Session {
 
     /// Passes a response from the client to the task that waits for it.
     pub(super) fn handle_client_response(&self, frame: &Frame) {
-        let client = self.client.lock().as_ref().map(|identity| identity.id.clone());
-        if let Some(id) = client.filter(|_| frame.body.len() <= CLIENT_RESPONSE_BYTES_MAX) {
+        if frame.body.len() <= CLIENT_RESPONSE_BYTES_MAX {
+            let client_id = self.client.lock().as_ref().map(|identity| identity.id.clone());
+            let responders = client_id.map(Responder::Client).into_iter();
+            let responders = responders.chain([Responder::Connection(self.connection_id)]);
             let body = String::from_utf8_lossy(&frame.body).into_owned();
             let response =
                 ClientQueryResponse { code: frame.code, remark: frame.remark.clone(), body };
-            self.service.node.clients.complete_query(id, frame.opaque, response);
+            self.service.node.clients.complete_query(responders, frame.opaque, response);
         }
     }
 
@@ -323,9 +327,6 @@ impl Session {
             return;
         }
         let stream = self.service.node.clients.stream_opened(id, self.notifications.clone());
-        if let Some(stream) = stream {
-            self.service.node.connections.record_stream(self.connection_id, stream);
-        }
         let (id, language, access) = (id.clone(), language.clone(), access.clone());
         let previous = client.replace(ClientIdentity { id, language, stream, access });
         drop(client);

@@ -1064,10 +1064,9 @@ async fn two_processes_with_one_client_id_get_one_lock_and_are_reported() {
     cluster.wait_for_convergence().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
-    // A single process keeps its lock when it follows a new route, and when it reconnects.
-    let mut old_route = Client::connect(&cluster, leader).await;
+    // A single process keeps its lock when it reconnects.
     let mut closed = Client::connect(&cluster, follower).await;
-    assert!(old_route.gets_lock("g", "id", 0).await && closed.gets_lock("g", "id", 0).await);
+    assert!(closed.gets_lock("g", "id", 0).await);
     closed.close().await;
     let mut holder = Client::connect(&cluster, follower).await;
     assert!(holder.gets_lock("g", "id", 0).await);
@@ -1095,7 +1094,7 @@ async fn a_lock_moves_to_another_node_only_for_a_consumer_with_the_same_start_ti
     /// Connects a consumer that reports `start_ms`, and returns its connection for other requests.
     async fn consumer(cluster: &Cluster, node: usize, start_ms: u64) -> Client {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = Client(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let client = Client(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         let (mut requests, mut responses) = listener.accept().await.unwrap().0.into_split();
         let (mut reader, writer) = Client::connect(cluster, node).await.0.into_split();
         let writer = std::sync::Arc::new(tokio::sync::Mutex::new(writer));
@@ -1118,7 +1117,6 @@ async fn a_lock_moves_to_another_node_only_for_a_consumer_with_the_same_start_ti
                 }
             }
         });
-        client.heartbeat("id", "*", 1).await;
         client
     }
 
@@ -1128,7 +1126,15 @@ async fn a_lock_moves_to_another_node_only_for_a_consumer_with_the_same_start_ti
     let mut old_route = consumer(&cluster, 0, 1).await;
     let mut new_route = consumer(&cluster, 1, 1).await;
     let mut second_process = consumer(&cluster, 2, 2).await;
-    assert!(old_route.gets_lock("g", "id", 0).await && new_route.gets_lock("g", "id", 0).await);
+    let since = Instant::now();
+    assert!(old_route.gets_lock("g", "id", 0).await);
+    // A process that does not respond gets no lock, and does not keep the holder from moving.
+    let mut silent = Client::connect(&cluster, 2).await;
+    assert!(!silent.gets_lock("g", "id", 0).await);
+    while !new_route.gets_lock("g", "id", 0).await {}
+    assert!(since.elapsed() < CLIENT_LOCK_TTL, "the lock did not move before it expired");
+    // A holder that does not respond keeps its lock.
+    assert!(silent.gets_lock("g", "id", 1).await && !new_route.gets_lock("g", "id", 1).await);
     assert!(!second_process.gets_lock("g", "id", 0).await);
     assert!(new_route.gets_lock("g", "id", 0).await);
 }

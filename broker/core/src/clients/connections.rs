@@ -13,7 +13,10 @@ use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::QueueId;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::notify::QueuedNotification;
 
 /// The time after which the queue locks of a process that has closed its connections are released.
 /// It exceeds `ANONYMOUS_READ_TTL`, so that the last requests of a dead process do not count.
@@ -50,6 +53,15 @@ impl QueueKey {
 /// the port that is shared with gRPC).
 type ClientPort = (String, Option<u32>);
 
+/// The means to send a request to the client behind a connection.
+#[derive(Clone)]
+pub struct Outlet {
+    /// The client's `ip:port`.
+    pub address: String,
+    /// The connection's queue of notifications.
+    pub notifications: mpsc::Sender<QueuedNotification>,
+}
+
 /// The identity in the latest heartbeat on a connection.
 struct Identity {
     client_port: ClientPort,
@@ -63,8 +75,7 @@ struct Open {
     /// Each open connection, with its identity once it has sent a heartbeat.
     by_id: HashMap<ConnectionId, Option<Identity>>,
     by_client_port: HashMap<ClientPort, BTreeSet<ConnectionId>>,
-    /// The number of each connection's notification stream in the client registry.
-    streams: HashMap<ConnectionId, u64>,
+    outlets: HashMap<ConnectionId, Outlet>,
     /// The keys of `by_client_port` that have several connections.
     shared: BTreeSet<ClientPort>,
 }
@@ -109,9 +120,11 @@ impl Default for ConnectionTable {
 
 impl ConnectionTable {
     /// Adds a new connection and returns its ID.
-    pub fn open(&self) -> ConnectionId {
+    pub fn open(&self, outlet: Outlet) -> ConnectionId {
         let id = ConnectionId(self.next_id.fetch_add(1, Ordering::Relaxed));
-        self.open.lock().by_id.insert(id, None);
+        let mut open = self.open.lock();
+        open.by_id.insert(id, None);
+        open.outlets.insert(id, outlet);
         id
     }
 
@@ -119,19 +132,12 @@ impl ConnectionTable {
     pub fn close(&self, id: ConnectionId) {
         let mut open = self.open.lock();
         open.remove(id);
-        open.streams.remove(&id);
+        open.outlets.remove(&id);
     }
 
-    /// Records the number of the notification stream that leads to a connection.
-    pub fn record_stream(&self, id: ConnectionId, stream: u64) {
-        let mut open = self.open.lock();
-        if open.by_id.contains_key(&id) {
-            open.streams.insert(id, stream);
-        }
-    }
-
-    pub(crate) fn stream(&self, id: ConnectionId) -> Option<u64> {
-        self.open.lock().streams.get(&id).copied()
+    /// Returns `None` if the connection is closed.
+    pub(crate) fn outlet(&self, id: ConnectionId) -> Option<Outlet> {
+        self.open.lock().outlets.get(&id).cloned()
     }
 
     pub(crate) fn is_open(&self, id: ConnectionId) -> bool {
@@ -209,8 +215,9 @@ mod tests {
     #[test]
     fn client_id_is_shared_only_by_open_connections_to_one_port() {
         let table = ConnectionTable::default();
-        let connect = |address, broker_index, group: &str| {
-            let id = table.open();
+        let connect = |address: &str, broker_index, group: &str| {
+            let notifications = mpsc::channel(1).0;
+            let id = table.open(Outlet { address: address.to_owned(), notifications });
             table.identify(id, (address, Some(broker_index)), "c", [group.to_owned()].iter());
             id
         };

@@ -74,8 +74,9 @@ pub struct ClientRegistry {
     /// The consumer groups whose members have not been notified of a membership change yet.
     changed: watch::Sender<BTreeSet<String>>,
     client_lists: watch::Sender<ClientListProgress>,
-    /// The response channels of pending client queries, by client ID and query number.
-    pending_queries: Mutex<HashMap<(String, i32), oneshot::Sender<ClientQueryResponse>>>,
+    /// The response channels of pending client queries, by responder and query number.
+    pending_queries:
+        Mutex<HashMap<(notification::Responder, i32), oneshot::Sender<ClientQueryResponse>>>,
 }
 
 /// The nodes that have sent their complete client list to the leader of `term`.

@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
+use super::connections::{ConnectionId, Outlet};
 use super::{ClientRegistry, Profile};
 use crate::admission::memory::ResponsePermit;
-use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
+use crate::clients::notification::{
+    ClientQuery, ClientQueryResponse, Notification, Recipient, Responder,
+};
 
 /// The timeout for a client's response to a query. Admin tools time out after 5 s.
 pub(crate) const CLIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -77,30 +80,34 @@ impl ClientRegistry {
     /// Sends a query to a remoting client. Returns `None` if the client is not connected to this
     /// node or does not respond in time.
     pub async fn query(&self, id: &str, question: ClientQuery) -> Option<ClientQueryResponse> {
-        let stream = self.index.lock().by_id.peek(id)?.streams.last()?.0;
-        self.query_stream(id, stream, question).await
+        let target = self.streams(&Recipient::Client(id.to_owned()), 0, |_| true).pop()?;
+        self.send_query(Responder::Client(id.to_owned()), target, question).await
     }
 
-    /// Like [`Self::query`], but uses the client's stream with the number `stream`.
-    pub(crate) async fn query_stream(
+    /// Like [`Self::query`], but uses one connection, which need not have sent a heartbeat.
+    pub(crate) async fn query_connection(
         &self,
-        id: &str,
-        stream: u64,
+        id: ConnectionId,
+        Outlet { address, notifications }: Outlet,
         question: ClientQuery,
     ) -> Option<ClientQueryResponse> {
-        let target = {
-            let index = self.index.lock();
-            let client = index.by_id.peek(id)?;
-            let (_, sender) = client.streams.iter().find(|(number, _)| *number == stream)?;
-            (id.to_owned(), client.profile.address.clone(), sender.clone())
-        };
+        let target = (address.clone(), address, notifications);
+        self.send_query(Responder::Connection(id), target, question).await
+    }
+
+    async fn send_query(
+        &self,
+        responder: Responder,
+        target: Target,
+        question: ClientQuery,
+    ) -> Option<ClientQueryResponse> {
         let number = (self.next_id.fetch_add(1, Ordering::Relaxed) & i32::MAX as u64) as i32;
         let (sender, receiver) = oneshot::channel();
         {
             let mut pending = self.pending_queries.lock();
             // Remove queries that were cancelled or have timed out.
             pending.retain(|_, sender| !sender.is_closed());
-            pending.insert((id.to_owned(), number), sender);
+            pending.insert((responder, number), sender);
         }
         if !self.try_enqueue(&target, Notification::Question { number, question }) {
             return None;
@@ -108,9 +115,17 @@ impl ClientRegistry {
         tokio::time::timeout(CLIENT_QUERY_TIMEOUT, receiver).await.ok()?.ok()
     }
 
-    /// Completes a pending query with the client's response.
-    pub fn complete_query(&self, id: String, number: i32, response: ClientQueryResponse) {
-        if let Some(sender) = self.pending_queries.lock().remove(&(id, number)) {
+    /// Completes the pending query `number` if it was sent to one of `responders`.
+    pub fn complete_query(
+        &self,
+        responders: impl IntoIterator<Item = Responder>,
+        number: i32,
+        response: ClientQueryResponse,
+    ) {
+        let mut pending = self.pending_queries.lock();
+        let mut responders = responders.into_iter();
+        if let Some(sender) = responders.find_map(|responder| pending.remove(&(responder, number)))
+        {
             // An error means that the query was cancelled or has timed out.
             let _ = sender.send(response);
         }

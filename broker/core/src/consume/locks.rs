@@ -84,7 +84,7 @@ impl BrokerRequest for LockQueues {
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<Vec<bool>, HandleError> {
         node.clients.touch(&self.client_id, caller.access.user.as_deref())?;
         let group_id = node.group_id(&self.group)?;
-        let queues: Vec<wire::QueueId> = {
+        let mut queues: Vec<wire::QueueId> = {
             let state = node.state.read();
             let id = |(topic, queue_id): &(String, QueueId)| wire::QueueId {
                 // An unknown topic gets the unused id 0, so that only its own locks fail.
@@ -93,6 +93,16 @@ impl BrokerRequest for LockQueues {
             };
             self.queues.iter().map(id).collect()
         };
+        let mut previous_connection_ids = Vec::new();
+        for (held_on, held, process) in self.other_connections(node, group_id, &queues).await {
+            match process {
+                Process::Same => previous_connection_ids.push(held_on.0),
+                Process::Other => (),
+                // These locks fail like those of an unknown topic. Proposing them would mark them
+                // as contested, and the holder could then not move them with its next request.
+                Process::Unknown => held.into_iter().for_each(|index| queues[index].topic_id = 0),
+            }
+        }
         let LockConnection { node_id, broker_index, id, request_number } = self.connection;
         let command = wire::LockQueues {
             group_id: group_id.get(),
@@ -105,53 +115,73 @@ impl BrokerRequest for LockQueues {
                 id: id.0,
                 request_number,
             }),
-            previous_connection_ids: self.previous_connections(node, group_id, &queues).await,
+            previous_connection_ids,
         };
         propose(node, &command, &queues).await
     }
 }
 
+/// The sender of a lock request, compared with a holder that has the same client ID.
+enum Process {
+    Same,
+    Other,
+    /// The holder is still connected, and one of the two has not reported its start time in time.
+    Unknown,
+}
+
 impl LockQueues {
-    /// Returns whether this request comes from another process than `held_on`, the connection of a
+    /// Compares the sender of this request with the process behind `held_on`, the connection of a
     /// lock with the same client ID.
     ///
     /// A process replaces a closed connection, and connects to another node when its route changes.
     /// It never has two open connections to one port, its request numbers never decrease, and its
     /// consumer reports the same start time on all connections.
-    async fn is_other_process(&self, node: &Node, held_on: wire::LockConnection) -> bool {
+    async fn compare_process(&self, node: &Node, held_on: wire::LockConnection) -> Process {
         let (own, holder_id) = (self.connection, ConnectionId(held_on.id));
         let is_same_port =
             (own.node_id, own.broker_index) == (held_on.node_id, held_on.broker_index);
+        if !node.is_connection_open(held_on.node_id, holder_id).await {
+            return Process::Same;
+        }
         if is_same_port || own.request_number.wrapping_sub(held_on.request_number) < 0 {
-            return node.is_connection_open(held_on.node_id, holder_id).await;
+            return Process::Other;
         }
         let start = |connection| node.consumer_start(connection, &self.client_id, &self.group);
-        let starts =
-            tokio::join!(start((own.node_id, own.id)), start((held_on.node_id, holder_id)));
-        matches!(starts, (Some(own), Some(holder)) if own != holder)
+        match tokio::join!(start((own.node_id, own.id)), start((held_on.node_id, holder_id))) {
+            (Some(own), Some(holder)) if own == holder => Process::Same,
+            (Some(_), Some(_)) => Process::Other,
+            _ => Process::Unknown,
+        }
     }
 
-    /// Returns the IDs of the other connections through which the requesting process holds locks on
-    /// `queues`.
-    async fn previous_connections(
+    /// Returns the other connections through which the client ID holds locks that could move, each
+    /// with the positions of those locks in `queues`.
+    async fn other_connections(
         &self,
         node: &Node,
         group_id: GroupId,
         queues: &[wire::QueueId],
-    ) -> Vec<u64> {
-        let others = node.state.flat_map_in_steps(queues, |state, queue| {
+    ) -> Vec<(ConnectionId, Vec<usize>, Process)> {
+        let numbered: Vec<_> = queues.iter().enumerate().collect();
+        let locks = node.state.flat_map_in_steps(&numbered, |state, (index, queue)| {
             let consumer =
                 state.consumer_states.get(&GroupTopic::new(group_id, queue.topic_id()))?;
             let lock = consumer.locks.get(&queue.queue_id())?;
-            let is_held = lock.client_id == self.client_id && lock.until_ms > state.time_ms;
-            lock.connection.filter(|held_on| is_held && held_on.id != self.connection.id.0)
+            let can_move = lock.client_id == self.client_id
+                && lock.until_ms > state.time_ms
+                && lock.contested_until_ms <= state.time_ms;
+            let held_on = lock.connection.filter(|held_on| held_on.id != self.connection.id.0)?;
+            can_move.then_some((held_on, *index))
         });
-        let others: BTreeMap<_, _> =
-            others.into_iter().map(|held_on| (held_on.id, held_on)).collect();
-        let own = others.into_values().take(PREVIOUS_CONNECTIONS_MAX).map(|held_on| async move {
-            (!Box::pin(self.is_other_process(node, held_on)).await).then_some(held_on.id)
-        });
-        join_all(own).await.into_iter().flatten().collect()
+        let mut others = BTreeMap::new();
+        for (held_on, index) in locks {
+            others.entry(held_on.id).or_insert((held_on, Vec::new())).1.push(index);
+        }
+        let others = others.into_values().take(PREVIOUS_CONNECTIONS_MAX);
+        join_all(others.map(|(held_on, held)| async move {
+            (ConnectionId(held_on.id), held, Box::pin(self.compare_process(node, held_on)).await)
+        }))
+        .await
     }
 }
 

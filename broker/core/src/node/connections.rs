@@ -85,23 +85,19 @@ impl Node {
         }
     }
 
-    /// Reads the start time from the consumer's `ConsumerRunningInfo`. The body is searched instead
-    /// of parsed, because it has objects as map keys and is therefore not valid JSON.
     async fn query_consumer_start(
         &self,
         connection: ConnectionId,
         client_id: &str,
         group: &str,
     ) -> Option<u64> {
+        let outlet = self.connections.outlet(connection)?;
         let fields = [("consumerGroup", group), ("clientId", client_id), ("jstackEnable", "false")];
         let fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let query = ClientQuery { code: codes::GET_CONSUMER_RUNNING_INFO, fields, body: vec![] };
-        let stream = self.connections.stream(connection)?;
-        let response = self.clients.query_stream(client_id, stream, query);
+        let response = self.clients.query_connection(connection, outlet, query);
         let body = tokio::time::timeout(CONSUMER_START_TIMEOUT, response).await.ok()??.body;
-        let (_, value) = body.split_once("\"PROP_CONSUMER_START_TIMESTAMP\":")?;
-        let value = value.trim_start_matches([' ', '"']);
-        value.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
+        Some(parse_start_time(&body).unwrap_or(0))
     }
 
     fn local_shared_ids(&self, only_group: Option<&str>) -> Vec<SharedClientId> {
@@ -195,7 +191,7 @@ impl Node {
     }
 
     /// Returns the time at which the consumer of `group` behind a connection of a node was created,
-    /// by the client's clock. Returns `None` if the consumer does not report it in time.
+    /// by the client's clock, or 0 if its response has none. Returns `None` after a timeout.
     pub(crate) async fn consumer_start(
         &self,
         (node_id, connection): (u64, ConnectionId),
@@ -249,4 +245,12 @@ impl Node {
         }
         merged.into_values().collect()
     }
+}
+
+/// Reads the start time from a `ConsumerRunningInfo`. The body is searched instead of parsed,
+/// because it has objects as map keys and is therefore not valid JSON.
+fn parse_start_time(body: &str) -> Option<u64> {
+    let (_, value) = body.split_once("\"PROP_CONSUMER_START_TIMESTAMP\":")?;
+    let value = value.trim_start_matches([' ', '"']);
+    value.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
