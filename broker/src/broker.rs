@@ -31,7 +31,7 @@ use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::{Service, members, peer_routes};
 use raftmq_core::tasks::{
-    disk, first_user, metadata_sync, redelivery, registrar, retention, tiering, timers,
+    disk, first_user, metadata_sync, redelivery, registrar, retention, revocation, tiering, timers,
 };
 use raftmq_grpc as grpc;
 use raftmq_grpc::{AdmissionLayer, MessagingService};
@@ -129,6 +129,7 @@ impl Broker {
             .map_err(|source| listen_error(&config.peer_listen, source))?;
         let tasks = TaskTracker::new();
         tasks.spawn(redelivery::run(node.clone(), stop.clone()));
+        tasks.spawn(revocation::run(node.clone(), stop.clone()));
         tasks.spawn(disk::watch(node.clone(), stop.clone()));
         tasks.spawn(retention::run(node.clone(), stop.clone()));
         if config.tier_to.is_some() {
@@ -147,7 +148,7 @@ impl Broker {
         }
         let console = Console::new(service.clone());
         tasks.spawn(console.clone().run_sampler(stop.clone()));
-        let http_routes = http::router(node.clone(), metrics).merge(console.router());
+        let http_routes = console.router(http::router(node.clone(), metrics));
         tasks.spawn(serve_http(http_listener, http_routes, stop.clone()));
         tasks.spawn(remoting::serve_shared_port(
             service.clone(),

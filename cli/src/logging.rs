@@ -1,9 +1,9 @@
 //! Logging to standard error, and the panic hook of servers.
 //!
 //! Servers log through two bounded queues with dedicated writer threads, so that a stalled log
-//! collector does not block request handling. One queue is lossless and holds audit and fatal
-//! lines. The other drops lines when it is full. CLI commands that are not servers write
-//! synchronously.
+//! collector does not block request handling. A full queue drops new lines. Audit and fatal lines have
+//! their own queue, so that other lines cannot displace them. CLI commands that are not servers
+//! write synchronously.
 
 use std::io::{IsTerminal, Write};
 use std::os::unix::process::CommandExt;
@@ -45,14 +45,13 @@ pub const COMMAND_FILTER: &str = "warn";
 /// The name of the log level setting, which can be changed at run time.
 pub const LOG_LEVEL: &str = "log_level";
 
-/// The capacity of each log queue, in lines. When full, the lossy queue drops new lines and the
-/// lossless queue blocks the logging thread.
+/// The capacity of each log queue, in lines.
 const QUEUE_CAPACITY: usize = 10_000;
 /// The maximum time to wait for the log queues to drain when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The log targets that must not be dropped: the audit log, fatal exits and panics.
-const LOSSLESS_TARGETS: [&str; 3] = ["audit", "raftmq_broker::fatal", module_path!()];
+/// The log targets of the priority queue: the audit log, fatal exits and panics.
+const PRIORITY_TARGETS: [&str; 3] = ["audit", "raftmq_broker::fatal", module_path!()];
 
 /// The openraft targets that warn many times per second while a node is down. These warnings are
 /// suppressed, because the leader already logs the outage once.
@@ -76,10 +75,10 @@ struct FilterState {
 static QUEUES: OnceLock<LogQueues> = OnceLock::new();
 
 struct LogQueues {
-    /// The queue for lines that must not be dropped.
-    lossless: NonBlocking,
-    /// The number of lines that the lossy queue has dropped.
-    dropped: ErrorCounter,
+    /// The queue for audit and fatal lines.
+    priority: NonBlocking,
+    /// The number of lines that each queue has dropped.
+    dropped: [ErrorCounter; 2],
     /// The guards of the writer threads. Dropping them blocks until both queues are drained.
     guards: Mutex<Option<[WorkerGuard; 2]>>,
 }
@@ -87,19 +86,16 @@ struct LogQueues {
 /// Returns a writer that queues lines for background threads, which write them to standard error. A
 /// stalled log collector must not stall the server.
 pub fn queued_stderr() -> BoxMakeWriter {
-    let queue = |is_lossy| {
-        let queue =
-            NonBlockingBuilder::default().lossy(is_lossy).buffered_lines_limit(QUEUE_CAPACITY);
+    let [(priority, priority_guard), (normal, normal_guard)] = [(); 2].map(|()| {
+        let queue = NonBlockingBuilder::default().lossy(true).buffered_lines_limit(QUEUE_CAPACITY);
         queue.thread_name("log").finish(io::stderr())
-    };
-    let (lossy, lossy_guard) = queue(true);
-    let (lossless, lossless_guard) = queue(false);
-    let guards = Mutex::new(Some([lossy_guard, lossless_guard]));
-    let dropped = lossy.error_counter();
-    let _already_set = QUEUES.set(LogQueues { lossless: lossless.clone(), dropped, guards });
+    });
+    let guards = Mutex::new(Some([normal_guard, priority_guard]));
+    let dropped = [priority.error_counter(), normal.error_counter()];
+    let _already_set = QUEUES.set(LogQueues { priority: priority.clone(), dropped, guards });
     raftmq_broker::set_fatal_exit_hook(flush);
     let is_logged = |line: &Metadata<'_>| is_relevant(line, IS_STOPPING.load(Ordering::Relaxed));
-    BoxMakeWriter::new(lossless.with_filter(is_lossless).or_else(lossy.with_filter(is_logged)))
+    BoxMakeWriter::new(priority.with_filter(has_priority).or_else(normal.with_filter(is_logged)))
 }
 
 /// Whether this process has received a shutdown signal.
@@ -117,22 +113,24 @@ fn is_relevant(line: &Metadata<'_>, is_stopping: bool) -> bool {
     !(is_noisy || is_shutdown_noise)
 }
 
-/// Returns whether a line must not be dropped. Audit warnings (rejected requests) may be dropped,
+/// Returns whether a line uses the priority queue. Audit warnings (rejected requests) do not,
 /// because unauthenticated clients can cause any number of them.
-fn is_lossless(line: &Metadata<'_>) -> bool {
-    LOSSLESS_TARGETS.contains(&line.target()) && *line.level() != Level::WARN
+fn has_priority(line: &Metadata<'_>) -> bool {
+    PRIORITY_TARGETS.contains(&line.target()) && *line.level() != Level::WARN
 }
 
-/// Returns the number of log lines dropped because the lossy queue was full.
+/// Returns the number of log lines dropped because a queue was full.
 pub fn dropped_lines() -> u64 {
-    QUEUES.get().map_or(0, |queues| queues.dropped.dropped_lines() as u64)
+    QUEUES.get().map_or(0, |queues| {
+        queues.dropped.iter().map(|dropped| dropped.dropped_lines() as u64).sum()
+    })
 }
 
 /// Prints text that is not a log line to standard error.
 pub fn print(text: &str) {
     match QUEUES.get() {
         // An error means that the process is already exiting.
-        Some(queues) => drop(queues.lossless.clone().write_all(text.as_bytes())),
+        Some(queues) => drop(queues.priority.clone().write_all(text.as_bytes())),
         // Standard error may be closed, which must not change the exit code.
         None => drop(io::stderr().write_all(text.as_bytes())),
     }

@@ -17,6 +17,7 @@
 //! broker logic.
 
 pub mod checksum;
+mod client_key;
 pub mod codec;
 pub mod framed;
 pub mod ids;
@@ -30,6 +31,7 @@ pub mod signature;
 
 use tonic::metadata::MetadataMap;
 
+pub use client_key::ClientKey;
 pub use codec::{Codec, move_error_to_body};
 pub use generated::apache::rocketmq::v2;
 pub use generated::raftmq::v1 as raftmq;

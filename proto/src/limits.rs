@@ -47,8 +47,9 @@ pub const LITE_TOPIC_BYTES_MAX: usize = 64;
 /// The maximum number of lite topics in one request.
 pub const LITE_TOPICS_MAX: usize = 100_000;
 
-/// The minimum length of a user's secret key in bytes, as in RocketMQ.
-pub const SECRET_KEY_BYTES_MIN: usize = 6;
+/// The minimum length of a user's secret key in bytes. RocketMQ accepts 6, but one captured
+/// signature lets an attacker guess the key offline.
+pub const SECRET_KEY_BYTES_MIN: usize = 12;
 /// The maximum length of a user's secret key in bytes.
 pub const SECRET_KEY_BYTES_MAX: usize = 256;
 /// The maximum number of ACL policies of a user.

@@ -1,15 +1,16 @@
 //! RocketMQ-compatible request signatures: HMAC-SHA1 keyed with the user's secret key.
 //!
-//! A gRPC client signs the value of the `x-mq-date-time` header, which is treated as an opaque
-//! string. A remoting client signs the values of the header fields, sorted by field name, followed
-//! by the body (`AclUtils.combineRequestContent` in RocketMQ).
+//! A gRPC client signs the value of the `x-mq-date-time` header. A remoting client signs the
+//! values of the header fields, sorted by field name, followed by the body
+//! (`AclUtils.combineRequestContent` in RocketMQ). The content of a gRPC signature must be a date
+//! and that of a remoting signature must not, so neither is valid for the other protocol.
 //!
 //! User management and authorization are implemented in the broker.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -38,6 +39,12 @@ const UNSIGNED_FIELDS: [&str; 3] = [SIGNATURE, "__ZONE_NAME", "__ZONE_MODE"];
 const LEGACY_UNSIGNED_FIELD: &str = "_UNIQUE_KEY_QUERY";
 /// The first `MQVersion` ordinal whose signature covers `LEGACY_UNSIGNED_FIELD`.
 const SIGNS_ALL_VERSION: i32 = 400;
+/// The maximum length of a date: RFC 3339 with nanoseconds and an offset.
+const DATE_BYTES_MAX: usize = 35;
+/// The tolerated difference between the clocks of a client and a broker.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(15 * 60);
+/// The largest offset of a time zone east of UTC.
+const ZONE_OFFSET_MAX: Duration = Duration::from_secs(14 * 3600);
 
 /// The access key, signature and signed content of a request. The signature has not been verified
 /// yet.
@@ -46,6 +53,8 @@ pub struct SignedRequest<'a> {
     pub access_key: &'a str,
     signature: Vec<u8>,
     content: Vec<&'a [u8]>,
+    /// The signed date of a gRPC request.
+    date: Option<&'a str>,
 }
 
 impl<'a> SignedRequest<'a> {
@@ -60,19 +69,66 @@ impl<'a> SignedRequest<'a> {
         // Some clients add a region and a service to the access key.
         let access_key = item("Credential")?.split('/').next()?;
         let signature = hex::decode(item("Signature")?).ok()?;
-        Self::new(access_key, signature, vec![header(DATE_TIME)?.as_bytes()])
+        let date = header(DATE_TIME)?;
+        Some(Self { date: Some(date), ..Self::new(access_key, signature, vec![date.as_bytes()])? })
     }
 
     /// Extracts the signature from a remoting request. Returns `None` if the access key is missing
-    /// or invalid, or the signature is not Base64.
+    /// or invalid, the signature is not Base64, or it could be a gRPC signature.
     pub fn from_frame(frame: &'a Frame) -> Option<Self> {
         let signature = STANDARD.decode(frame.field(SIGNATURE)).ok()?;
-        Self::new(frame.field(ACCESS_KEY), signature, signed_content(frame))
+        let signed = Self::new(frame.field(ACCESS_KEY), signature, signed_content(frame))?;
+        let is_date = signed.content_bytes() <= DATE_BYTES_MAX
+            && str::from_utf8(&signed.content.concat()).ok().and_then(parse_date).is_some();
+        (!is_date).then_some(signed)
+    }
+
+    /// Returns a request that proves the knowledge of `credentials`, for HTTP basic authentication.
+    /// Returns `None` if the access key is invalid.
+    pub fn from_credentials(credentials: &'a Credentials) -> Option<Self> {
+        let signature = mac(&credentials.secret_key, &[]).finalize().into_bytes();
+        Self::new(&credentials.access_key, signature.to_vec(), Vec::new())
     }
 
     fn new(access_key: &'a str, signature: Vec<u8>, content: Vec<&'a [u8]>) -> Option<Self> {
         names::validate_user(access_key).ok()?;
-        Some(Self { access_key, signature, content })
+        Some(Self { access_key, signature, content, date: None })
+    }
+
+    /// Returns the number of bytes that [`Self::verify`] hashes.
+    pub fn content_bytes(&self) -> usize {
+        self.content.iter().map(|part| part.len()).sum()
+    }
+
+    /// Checks the date of a gRPC signature against `now_ms`, which is Unix time in milliseconds.
+    /// Other requests have no date, and pass.
+    ///
+    /// The Java, Go, Python and C# clients write their local time followed by `Z`. Such a date may
+    /// therefore be up to `age_max` in the past, and up to 14 hours in the future. An RFC 3339 date
+    /// states its offset, and must be within 15 minutes. An `age_max` of zero accepts any date.
+    ///
+    /// # Errors
+    /// Returns a message for the client if the date is invalid or outside these limits.
+    pub fn check_date(&self, now_ms: u64, age_max: Duration) -> Result<(), String> {
+        let Some(text) = self.date else { return Ok(()) };
+        let Some(SignedDate { seconds, has_zone }) = parse_date(text) else {
+            return Err(format!("{DATE_TIME} must be a date such as 20260131T235959Z"));
+        };
+        let now = (now_ms / 1000) as i64;
+        let (limit, direction) = match (seconds <= now, has_zone) {
+            (true, true) => (age_max.min(CLOCK_SKEW_MAX), "past"),
+            (true, false) => (age_max, "past"),
+            (false, true) => (CLOCK_SKEW_MAX, "future"),
+            (false, false) => (ZONE_OFFSET_MAX + CLOCK_SKEW_MAX, "future"),
+        };
+        let (distance, limit) = (seconds.abs_diff(now), limit.as_secs());
+        if age_max.is_zero() || distance <= limit {
+            return Ok(());
+        }
+        Err(format!(
+            "the signature's date {text} is {distance} s in the {direction}, but at most {limit} s \
+             are allowed; check the clocks of the client and the broker, or signature_age_max_ms"
+        ))
     }
 
     /// Returns whether the signature was made with `secret_key`. The comparison takes constant
@@ -80,6 +136,27 @@ impl<'a> SignedRequest<'a> {
     pub fn verify(&self, secret_key: &str) -> bool {
         mac(secret_key, &self.content).verify_slice(&self.signature).is_ok()
     }
+}
+
+struct SignedDate {
+    /// The date as Unix time in seconds, taken as UTC if it has no zone.
+    seconds: i64,
+    has_zone: bool,
+}
+
+/// Parses `yyyyMMddTHHmmssZ`, which has no reliable zone, or an RFC 3339 date.
+fn parse_date(text: &str) -> Option<SignedDate> {
+    if text.len() > DATE_BYTES_MAX || !text.is_ascii() {
+        return None;
+    }
+    let has_zone = text.len() != "yyyyMMddTHHmmssZ".len();
+    let timestamp: Result<Timestamp, _> = if has_zone {
+        text.parse()
+    } else {
+        let (year, month, day_and_hour) = (&text[..4], &text[4..6], &text[6..11]);
+        format!("{year}-{month}-{day_and_hour}:{}:{}", &text[11..13], &text[13..]).parse()
+    };
+    Some(SignedDate { seconds: timestamp.ok()?.seconds, has_zone })
 }
 
 /// Returns a request's header fields without the credentials, so that the broker can log them or
@@ -204,6 +281,38 @@ mod tests {
         for unsigned in ["MQv2-HMAC-SHA1 Credential=, Signature=00", "", "a b", "a Credential=b"] {
             assert!(SignedRequest::from_headers(&headers(unsigned)).is_none(), "{unsigned}");
         }
+    }
+
+    #[test]
+    fn grpc_signature_needs_a_recent_date() {
+        // The broker's time is 2026-03-01T12:00:00Z.
+        let is_valid = |date: &str, age_max_s| {
+            let mut headers = headers("MQv2-HMAC-SHA1 Credential=app, Signature=00");
+            headers.insert(DATE_TIME, date.parse().unwrap());
+            let signed = SignedRequest::from_headers(&headers).unwrap();
+            signed.check_date(1_772_366_400_000, Duration::from_secs(age_max_s)).is_ok()
+        };
+        let age_max_s = 13 * 3600;
+        for date in ["20260301T000000Z", "20260302T020000Z", "2026-03-01T20:05:00.123456789+08:00"]
+        {
+            assert!(is_valid(date, age_max_s), "{date}");
+        }
+        for date in ["20260228T220000Z", "20260302T030000Z", "2026-03-01T11:00:00Z"] {
+            assert!(!is_valid(date, age_max_s) && is_valid(date, 0), "{date}");
+        }
+        assert!(!is_valid("20260301T115000Z", 300));
+        for text in ["", "appTBW102", "20261301T120000Z", "20260301T120000Zapp"] {
+            assert!(!is_valid(text, 0), "{text}");
+        }
+    }
+
+    #[test]
+    fn grpc_signature_is_invalid_in_a_remoting_request() {
+        // The values of the fields add up to a date, in which the user is named `T`.
+        let credentials: Credentials = "T:secret".parse().unwrap();
+        let frame =
+            credentials.sign_frame(Frame::request(10).with("A", "20260301").with("b", "120000Z"));
+        assert!(SignedRequest::from_frame(&frame).is_none());
     }
 
     #[test]

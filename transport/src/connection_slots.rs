@@ -9,16 +9,19 @@
 //! If all connections are protected, the oldest idle one is evicted: it has finished a request and
 //! has none in flight. Such a connection was probably leaked by its application, because an active
 //! gRPC client always keeps a stream open.
+//!
+//! With access control, only a share of the slots is protected for each user ([`Quota`]). The
+//! user's further connections work, but are evicted first.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -28,6 +31,8 @@ use tonic::body::Body;
 use tonic::codegen::http;
 
 use crate::limits::TRANSFER_TIMEOUT;
+use crate::quota::{Quota, QuotaPermit, UserId};
+use crate::requests::Requester;
 use crate::response_body::hold_data_until_sent;
 use crate::tls::Role;
 
@@ -35,10 +40,15 @@ use crate::tls::Role;
 /// each completed request decrements. A client that exceeds it wastes server time and is
 /// disconnected.
 const CANCELLED_REQUESTS_MAX: usize = 4096;
+/// The maximum number of requests of one connection that wait in
+/// [`ConnectionInfo::delay_authentication`].
+const DELAYED_REQUESTS_MAX: usize = 32;
 
 /// The pool of connection slots of one port, or of several ports that share a limit.
 pub(crate) struct ConnectionSlots {
     free: Arc<Semaphore>,
+    /// The protected connections of users.
+    by_user: Arc<Quota>,
     next_id: AtomicU64,
     open: Mutex<OpenConnections>,
 }
@@ -49,7 +59,13 @@ pub(crate) struct ConnectionSlots {
 struct OpenConnections {
     /// Connections that are not marked as protected, and are evicted first.
     unprotected: BTreeMap<u64, oneshot::Sender<()>>,
-    protected: BTreeMap<u64, (Arc<ConnectionState>, oneshot::Sender<()>)>,
+    protected: BTreeMap<u64, ProtectedConnection>,
+}
+
+struct ProtectedConnection {
+    state: Arc<ConnectionState>,
+    sender: oneshot::Sender<()>,
+    _permit: Option<QuotaPermit>,
 }
 
 impl OpenConnections {
@@ -58,9 +74,9 @@ impl OpenConnections {
         if let Some((_, oldest)) = self.unprotected.pop_first() {
             return Some(oldest);
         }
-        let oldest = self.protected.iter().find(|(_, (state, _))| state.is_idle());
+        let oldest = self.protected.iter().find(|(_, connection)| connection.state.is_idle());
         let oldest = oldest.map(|(id, _)| *id)?;
-        self.protected.remove(&oldest).map(|(_, sender)| sender)
+        self.protected.remove(&oldest).map(|connection| connection.sender)
     }
 }
 
@@ -95,6 +111,12 @@ pub struct ConnectionInfo {
 #[derive(Default)]
 struct ConnectionState {
     is_protected: AtomicBool,
+    /// The first user that authenticated on the connection.
+    user: OnceLock<UserId>,
+    /// Held during the delay of an authentication attempt.
+    delay: tokio::sync::Mutex<()>,
+    /// The number of requests that hold or wait for `delay`.
+    delayed: AtomicUsize,
     /// The number of requests started. The difference from `ended` is the number in flight.
     started: AtomicUsize,
     ended: AtomicUsize,
@@ -131,6 +153,7 @@ impl ConnectionSlots {
     pub(crate) fn new(count: usize) -> Arc<Self> {
         Arc::new(Self {
             free: Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS))),
+            by_user: Quota::new(count),
             next_id: AtomicU64::new(0),
             open: Mutex::default(),
         })
@@ -258,16 +281,62 @@ impl ConnectionInfo {
     }
 
     /// Marks this connection as protected, so that it is not evicted while a request is in flight.
+    /// Has no effect while the connection's user exceeds its quota.
     pub fn protect_connection(&self) {
         if self.state.is_protected.load(Ordering::Relaxed) {
+            return;
+        }
+        let permit = self.user().map(|user| self.slots.by_user.try_acquire(Some(user)));
+        if matches!(permit, Some(None)) {
             return;
         }
         self.state.is_protected.store(true, Ordering::Relaxed);
         let OpenConnections { unprotected, protected } = &mut *self.slots.open.lock();
         // A connection without a sender is already being closed.
         if let Some(sender) = unprotected.remove(&self.id) {
-            protected.insert(self.id, (self.state.clone(), sender));
+            let (state, _permit) = (self.state.clone(), permit.flatten());
+            protected.insert(self.id, ProtectedConnection { state, sender, _permit });
         }
+    }
+
+    /// Records that `user` has authenticated. The connection counts against the quotas of its first
+    /// user, unless it belongs to a server that forwards the requests of many users.
+    pub fn record_user(&self, user: UserId) {
+        if !self.has_node_certificate {
+            self.state.user.get_or_init(|| user);
+        }
+    }
+
+    /// Returns the user that [`Self::record_user`] has recorded.
+    pub fn user(&self) -> Option<UserId> {
+        self.state.user.get().copied()
+    }
+
+    /// Returns the account to which the requests of this connection are charged.
+    pub fn requester(&self) -> Requester {
+        Requester { connection: Some(self.address), user: self.user() }
+    }
+
+    /// Delays an attempt to authenticate as `user` by `delay`, after all earlier attempts on this
+    /// connection. The delay is skipped once the user has authenticated here. Returns `false`
+    /// immediately if too many attempts are waiting.
+    pub async fn delay_authentication(&self, user: UserId, delay: Duration) -> bool {
+        struct Waiting<'a>(&'a AtomicUsize);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+        let earlier = self.state.delayed.fetch_add(1, Ordering::Relaxed);
+        let _waiting = Waiting(&self.state.delayed);
+        if earlier >= DELAYED_REQUESTS_MAX {
+            return false;
+        }
+        let _turn = self.state.delay.lock().await;
+        if self.user() != Some(user) {
+            tokio::time::sleep(delay).await;
+        }
+        true
     }
 
     /// Records the start of a request. Hold the returned guard until the response is complete.
@@ -359,6 +428,20 @@ mod tests {
         assert!(slots.acquire_by_eviction(address).await.is_none());
         drop(protected);
         assert!(slots.try_acquire(address).is_some());
+    }
+
+    #[tokio::test]
+    async fn one_user_cannot_protect_every_slot() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let slots = ConnectionSlots::new(10);
+        let mut greedy = [(); 10].map(|()| slots.try_acquire(address).unwrap());
+        for slot in &greedy {
+            slot.connection_info.record_user(UserId::new("greedy"));
+            slot.connection_info.protect_connection();
+        }
+        drop(slots.open.lock().pop_evictable().unwrap());
+        greedy[8].wait_for_eviction().await;
+        assert_eq!(slots.open.lock().protected.len(), 8);
     }
 
     #[tokio::test]

@@ -39,6 +39,7 @@ mod http;
 mod inspect;
 mod limits;
 mod metrics;
+mod quota;
 mod requests;
 mod response_body;
 mod tls;
@@ -53,8 +54,10 @@ pub use handshake::FRAMED_FIRST_BYTE;
 pub use http::serve_http;
 pub use inspect::fetch_certificate_expiry;
 pub use limits::{ConnectionBudget, Limits, TRANSFER_TIMEOUT};
+pub use quota::{Quota, QuotaPermit, UserId};
 pub use requests::{
     AdmissionError, BudgetedService, BytesByOwner, MemoryUsage, RequestBudget, RequestPermit,
+    Requester, Tenant,
 };
 pub use response_body::{hold_data_until_sent, hold_until_sent};
 pub use tls::{

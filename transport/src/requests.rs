@@ -1,11 +1,11 @@
 //! The memory budget for requests, which are counted from their first byte until their response is
 //! ready.
 //!
-//! Requests that exceed the budget are rejected. One IP address may use at most as many bytes as
-//! remain free, so that a client cannot starve others by opening many connections. The connections
-//! of an address share its allowance; see [`MemoryUsage::is_fair`]. Small requests have an
-//! additional reserve, so that heartbeats and acknowledgements still pass while large sends wait
-//! for a leader.
+//! Requests that exceed the budget are rejected. A tenant, which is a user or else an IP address,
+//! may use at most as many bytes as remain free, so that it cannot starve others by opening many
+//! connections. The connections of a tenant share its allowance; see [`MemoryUsage::is_fair`].
+//! Small requests have an additional reserve, so that heartbeats and acknowledgements still pass
+//! while large sends wait for a leader.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -29,6 +29,7 @@ use tower::Service;
 
 use crate::connection_slots::ConnectionInfo;
 use crate::limits::TRANSFER_TIMEOUT;
+use crate::quota::UserId;
 
 /// The maximum size of a request that may use the reserve.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
@@ -76,31 +77,63 @@ pub struct RequestBudget {
     usage: Mutex<MemoryUsage>,
 }
 
-/// The memory that requests or responses use, per connection and per IP address. Bytes without a
-/// connection are attributed to one shared owner.
+/// The connection and the user to which memory is charged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Requester {
+    /// The client's address, or `None` for a request of the server itself.
+    pub connection: Option<SocketAddr>,
+    /// The user, or `None` if the client has not authenticated.
+    pub user: Option<UserId>,
+}
+
+/// Converts the connection of a client that has not authenticated.
+impl From<Option<SocketAddr>> for Requester {
+    fn from(connection: Option<SocketAddr>) -> Self {
+        Self { connection, user: None }
+    }
+}
+
+impl Requester {
+    /// Returns the party with which the requester shares its allowance.
+    pub fn tenant(&self) -> Tenant {
+        let address = || Tenant::Address(self.connection.map(|address| address.ip()));
+        self.user.map_or_else(address, Tenant::User)
+    }
+}
+
+/// A party that gets a fair share of a server's resources.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Tenant {
+    /// All clients of one user.
+    User(UserId),
+    /// The unauthenticated clients of one IP address, or the server itself.
+    Address(Option<IpAddr>),
+}
+
+/// The memory that requests or responses use, per connection and per tenant.
 #[derive(Debug, Default)]
 pub struct MemoryUsage {
-    by_connection: BytesByOwner<Option<SocketAddr>>,
-    by_address: BytesByOwner<Option<IpAddr>>,
+    by_connection: BytesByOwner<Requester>,
+    by_tenant: BytesByOwner<Tenant>,
 }
 
 impl MemoryUsage {
-    /// Records that an allocation of `connection` changed from `before` to `after` bytes.
-    pub fn update(&mut self, connection: Option<SocketAddr>, before: usize, after: usize) {
-        self.by_connection.update(&connection, before, after);
-        self.by_address.update(&connection.map(|address| address.ip()), before, after);
+    /// Records that an allocation of `requester` changed from `before` to `after` bytes.
+    pub fn update(&mut self, requester: Requester, before: usize, after: usize) {
+        self.by_connection.update(&requester, before, after);
+        self.by_tenant.update(&requester.tenant(), before, after);
     }
 
-    /// Returns whether `connection` is within its fair share of `bytes_max`.
+    /// Returns whether `requester` is within its fair share of `bytes_max`.
     ///
-    /// An IP address may use at most as many bytes as remain free, so at most half of `bytes_max`.
+    /// A tenant may use at most as many bytes as remain free, so at most half of `bytes_max`.
     /// A connection may use at most `bytes_max * (free / bytes_max)²`, where `free` is what the
-    /// other connections leave, with those of the same address counted twice. As memory fills up,
+    /// other connections leave, with those of the same tenant counted twice. As memory fills up,
     /// large requests are thus rejected first, which leaves room for small ones.
-    pub fn is_fair(&self, connection: Option<SocketAddr>, bytes_max: usize) -> bool {
-        let address_bytes = self.by_address.get(&connection.map(|address| address.ip()));
+    pub fn is_fair(&self, requester: Requester, bytes_max: usize) -> bool {
+        let tenant_bytes = self.by_tenant.get(&requester.tenant());
         let (used, connection_bytes) =
-            (self.by_address.bytes + address_bytes, self.by_connection.get(&connection));
+            (self.by_tenant.bytes + tenant_bytes, self.by_connection.get(&requester));
         // Exclude the connection's own bytes, which `used` counts twice.
         let free = (bytes_max + 2 * connection_bytes).saturating_sub(used);
         used <= bytes_max && connection_bytes.saturating_mul(bytes_max) <= free.saturating_mul(free)
@@ -119,9 +152,13 @@ impl RequestBudget {
         self.usage.lock().by_connection.bytes
     }
 
-    /// Starts accounting for a request that arrives on `connection`.
-    pub fn begin(self: &Arc<Self>, connection: Option<SocketAddr>) -> RequestPermit {
-        RequestPermit { budget: self.clone(), connection, bytes: AtomicUsize::new(0) }
+    /// Starts accounting for a request of `requester`.
+    pub fn begin(self: &Arc<Self>, requester: impl Into<Requester>) -> RequestPermit {
+        RequestPermit {
+            budget: self.clone(),
+            requester: requester.into(),
+            bytes: AtomicUsize::new(0),
+        }
     }
 }
 
@@ -129,7 +166,7 @@ impl RequestBudget {
 #[derive(Debug)]
 pub struct RequestPermit {
     budget: Arc<RequestBudget>,
-    connection: Option<SocketAddr>,
+    requester: Requester,
     bytes: AtomicUsize,
 }
 
@@ -140,23 +177,23 @@ impl RequestPermit {
         request.extensions().get::<Arc<Self>>().cloned()
     }
 
-    /// Adds received bytes to the permit. Returns `false` if the server, the connection or its IP
-    /// address is now over its limit; the bytes are counted in either case.
+    /// Adds received bytes to the permit. Returns `false` if the server, the connection or its
+    /// tenant is now over its limit; the bytes are counted in either case.
     pub fn add(&self, bytes: usize) -> bool {
         let RequestBudget { bytes_max, connection_bytes_max, reserve_bytes, usage } = &*self.budget;
         let mut usage = usage.lock();
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        usage.update(self.connection, before, before + bytes);
+        usage.update(self.requester, before, before + bytes);
         let reserve = if before + bytes > SMALL_REQUEST_BYTES { 0 } else { *reserve_bytes };
-        usage.is_fair(self.connection, bytes_max + reserve)
-            && usage.by_connection.get(&self.connection) <= connection_bytes_max + reserve
+        usage.is_fair(self.requester, bytes_max + reserve)
+            && usage.by_connection.get(&self.requester) <= connection_bytes_max + reserve
     }
 
     /// Releases the bytes counted so far, for example after a message of a stream has been handled.
     pub fn clear(&self) {
         let mut usage = self.budget.usage.lock();
         let before = self.bytes.swap(0, Ordering::Relaxed);
-        usage.update(self.connection, before, 0);
+        usage.update(self.requester, before, 0);
     }
 
     fn is_empty(&self) -> bool {
@@ -175,7 +212,7 @@ impl Drop for RequestPermit {
 /// The reason why a request was rejected while its body was being received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdmissionError {
-    /// The server, the connection or its IP address exceeded its memory limit.
+    /// The server, the connection or its tenant exceeded its memory limit.
     TooManyBytes,
     /// The request did not arrive within [`TRANSFER_TIMEOUT`]. Contains the error message.
     Timeout(String),
@@ -323,7 +360,20 @@ mod tests {
         drop((other, large));
         assert_eq!(budget.bytes(), 0);
         let usage = budget.usage.lock();
-        assert!(usage.by_connection.per_owner.is_empty() && usage.by_address.per_owner.is_empty());
+        assert!(usage.by_connection.per_owner.is_empty() && usage.by_tenant.per_owner.is_empty());
+    }
+
+    #[test]
+    fn user_has_one_share_across_all_its_addresses() {
+        let budget = RequestBudget::new(16 * MIB, 16 * MIB, 0);
+        let begin = |user, host| {
+            let connection = Some(SocketAddr::from(([10, 0, 0, host], 1)));
+            budget.begin(Requester { connection, user: Some(UserId::new(user)) })
+        };
+        let mut greedy: Vec<_> = (0..16).map(|host| begin("greedy", host)).collect();
+        greedy.retain(|permit| permit.add(MIB));
+        assert!(greedy.len() <= 8, "{}", greedy.len());
+        assert!(begin("other", 0).add(MIB));
     }
 
     #[test]

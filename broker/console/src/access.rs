@@ -1,7 +1,7 @@
 //! Authenticates HTTP requests and manages browser sessions.
 //!
 //! With access control, a browser signs in once and then sends a session cookie. Programs use HTTP
-//! basic authentication, or sign each request as gRPC clients do.
+//! basic authentication. Signatures are not accepted, so that a captured one is of no use here.
 //!
 //! Without access control, local users have full access. If other hosts can reach the port,
 //! directly or through a proxy, it serves only metadata and statistics: no message contents, no
@@ -9,13 +9,15 @@
 //!
 //! `raftmq-core` authorizes the authenticated requests.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -27,7 +29,6 @@ use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, is_loopback};
 use serde::Deserialize;
 use serde_json::json;
 use tonic::Status;
-use tonic::metadata::MetadataMap;
 
 use crate::Console;
 use crate::error::error_response;
@@ -37,8 +38,9 @@ use raftmq_core::service::admin_api;
 
 /// The lifetime of a browser session.
 const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
-/// The maximum number of sessions on this node. At the limit, the oldest session is evicted.
-const SESSIONS_MAX: usize = 1000;
+/// The maximum number of sessions per user on this node. At the limit, the user's oldest session is
+/// evicted.
+const USER_SESSIONS_MAX: usize = 32;
 /// The maximum size of a sign-in request. It is small because the request is unauthenticated.
 const SIGN_IN_BYTES_MAX: usize = 4 << 10;
 
@@ -46,12 +48,19 @@ const SIGN_IN_BYTES_MAX: usize = 4 << 10;
 const SESSION_PERMISSION: &str = "cluster_status";
 
 const STATISTICS_ONLY: &str = "access control is disabled, so this port serves only statistics; use \
-                            the command line, or set require_auth = true and sign in. If only this \
-                            machine can reach the port, open it as localhost";
+                            the command line, or set require_auth = true and sign in";
 
-/// Browser sessions, keyed by the [`digest`] of the session ID in the cookie.
+/// The browser sessions of this node.
 #[derive(Default)]
-pub(super) struct Sessions(Mutex<HashMap<[u8; 16], Session>>);
+pub(super) struct Sessions(Mutex<SessionTable>);
+
+#[derive(Default)]
+struct SessionTable {
+    /// The sessions, keyed by the [`digest`] of the session ID in the cookie.
+    by_digest: HashMap<[u8; 16], Session>,
+    /// The keys of each user's latest sessions, oldest first.
+    by_user: HashMap<Option<Arc<str>>, VecDeque<[u8; 16]>>,
+}
 
 /// Hashes a session ID. Map lookups are not constant-time, but the timing of a digest lookup
 /// reveals nothing about the ID.
@@ -69,22 +78,27 @@ impl Sessions {
     /// Creates a session and returns its secret ID for the cookie.
     fn create(&self, access: AuthContext) -> String {
         let id = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
-        let session = Session { access, created_at: Instant::now() };
-        let mut sessions = self.0.lock();
-        sessions.retain(|_, session| session.created_at.elapsed() < SESSION_TTL);
-        if sessions.len() >= SESSIONS_MAX {
-            let oldest = sessions.iter().min_by_key(|(_, session)| session.created_at);
-            if let Some(key) = oldest.map(|(key, _)| *key) {
-                sessions.remove(&key);
-            }
+        let SessionTable { by_digest, by_user } = &mut *self.0.lock();
+        if !by_user.contains_key(&access.user) {
+            // Only a new user makes the table grow for good, so remove expired sessions now.
+            by_digest.retain(|_, session| session.created_at.elapsed() < SESSION_TTL);
+            by_user.retain(|_, keys| keys.iter().any(|key| by_digest.contains_key(key)));
         }
-        sessions.insert(digest(&id), session);
+        let keys = by_user.entry(access.user.clone()).or_default();
+        keys.push_back(digest(&id));
+        if keys.len() > USER_SESSIONS_MAX
+            && let Some(oldest) = keys.pop_front()
+        {
+            by_digest.remove(&oldest);
+        }
+        by_digest.insert(digest(&id), Session { access, created_at: Instant::now() });
         id
     }
 
     fn lookup(&self, node: &Node, id: &str) -> Option<AuthContext> {
         let sessions = self.0.lock();
         let session = sessions
+            .by_digest
             .get(&digest(id))
             .filter(|session| session.created_at.elapsed() < SESSION_TTL)?;
         (!node.has_stale_key(&session.access)).then(|| session.access.clone())
@@ -97,7 +111,7 @@ impl Sessions {
 /// Returns an error if the credentials are missing or invalid, if the request modifies something
 /// from another site, or if access control is disabled and a non-local request needs more than read
 /// access to metadata and statistics.
-pub(super) fn authenticate(
+pub(super) async fn authenticate(
     console: &Console,
     parts: &Parts,
     permission: &'static str,
@@ -111,11 +125,7 @@ pub(super) fn authenticate(
     let from = connection.map(|connection| connection.address.ip().to_canonical());
     let from = from.unwrap_or(AuthContext::default().from);
     if !node.config.require_auth {
-        // Check the `Host` header to prevent DNS rebinding, where a foreign name resolves to this
-        // machine.
-        let is_local = is_loopback(&node.config.http_listen)
-            && header_str(headers, header::HOST).is_none_or(is_loopback)
-            && !is_forwarded(headers);
+        let is_local = is_loopback(&node.config.http_listen) && !is_forwarded(headers);
         return if is_local || request.reads_metadata_only() {
             Ok(AuthContext { from, request, ..AuthContext::default() })
         } else {
@@ -126,10 +136,27 @@ pub(super) fn authenticate(
     if let Some(access) = session {
         return Ok(AuthContext { from, request, ..access });
     }
-    let signed = basic_credentials(headers).map(sign);
-    let signed =
-        || SignedRequest::from_headers(signed.as_ref().map_or(headers, |signed| signed.as_ref()));
-    node.authenticate(request, from, signed).map_err(|error| admin_api::auth_status(&error))
+    let credentials = basic_credentials(headers);
+    let signed = || SignedRequest::from_credentials(credentials.as_ref()?);
+    let access = node.authenticate(request, connection, signed).await;
+    let access = access.map_err(|error| admin_api::auth_status(&error))?;
+    if let Some(connection) = connection {
+        connection.protect_connection();
+    }
+    Ok(access)
+}
+
+/// Rejects a request whose `Host` header does not name this machine. It guards a loopback port
+/// without access control against DNS rebinding, in which a web page makes its own host name resolve
+/// to 127.0.0.1.
+pub(super) async fn require_local_host(request: Request, next: Next) -> Response {
+    let host = request.headers().get(header::HOST);
+    if host.is_some_and(|host| !host.to_str().is_ok_and(is_loopback)) {
+        let text = "this port accepts only the host names localhost, 127.0.0.1 and [::1] while \
+                    access control is disabled; use one of them, or set require_auth = true";
+        return error_response(&Status::permission_denied(text));
+    }
+    next.run(request).await
 }
 
 fn header_str(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
@@ -163,13 +190,6 @@ fn basic_credentials(headers: &HeaderMap) -> Option<Credentials> {
     String::from_utf8(keys).ok()?.parse().ok()
 }
 
-/// Returns the signature headers that a gRPC client would send for these credentials.
-fn sign(keys: Credentials) -> MetadataMap {
-    let mut headers = MetadataMap::new();
-    keys.sign(&mut headers);
-    headers
-}
-
 /// Returns the name of the session cookie. It includes the port, because browsers send a cookie to
 /// all ports of a host.
 fn cookie_name(node: &Node) -> String {
@@ -185,7 +205,7 @@ fn cookie<'a>(node: &Node, headers: &'a HeaderMap) -> Option<&'a str> {
 
 /// Returns the signed-in user and the node information that the console's web pages need.
 pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Response {
-    let access = match authenticate(&console, &parts, SESSION_PERMISSION) {
+    let access = match authenticate(&console, &parts, SESSION_PERMISSION).await {
         Ok(access) => access,
         Err(status) => return error_response(&status),
     };
@@ -193,7 +213,7 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
     // Without access control, only local requests may make changes. Test for that with
     // `create_user`, which is refused to all others.
     let may_change =
-        node.config.require_auth || authenticate(&console, &parts, "create_user").is_ok();
+        node.config.require_auth || authenticate(&console, &parts, "create_user").await.is_ok();
     let session = json!({
         "user": access.user.as_deref(),
         "may_change": may_change,
@@ -237,10 +257,12 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
         parts.headers.insert(header::AUTHORIZATION, keys);
     }
     let node = &console.service.node;
-    match authenticate(&console, &parts, SESSION_PERMISSION) {
+    match authenticate(&console, &parts, SESSION_PERMISSION).await {
         Ok(access) if access.user.is_some() => {
             let (user, from) = (access.user.as_deref(), access.from);
-            tracing::info!(target: "audit", user, %from, "signed in to the console");
+            if node.may_audit(&access) {
+                tracing::info!(target: "audit", user, %from, "signed in to the console");
+            }
             let id = console.sessions.create(access);
             cookie_response(&parts, node, &id, SESSION_TTL)
         }
@@ -253,7 +275,7 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
 pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Response {
     let node = &console.service.node;
     if let Some(id) = cookie(node, &parts.headers).filter(|_| !is_cross_site(&parts.headers)) {
-        console.sessions.0.lock().remove(&digest(id));
+        console.sessions.0.lock().by_digest.remove(&digest(id));
     }
     cookie_response(&parts, node, "", Duration::ZERO)
 }

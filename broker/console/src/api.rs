@@ -31,7 +31,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{Service, http};
 
 use crate::error::{error_response, to_status};
-use crate::handlers::ConsoleHandler;
+use crate::handlers::{ConsoleHandler, client_key};
 use crate::routes::{ROUTES, has_raw_body, method};
 use crate::{Console, access, openapi};
 use raftmq_core::admin::run_blocking;
@@ -98,14 +98,8 @@ async fn handle_request(
         Ok(params) => params,
         Err(error) => return error_response(&Status::invalid_argument(error.body_text())),
     };
-    let connection =
-        request.extensions().get::<ConnectionInfo>().map(|connection| connection.address);
-    let [host, address] = connection
-        .map_or_else(Default::default, |socket| [socket.ip().to_string(), socket.to_string()]);
-    let response_permit =
-        console.service.node.memory.response_permit(&format!("http@{host}"), &address);
-    match route.execute(&console, &params, request, &response_permit).await {
-        Ok(body) => {
+    match route.execute(&console, &params, request).await {
+        Ok((body, response_permit)) => {
             response_permit.resize(body.len());
             let mut response = http::Response::new(tonic::body::Body::new(Body::from(body)));
             let json = HeaderValue::from_static("application/json");
@@ -118,22 +112,23 @@ async fn handle_request(
 }
 
 impl Route {
-    /// Executes the request and returns the JSON response body.
+    /// Executes the request and returns the JSON response body with the permit for its memory.
     async fn execute(
         &self,
         console: &Console,
         params: &RawPathParams,
         request: Request,
-        response_permit: &ResponsePermit,
-    ) -> Result<Vec<u8>, Status> {
+    ) -> Result<(Vec<u8>, Arc<ResponsePermit>), Status> {
         let node = &console.service.node;
         let (parts, body) = request.into_parts();
-        let access = access::authenticate(console, &parts, self.permission)?;
+        let mut access = access::authenticate(console, &parts, self.permission).await?;
+        node.confirm_users(&mut access).await.map_err(|error| to_status(&error))?;
+        let address = parts.extensions.get::<ConnectionInfo>().map(|connection| connection.address);
+        let response_permit = node.memory.response_permit_on(address, &client_key(&access));
         if !response_permit.has_capacity() {
             return Err(to_status(&response_budget_exceeded()));
         }
-        let address = parts.extensions.get::<ConnectionInfo>().map(|connection| connection.address);
-        let request_permit = node.memory.request_permit(address);
+        let request_permit = node.memory.request_permit(response_permit.requester());
         let body =
             tokio::time::timeout(TRANSFER_TIMEOUT, self.read_body(body, &request_permit)).await;
         let body =
@@ -159,7 +154,8 @@ impl Route {
         };
         let missing = raftmq_proto::header(response.metadata(), MISSING_HEADER).to_owned();
         let (output, response) = (self.method.output(), response.into_inner());
-        run_blocking(node, move |_| to_json(output, response, &missing)).await
+        let json = run_blocking(node, move |_| to_json(output, response, &missing)).await?;
+        Ok((json, response_permit))
     }
 
     async fn read_body(&self, body: Body, permit: &RequestPermit) -> Result<Bytes, Status> {

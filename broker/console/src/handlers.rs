@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::ids::TopicId;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{ClientKey, raftmq as wire};
 use tonic::{Request, Response, Status};
 
 use crate::error::to_status;
@@ -45,6 +45,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// The minimum age of the log for a meaningful estimate of its growth rate.
 const LOG_AGE_MIN_MS: u64 = 600_000;
 
+/// Returns the key under which the HTTP requests of a user from one address count as one client.
+pub(super) fn client_key(access: &AuthContext) -> ClientKey {
+    ClientKey::new(access.user.as_deref(), &format!("http@{}", access.from))
+}
+
 /// The `Console` service for one authenticated HTTP request.
 pub(super) struct ConsoleHandler {
     console: Console,
@@ -76,13 +81,20 @@ impl ConsoleHandler {
     }
 
     fn request_context(&self, timeout: Duration) -> RequestContext {
-        let client_id = format!("http@{}", self.access.from);
-        let anonymous = RequestContext::new(self.node(), client_id, self.address.clone(), timeout);
+        let anonymous = RequestContext::new(
+            self.node(),
+            client_key(&self.access),
+            self.address.clone(),
+            timeout,
+        );
         RequestContext { language: "OTHER".to_owned(), access: self.access.clone(), ..anonymous }
     }
 
     fn audit<T>(&self, details: &str, result: &Result<T, Status>) {
-        admin_api::audit_change(&self.access, details, result.as_ref().err().map(Status::message));
+        if self.node().may_audit(&self.access) {
+            let reason = result.as_ref().err().map(Status::message);
+            admin_api::audit_change(&self.access, details, reason);
+        }
     }
 
     /// Waits until this node has applied every write that has been acknowledged so far.

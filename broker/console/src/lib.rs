@@ -40,7 +40,7 @@ use axum::http::{HeaderValue, header};
 use axum::middleware::{Next, from_fn, map_response};
 use axum::response::Response;
 use axum::routing::get;
-use raftmq_transport::{ConnectionInfo, Plaintext};
+use raftmq_transport::{ConnectionInfo, Plaintext, is_loopback};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -94,9 +94,12 @@ impl Console {
         stop.run_until_cancelled(self.stats.run_sampler(&self.service.node)).await;
     }
 
-    /// Returns the router for the pages and the API.
-    pub fn router(self) -> Router {
-        let needs_tls = self.service.node.config.plaintext == Some(Plaintext::Nobody);
+    /// Returns the router of the HTTP port: the pages, the API and the `public` routes, which need
+    /// neither TLS nor authentication.
+    pub fn router(self, public: Router) -> Router {
+        let config = &self.service.node.config;
+        let needs_tls = config.plaintext == Some(Plaintext::Nobody);
+        let trusts_local_users = !config.require_auth && is_loopback(&config.http_listen);
         let mut router = api::router(self);
         for (path, kind, content) in FILES {
             router = router.route(path, get(([(header::CONTENT_TYPE, kind)], content)));
@@ -104,7 +107,11 @@ impl Console {
         if needs_tls {
             router = router.layer(from_fn(require_tls));
         }
-        router.layer(map_response(add_security_headers))
+        router = public.merge(router.layer(map_response(add_security_headers)));
+        if trusts_local_users {
+            router = router.layer(from_fn(access::require_local_host));
+        }
+        router
     }
 }
 

@@ -194,6 +194,11 @@ macro_rules! broker_settings {
             "Require clients and admins to authenticate, and enforce their access policies"
             => require_auth: bool = false;
 
+        signature_age_max_ms("MS"): u64,
+            "Maximum age of a gRPC signature; it must cover the UTC offset of clients in time zones \
+             west of UTC; 0 means unlimited"
+            => signature_age_max: Duration = Duration::from_secs(13 * 3600);
+
         #[arg(hide_env_values = true)]
         #[serde(skip_serializing)]
         first_user("NAME:SECRET_KEY"): SecretString,

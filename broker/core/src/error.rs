@@ -42,9 +42,9 @@ pub enum RequestError {
     /// The gRPC client with this ID has not registered its settings on a telemetry stream.
     #[error("client {0} has not sent its settings to this node")]
     UnknownClient(String),
-    /// Another user has registered a client with this ID.
-    #[error("client id {0} belongs to another user; use a unique id for each client")]
-    ForeignClient(String),
+    /// The date in a valid gRPC signature is malformed, too old or in the future.
+    #[error("authentication failed: {0}")]
+    SignatureDate(String),
     /// Access control is enabled, but the request has no signature.
     #[error("authentication required; sign the request with an access key and a secret key")]
     NotSigned,

@@ -14,7 +14,7 @@ use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
 pub fn routes(node: Node) -> Routes {
     let memory = node.memory.clone();
     let reserve = move |connection: Option<&ConnectionInfo>| {
-        memory.request_permit(connection.map(|connection| connection.address))
+        memory.request_permit(connection.map(ConnectionInfo::requester).unwrap_or_default())
     };
     let server = AdminServer::new(AdminService::new(node, AdminOrigin::AdminPort));
     Routes::new(BudgetedService::new(server, reserve, admission_error_status))

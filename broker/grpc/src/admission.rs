@@ -25,7 +25,7 @@ use crate::codes;
 use crate::messaging::MessagingService;
 use raftmq_core::admission::memory::{ResponsePermit, request_budget_exceeded};
 use raftmq_core::node::Node;
-use raftmq_core::request::{AuthContext, RequestError, RequestName};
+use raftmq_core::request::{RequestError, RequestName};
 
 /// The maximum size of a send request in bytes: 16 MiB of messages plus encoding overhead.
 const SEND_BYTES_MAX: usize = 17 << 20;
@@ -53,7 +53,7 @@ impl AdmissionLayer {
         let node = Arc::new(service.service.node.clone());
         let memory = node.memory.clone();
         let reserve = move |connection: Option<&ConnectionInfo>| {
-            memory.request_permit(connection.map(|connection| connection.address))
+            memory.request_permit(connection.map(ConnectionInfo::requester).unwrap_or_default())
         };
         let server = Server::new(service);
         let layer = Self {
@@ -82,38 +82,37 @@ impl Service<http::Request<Body>> for AdmissionLayer {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let method = request.uri().path().rsplit('/').next();
         let is_streaming = matches!(method, Some("Telemetry" | "ReceiveMessage" | "PullMessage"));
-        let server = match method {
-            Some("SendMessage") => &mut self.sends,
-            Some("SyncLiteSubscription") => &mut self.lite,
-            _ => &mut self.others,
+        let mut server = match method {
+            Some("SendMessage") => self.sends.clone(),
+            Some("SyncLiteSubscription") => self.lite.clone(),
+            _ => self.others.clone(),
         };
-        let connection = request.extensions().get::<ConnectionInfo>();
-        // Authenticate before reading the body, so that requests without a valid signature are
-        // cheap to reject.
-        let signed = || SignedRequest::from_headers(request.headers());
-        let source_ip =
-            connection.map_or(AuthContext::default().from, |connection| connection.address.ip());
-        let access =
-            match self.node.authenticate(RequestName::Method("gRPC call"), source_ip, signed) {
+        let node = self.node.clone();
+        Box::pin(async move {
+            let (headers, connection) =
+                (request.headers(), request.extensions().get::<ConnectionInfo>());
+            // Authenticate before reading the body, so that requests without a valid signature are
+            // cheap to reject.
+            let signed = || SignedRequest::from_headers(headers);
+            let access = match node
+                .authenticate(RequestName::Method("gRPC call"), connection, signed)
+                .await
+            {
                 Ok(access) => access,
                 Err(error) => {
-                    let response =
-                        raftmq_proto::move_error_to_body(error_status(&error).into_http());
-                    return Box::pin(std::future::ready(Ok(response)));
+                    return Ok(raftmq_proto::move_error_to_body(error_status(&error).into_http()));
                 }
             };
-        // The client is authenticated. At the connection limit, the listener evicts unprotected
-        // connections first.
-        if let Some(connection) = connection {
-            connection.protect_connection();
-        }
-        let call = connection.map(ConnectionInfo::begin_request);
-        if access.user.is_some() {
-            request.extensions_mut().insert(access);
-        }
-        let response = server.call(request);
-        Box::pin(async move {
-            response.await.map(|response| {
+            // The client is authenticated. At the connection limit, the listener evicts unprotected
+            // connections first.
+            if let Some(connection) = connection {
+                connection.protect_connection();
+            }
+            let call = connection.map(ConnectionInfo::begin_request);
+            if access.user.is_some() {
+                request.extensions_mut().insert(access);
+            }
+            server.call(request).await.map(|response| {
                 let response = raftmq_proto::move_error_to_body(response);
                 // Only responses that may be large carry a permit that charges them to the memory
                 // budget. The others take less memory than their requests.

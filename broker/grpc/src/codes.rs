@@ -26,7 +26,7 @@ pub fn code(error: &RequestError) -> Code {
         RequestError::UnknownClient(_) => Code::UnrecognizedClientType,
         // Clients expect `UNAUTHORIZED` for authorization failures as well as authentication
         // failures.
-        RequestError::ForeignClient(_)
+        RequestError::SignatureDate(_)
         | RequestError::NotSigned
         | RequestError::WrongSignature(_)
         | RequestError::UserDisabled(_)

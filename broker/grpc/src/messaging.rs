@@ -8,7 +8,7 @@ use futures::FutureExt;
 use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::raftmq::{GroupRoute, RouteTopic};
 use raftmq_proto::v2::{Code, QueryOffsetPolicy, TransactionResolution};
-use raftmq_proto::{header, names, route, v2};
+use raftmq_proto::{ClientKey, header, names, route, v2};
 use raftmq_transport::ConnectionInfo;
 use tokio::time::Instant;
 use tonic::codegen::BoxStream;
@@ -94,7 +94,7 @@ impl MessagingService {
     /// Builds the context for a request to `method`, and records that the client is alive.
     ///
     /// # Errors
-    /// Returns an error if the client ID is missing, is too long, or belongs to another user.
+    /// Returns an error if the client ID is missing or too long.
     pub(super) fn context<T>(
         &self,
         method: &'static str,
@@ -109,13 +109,14 @@ impl MessagingService {
             return Err(RequestError::LongClientId(client_id.len()));
         }
         let access = request.extensions().get::<AuthContext>().cloned().unwrap_or_default();
-        node.clients.touch(client_id, access.user.as_deref())?;
+        let client_key = ClientKey::new(access.user.as_deref(), client_id);
+        node.clients.touch(&client_key);
         let connection = request.extensions().get::<ConnectionInfo>().map(|info| info.address);
         Ok(RequestContext {
-            client_id: client_id.to_owned(),
             language: language(metadata).to_owned(),
             namespace: header(metadata, names::NAMESPACE_HEADER).to_owned(),
-            response_permit: node.memory.response_permit_on(connection, client_id),
+            response_permit: node.memory.response_permit_on(connection, &client_key),
+            client_key,
             address: connection.map_or_else(String::new, |address| address.to_string()),
             deadline: Instant::now() + timeout(metadata),
             access: AuthContext { request: RequestName::Method(method), ..access },
@@ -181,7 +182,7 @@ impl MessagingService {
         // contains the half message, so first verify that the producer may send to the topic.
         if messages.iter().any(is_half) {
             node.authorize(&caller.access, Resources::topic(&topic))?;
-            node.clients.record_published_topics(&caller.client_id, [topic.clone()]);
+            node.clients.record_published_topics(&caller.client_key, [topic.clone()]);
         }
         compression::check(&messages, caller.deadline).await?;
         let send = SendMessages::new(topic, messages, None);
@@ -234,7 +235,12 @@ impl MessagingService {
         topic: &v2::Resource,
     ) -> Result<(GroupRoute, RouteTopic), RequestError> {
         let (node, topic) = (&self.service.node, qualified_name(caller, Some(topic)));
-        self.service.ensure_exists(caller, Resources::topic(&topic)).await?;
+        let resources = Resources::topic(&topic);
+        node.authorize(&caller.access, resources)?;
+        raftmq_core::service::validate_names(resources)?;
+        if node.may_auto_create(&caller.access, resources) {
+            self.service.ensure_exists(caller, resources).await?;
+        }
         self.service.try_catch_up().await;
         let group = node.route_without_topics();
         let state = node.state.read();
@@ -255,17 +261,20 @@ impl MessagingService {
         let kind = telemetry::client_kind(request.client_type());
         // Some clients do not resend their settings after a node restart. The heartbeat contains
         // enough to register them as alive.
-        let registered = self.service.node.clients.profile(&caller.client_id);
+        let registered = self.service.node.clients.profile(&caller.client_key);
         let reported = || kind.map(|kind| telemetry::profile(&caller, kind, &group));
         let profile = registered.or_else(reported);
-        let profile =
-            profile.ok_or_else(|| RequestError::UnknownClient(caller.client_id.clone()))?;
+        let mut profile = profile.ok_or_else(|| unknown_client(&caller))?;
         let is_producer = profile.kind == ClientKind::Producer;
+        if !is_producer && !group.is_empty() && profile.groups.is_empty() {
+            // The client was evicted from its group, and is now authorized again.
+            profile.groups.entry(group.clone()).or_default();
+        }
         self.service.register_client(&caller, profile)?;
         // Without authentication, only a host recorded for the client may terminate it. Record this
         // one, because a heartbeat that a name server forwards comes from another host than the
         // client's settings did.
-        self.service.node.clients.record_host(&caller.client_id, &caller.address);
+        self.service.node.clients.record_host(&caller.client_key, &caller.address);
         if !is_producer {
             match self.service.ensure_exists(&caller, Resources::group(&group)).await {
                 // A missing group is reported when the client receives.
@@ -275,6 +284,10 @@ impl MessagingService {
         }
         Ok(v2::HeartbeatResponse { status: Some(codes::ok()) })
     }
+}
+
+fn unknown_client(caller: &RequestContext) -> RequestError {
+    RequestError::UnknownClient(caller.client_key.id().to_owned())
 }
 
 /// Maps the error of a request about a delivery. A deleted topic or consumer group is reported as
@@ -645,10 +658,9 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         request: Request<v2::NotifyClientTerminationRequest>,
     ) -> GrpcResult<v2::NotifyClientTerminationResponse> {
         self.handle_unary("notify_client_termination", request, async |caller, _| {
-            let (clients, id) = (&self.service.node.clients, &caller.client_id);
-            let user = caller.access.user.as_deref();
-            if !clients.is_owned_by(id, user, &caller.address) || !clients.remove(id) {
-                return Err(RequestError::UnknownClient(caller.client_id));
+            let (clients, id) = (&self.service.node.clients, &caller.client_key);
+            if !clients.is_owned_by(id, &caller.address) || !clients.remove(id) {
+                return Err(unknown_client(&caller));
             }
             self.service.call(&caller, &ClientTermination).await?;
             Ok(v2::NotifyClientTerminationResponse { status: Some(codes::ok()) })
@@ -788,7 +800,7 @@ mod tests {
             let heartbeat = v2::HeartbeatRequest { group: None, client_type };
             service.heartbeat(caller, heartbeat).await.unwrap();
         }
-        let is_own = |address: &str| node.clients.is_owned_by("c", None, address);
+        let is_own = |address: &str| node.clients.is_owned_by("c", address);
         assert_eq!(["10.0.0.1:6", "10.0.0.2:6", "10.0.0.3:6"].map(is_own), [true, true, false]);
         raft.shutdown().await;
     }

@@ -53,7 +53,7 @@ pub(super) async fn parse_receive(
         wait: match request.long_polling_timeout.and_then(duration) {
             Some(requested) => polling_time(requested, caller)?,
             None => {
-                let request_timeout = node.clients.request_timeout(&caller.client_id);
+                let request_timeout = node.clients.request_timeout(&caller.client_key);
                 default_polling_time(caller.remaining(), request_timeout)
             }
         },

@@ -184,8 +184,7 @@ impl Session {
             _ => None,
         };
         if let Some(Ok(settings)) = &settings {
-            let RequestContext { client_id, address, .. } = &self.caller;
-            let permit = self.service.node.memory.response_permit(client_id, address);
+            let permit = self.caller.response_permit.for_client(&self.caller.client_key);
             self.response_permit = permit.reserve_unless_small(settings.encoded_len()).await;
         }
         // Release the request's memory only now, so that it stays counted while the response waits
@@ -248,7 +247,7 @@ impl Session {
             settings.user_agent.as_ref().map_or_else(String::new, |agent| agent.version.clone());
         self.register(Profile { release, ..profile(&self.caller, kind, &group) }, topics)?;
         let timeout = settings.request_timeout.and_then(crate::message::duration);
-        self.service.node.clients.record_request_timeout(&self.caller.client_id, timeout);
+        self.service.node.clients.record_request_timeout(&self.caller.client_key, timeout);
         Ok(settings)
     }
 
@@ -265,7 +264,7 @@ impl Session {
         for topic in &topics {
             self.service.node.authorize(&self.caller.access, Resources::topic(topic))?;
         }
-        let (clients, client_id) = (&self.service.node.clients, &self.caller.client_id);
+        let (clients, client_id) = (&self.service.node.clients, &self.caller.client_key);
         self.service.register_client(&self.caller, profile)?;
         if self.stream.is_none() {
             self.stream = clients.stream_opened(client_id, self.notifications.clone());
@@ -278,7 +277,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         if let Some(stream) = self.stream {
-            self.service.node.clients.stream_closed(&self.caller.client_id, stream);
+            self.service.node.clients.stream_closed(&self.caller.client_key, stream);
         }
     }
 }
@@ -348,6 +347,7 @@ pub(super) fn profile(caller: &RequestContext, kind: ClientKind, group: &str) ->
         groups: groups.into_iter().map(|group| (group.to_owned(), Member::default())).collect(),
         producer_groups: BTreeSet::new(),
         user: None,
+        key_hash: 0,
     }
 }
 

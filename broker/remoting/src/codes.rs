@@ -54,7 +54,7 @@ fn response_code(error: &RequestError) -> i32 {
         | RequestError::TooLarge(_)
         | RequestError::TopicName(_)
         | RequestError::MessageType { .. } => MESSAGE_ILLEGAL,
-        RequestError::ForeignClient(_)
+        RequestError::SignatureDate(_)
         | RequestError::NotSigned
         | RequestError::WrongSignature(_)
         | RequestError::UserDisabled(_)

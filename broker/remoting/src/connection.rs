@@ -87,17 +87,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT: Duration = Duration::from_millis(850);
 /// The maximum body size in bytes of any request other than a send.
 const SMALL_REQUEST_BYTES_MAX: usize = 1 << 20;
-/// The body size from which signature verification counts as blocking work. Hashing this many bytes
-/// takes at least 0.1 ms, which would delay other clients.
-const LARGE_BODY_BYTES: usize = 64 << 10;
 /// The maximum size in bytes of a small response. Small responses are sent even if the client has
 /// exhausted its response budget, which limits the memory held by responses that it has not read.
 const SMALL_RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// The number of bytes reserved for a response whose size is not known in advance.
 const RESPONSE_RESERVATION_BYTES: usize = 4 << 20;
-
-/// Limits the hashing of large bodies to one at a time, which leaves CPU cores for other work.
-static HASHING: Semaphore = Semaphore::const_new(1);
 
 /// A response with the memory reservation that it holds until it is written.
 struct PendingResponse {
@@ -202,8 +196,8 @@ pub(super) async fn serve(
     let (notifications, notification_rx) = mpsc::channel(NOTIFICATIONS_MAX);
     let (responses, response_rx) = mpsc::channel(RESPONSES_MAX);
     let address = connection_info.address;
-    let session =
-        Arc::new(Session::new(service, broker_index, [address, local_address], notifications));
+    let session = Session::new(service, broker_index, [address, local_address], notifications);
+    let session = Arc::new(Session { connection_info: Some(connection_info.clone()), ..session });
     let mut closed_at = Instant::now();
     let reading = async {
         let ended = session.clone().read(&mut reader, &connection_info, responses, &stop).await;
@@ -221,13 +215,14 @@ pub(super) async fn serve(
     if let Err(error) | Ok((Err(error), _) | (_, Err(error))) = &ended {
         tracing::debug!(%error, %address, "remoting connection closed with an error");
     }
+    let last_caller = session.context(closed_at);
     session.close();
     if let Ok((read, written)) = &ended
         && !stop.is_cancelled()
         && is_closed_by_client(read)
         && is_closed_by_client(written)
     {
-        session.release_locks_later(closed_at);
+        session.release_locks_later(&last_caller, closed_at);
     }
     if stop.is_cancelled()
         && ended.is_ok_and(|(read, written)| read.and(written).is_ok())
@@ -362,7 +357,7 @@ impl Session {
         let mut idle = pin!(tokio::time::sleep(read_timeout));
         let mut coalescer = SendCoalescer::new(&self, &responses);
         loop {
-            let reservation = self.service.node.memory.request_permit(Some(self.peer_address));
+            let reservation = self.service.node.memory.request_permit(connection_info.requester());
             let mut frame = read_buffered_frame(&mut reader, |bytes| reservation.add(bytes))?;
             if frame.is_none() {
                 idle.as_mut().reset(Instant::now() + read_timeout);
@@ -628,7 +623,15 @@ impl Session {
                 request.body.len()
             )));
         }
-        caller.access = self.authenticate(request).await?;
+        let (node, name) = (&self.service.node, request_name(request.code));
+        let signed = || SignedRequest::from_frame(request);
+        caller.access = node.authenticate(name, self.connection_info.as_ref(), signed).await?;
+        if caller.client_key.user() != caller.access.user.as_deref() {
+            *caller = caller.with_client_id(caller.client_key.id());
+        }
+        if is_served_without_leader(request.code) {
+            node.confirm_users(&mut caller.access).await?;
+        }
         // `END_TRANSACTION` may name its topic without the namespace, so the half message's topic
         // is authorized later instead.
         if caller.access.user.is_some() && request.code != codes::END_TRANSACTION {
@@ -641,18 +644,6 @@ impl Session {
         tokio::time::timeout_at(caller.deadline, reservation)
             .await
             .map_err(|_| response_budget_exceeded().into())
-    }
-
-    async fn authenticate(&self, request: &Frame) -> Result<AuthContext, RequestError> {
-        let (node, name) = (&self.service.node, request_name(request.code));
-        let signed = || SignedRequest::from_frame(request);
-        let authenticate = || node.authenticate(name, self.peer_address.ip(), signed);
-        if !node.config.require_auth || request.body.len() < LARGE_BODY_BYTES {
-            return authenticate();
-        }
-        // The semaphore is never closed, so acquiring cannot fail.
-        let _permit = HASHING.acquire().await;
-        tokio::task::block_in_place(authenticate)
     }
 
     /// Authorizes the request for every topic and consumer group in its header fields. The handlers
@@ -769,6 +760,18 @@ fn is_send(code: i32) -> bool {
             | codes::SEND_REPLY_MESSAGE
             | codes::SEND_REPLY_MESSAGE_V2
     )
+}
+
+/// Returns whether a node may complete the request without the leader, which would check the user.
+/// That applies to replies and admin requests. Routes are public, and the leader checks the
+/// registration that follows a heartbeat.
+fn is_served_without_leader(code: i32) -> bool {
+    match code {
+        codes::SEND_REPLY_MESSAGE
+        | codes::SEND_REPLY_MESSAGE_V2
+        | codes::GET_EARLIEST_MSG_STORETIME => true,
+        _ => !has_small_response(code) && !reads_queue(code),
+    }
 }
 
 /// Returns whether the request reads messages from a queue. These requests reserve their response

@@ -107,7 +107,7 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         };
     }
     let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
-    let (clients, client_id) = (&request.node().clients, request.caller.client_id.as_str());
+    let (clients, client_id) = (&request.node().clients, &*request.caller.client_key);
     let version = request.int_field("subVersion").unwrap_or(0);
     if flags & FLAG_SUBSCRIPTION == 0 {
         check_broadcasting(request, group).await?;
@@ -124,8 +124,8 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let reader = (group != names::TOOLS_GROUP).then(|| request.session.readers.get(key));
     let expression_bytes =
         subscription.as_ref().map_or(0, |subscription| subscription.expression.len());
-    let _reservation =
-        request.node().memory.reserve_decoded(&request.caller.address, expression_bytes)?;
+    let requester = request.caller.response_permit.requester();
+    let _reservation = request.node().memory.reserve_decoded(requester, expression_bytes)?;
     let pull = Pull {
         filter: match &subscription {
             Some(subscription) => {
@@ -233,8 +233,7 @@ async fn skips_new_queue(request: &ClientRequest<'_>, pull: &Pull) -> Result<boo
         return Ok(false);
     }
     let Some(client_id) = request.session.wait_for_member(&pull.group).await else {
-        let is_anonymous = request.caller.client_id == request.caller.address;
-        return Ok(is_anonymous
+        return Ok(request.caller.is_unidentified()
             && request.session.service.is_queue_new_to_client(request.caller, pull).await?);
     };
     let clients = &request.node().clients;
@@ -243,7 +242,7 @@ async fn skips_new_queue(request: &ClientRequest<'_>, pull: &Pull) -> Result<boo
     {
         return Ok(false);
     }
-    let caller = RequestContext { client_id, ..request.caller.clone() };
+    let caller = request.caller.with_client_id(client_id.id());
     Ok(request.session.service.is_queue_new_to_client(&caller, pull).await?)
 }
 
@@ -253,7 +252,7 @@ fn moved_response(request: &ClientRequest<'_>, pulled: &Pulled) -> Frame {
     let would_forget = request.language == "JAVA"
         && request.version < JAVA_5_2_0
         && request.version != JAVA_4_9_8
-        && request.node().clients.is_broadcasting(&request.caller.client_id, group);
+        && request.node().clients.is_broadcasting(&request.caller.client_key, group);
     let code = if would_forget {
         codes::PULL_RETRY_IMMEDIATELY
     } else {
@@ -419,8 +418,19 @@ async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, Remoti
         group: group.to_owned(),
         queue_id: request.queue()?.queue_id().get().into(),
         may_start_at_first: request.field("setZeroIfNotFound") != "false",
-        start: clients.start_position(&request.caller.client_id, group),
+        start: clients.start_position(&request.caller.client_key, group),
     };
+    // This is the first request of a consumer, also for its group's retry topic, so the topic and
+    // the group may not exist yet. As in RocketMQ, it creates no topic of an application.
+    let resources = Resources::topic_and_group(&get.topic, group);
+    if request.node().may_auto_create(&request.caller.access, resources) {
+        let topic = resources.topic.filter(|topic| names::is_broker_managed_topic(topic));
+        request
+            .session
+            .service
+            .ensure_exists(request.caller, Resources { topic, ..resources })
+            .await?;
+    }
     let offset = request.call(&get).await?;
     // Offset 0 may be the default for a young queue, which a start time in the heartbeat overrides.
     if offset == QueueOffset(0)
@@ -506,10 +516,7 @@ pub(super) async fn read_by_physical_offset(
         "" => position.candidate_topics(request.node()),
         topic => vec![topic.to_owned()],
     };
-    let may_read = |topic: &String| {
-        request.node().is_authorized(&request.caller.access, Resources::topic(topic))
-    };
-    for topic in topics.into_iter().filter(may_read) {
+    for topic in topics.into_iter().filter(|topic| request.may_access(topic)) {
         let mut body = Vec::new();
         encode_at(request.session, &topic, (position.queue_id, position.offset), &mut body).await;
         if !body.is_empty() {
@@ -571,12 +578,13 @@ struct LockBatchBody {
 pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let lock: LockBatchBody = crate::parse_json(&request.body)?;
     let resolve_queue = |queue: &MessageQueue| {
+        request.node().authorize(&request.caller.access, Resources::topic(&queue.topic))?;
         let broker_index = request.session.resolve_broker_index(&queue.broker_name)?;
         Ok((queue.topic.clone(), RemotingQueue { broker_index, id: queue.queue_id }.queue_id()))
     };
     let lock_queues = LockQueues {
         group: lock.consumer_group,
-        client_id: lock.client_id,
+        client_id: request.client_key(&lock.client_id).to_string(),
         connection: LockConnection {
             node_id: request.node().config.node_id,
             broker_index: request.session.broker_index,

@@ -193,6 +193,15 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
     validate(&heartbeat)?;
     let groups: BTreeMap<String, Member> =
         heartbeat.consumer_data_set.into_iter().map(ConsumerData::into_member).collect();
+    // As in RocketMQ, a member must be allowed to read all its topics. It would otherwise be
+    // assigned queues that nobody consumes.
+    for (group, member) in &groups {
+        for topic in member.filters.keys() {
+            request
+                .node()
+                .authorize(&request.caller.access, Resources::topic_and_group(topic, group))?;
+        }
+    }
     for group in groups.keys() {
         match request.session.service.ensure_exists(request.caller, Resources::group(group)).await {
             // A missing group is reported when the client pulls.
@@ -208,7 +217,8 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
     let Session { connection_id, address_strings: [address, _], broker_index, .. } =
         request.session;
     let port = (address.as_str(), *broker_index);
-    request.node().connections.identify(*connection_id, port, &heartbeat.client_id, names.iter());
+    let client_key = request.client_key(&heartbeat.client_id);
+    request.node().connections.identify(*connection_id, port, &client_key, names.iter());
     Ok(request.response(codes::SUCCESS))
 }
 
@@ -265,15 +275,17 @@ fn profile(
         groups,
         producer_groups,
         user: None,
+        key_hash: 0,
     }
 }
 
 /// Returns a copy of the request's context with the client ID and language that the request itself
 /// reports.
 fn context_with_identity(request: &ClientRequest<'_>, client_id: &str) -> RequestContext {
-    let response_permit = request.node().memory.response_permit(client_id, &request.caller.address);
-    let (client_id, language) = (client_id.to_owned(), language(request).to_owned());
-    RequestContext { client_id, language, response_permit, ..request.caller.clone() }
+    RequestContext {
+        language: language(request).to_owned(),
+        ..request.caller.with_client_id(client_id)
+    }
 }
 
 /// Returns whether a name is short and safe to display. Control characters could inject escape
@@ -327,10 +339,10 @@ fn language(request: &Frame) -> &'static str {
 pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     request.session.is_sending.store(false, Ordering::Relaxed);
     let (clients, client_id) = (&request.node().clients, request.field("clientID"));
-    let user = request.caller.access.user.as_deref();
-    let is_owner = clients.is_owned_by(client_id, user, &request.caller.address)
-        && !request.session.has_other_client_id(client_id);
-    let registered = clients.profile(client_id).filter(|_| is_owner);
+    let client_key = request.client_key(client_id);
+    let is_owner = clients.is_owned_by(&client_key, &request.caller.address)
+        && !request.session.has_other_client(&client_key);
+    let registered = clients.profile(&client_key).filter(|_| is_owner);
     if let Some(mut profile) = registered {
         profile.groups.remove(request.field("consumerGroup"));
         profile.producer_groups.remove(request.field("producerGroup"));
@@ -348,17 +360,17 @@ pub(super) async fn register_pop_consumer(
     client_id: &str,
     group: &str,
 ) -> Result<(), RemotingError> {
-    let clients = &request.node().clients;
+    let (clients, client_key) = (&request.node().clients, request.client_key(client_id));
     // The client requests an assignment for each of its topics, but one registration covers all of
     // them.
-    if clients.client_uses_pop(client_id, group) {
+    if clients.client_uses_pop(&client_key, group) {
         return Ok(());
     }
     // The client sends its heartbeat to one node after another, but may send this request to any
     // node, so the heartbeat may not have arrived here yet.
     let registered = async {
         loop {
-            match clients.profile(client_id) {
+            match clients.profile(&client_key) {
                 Some(profile) if profile.groups.contains_key(group) => return profile,
                 _ => tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await,
             }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use raftmq_proto::limits::{MESSAGE_GROUP_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX};
 use raftmq_proto::raftmq::Encoding;
 use raftmq_proto::remoting::{properties, record};
-use raftmq_proto::{names, raftmq as wire};
+use raftmq_proto::{ClientKey, names, raftmq as wire};
 
 use raftmq_core::consume::{DELAY_LEVEL_SECS, QueuedMessage, delay_for_level};
 use raftmq_core::log::{Record, clock};
@@ -38,6 +38,11 @@ const COMMITTED: i32 = 8;
 pub(super) const REGION: &str = "MSG_REGION";
 /// The region of a RocketMQ broker with the default configuration.
 pub(super) const DEFAULT_REGION: &str = "DefaultRegion";
+/// The property that names the client waiting for a reply
+/// (`MessageConst.PROPERTY_MESSAGE_REPLY_TO_CLIENT`). A responder copies it from the request to the
+/// reply. The broker adds the requester's user to it, so that no other user can get the reply by
+/// reporting the same client ID.
+pub(super) const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
 /// The property that is `true` for a transactional message.
 const TRANSACTION: &str = "TRAN_MSG";
 /// The properties that delay a message: by a level, by seconds, by milliseconds, and until a Unix
@@ -77,6 +82,8 @@ pub(super) struct IncomingMessage<'a> {
     pub(super) retries: u32,
     /// Whether the message goes to a dead-letter topic, in which case any delay is ignored.
     pub(super) is_dead_letter: bool,
+    /// The user to add to `REPLY_TO_CLIENT`, unless the property already names one.
+    pub(super) requesting_user: Option<&'a str>,
     /// The producer's address as `host:port`.
     pub(super) born_host: &'a str,
     /// This node's address as `host:port`.
@@ -166,6 +173,12 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     }
     for (name, value) in properties.0 {
         message.properties.insert(name.to_owned(), value.to_owned());
+    }
+    if sent.requesting_user.is_some()
+        && let Some(requester) = message.properties.get_mut(REPLY_TO_CLIENT)
+        && ClientKey::user_of(requester).is_none()
+    {
+        *requester = ClientKey::new(sent.requesting_user, requester).to_string();
     }
     if let Some((name, number)) = delay.filter(|(name, _)| *name != DELIVER_MS) {
         // The typed fields do not record how the producer specified a relative delay.
@@ -418,6 +431,7 @@ mod tests {
             born_ms: Some(5),
             retries: 0,
             is_dead_letter: false,
+            requesting_user: None,
             born_host: host,
             store_host: host,
             fallback_id: &"made",

@@ -139,11 +139,11 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
         one_per_message_group: true,
     };
     let clients = &request.node().clients;
-    let (client_id, group) = (&request.caller.client_id, &receive.group);
+    let (client_id, group) = (&request.caller.client_key, &receive.group);
     if clients.is_member(client_id, group) && !clients.client_uses_pop(client_id, group) {
         // The client registered as a pop consumer on the node that answered its assignment request.
         // That node may have failed since, so register the client here too.
-        members::register_pop_consumer(request, client_id, group).await?;
+        members::register_pop_consumer(request, client_id.id(), group).await?;
     }
     let caller = long_poll_context(request.caller, wait);
     let messages = request.session.service.call(&caller, &receive).await?;
@@ -224,8 +224,14 @@ fn topic_and_receipt_handle(
     let receipt = handle::decode(text);
     let receipt =
         receipt.ok_or_else(|| bad_request("extraInfo contains no valid receipt handle"))?;
-    let state = request.node().state.read();
-    let topic = state.topics.get(&receipt.topic_id()).map(|topic| topic.record.name.clone());
+    let topic = request
+        .node()
+        .state
+        .read()
+        .topics
+        .get(&receipt.topic_id())
+        .map(|topic| topic.record.name.clone());
+    let topic = topic.filter(|topic| request.may_access(topic));
     Ok((topic.unwrap_or_else(|| request.field("topic").to_owned()), text.to_owned()))
 }
 

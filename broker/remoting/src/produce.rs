@@ -8,16 +8,17 @@ use std::iter::Peekable;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
-use raftmq_proto::limits::{KEYS_MAX, MESSAGES_MAX};
-use raftmq_proto::names;
+use raftmq_proto::limits::{BODY_BYTES_MAX, KEYS_MAX, MESSAGES_MAX, PROPERTY_BYTES_MAX};
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::remoting::record::BatchMessage;
 use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::remoting::{Frame, record};
 use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::signature::ACCESS_KEY;
+use raftmq_proto::{ClientKey, names};
 
 use crate::codes::{RemotingError, bad_request};
+use crate::message::REPLY_TO_CLIENT;
 use crate::permissions::request_name;
 use crate::physical_offset::PhysicalOffset;
 use crate::request::ClientRequest;
@@ -37,11 +38,6 @@ use raftmq_state::NO_OFFSET;
 const COMMIT: i64 = 8;
 /// The `commitOrRollback` value for a rollback (`MessageSysFlag.TRANSACTION_ROLLBACK_TYPE`).
 const ROLLBACK: i64 = 12;
-
-/// The property that holds the ID of the client waiting for a reply
-/// (`MessageConst.PROPERTY_MESSAGE_REPLY_TO_CLIENT`). Both the request message and the reply have
-/// it.
-const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
 
 /// The maximum number of messages in a batch. The response header lists all message IDs, and its
 /// length must fit in 24 bits.
@@ -131,15 +127,25 @@ pub(super) async fn send(
     }
     let topic = destination_topic(request.session, &header);
     let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);
+    let user = request.caller.access.user.as_deref();
     let mut messages = sent
         .into_iter()
         .enumerate()
         .map(|(index, message)| {
-            from_client(request.session, &header, message, tracked.send_id(index), is_dead_letter)
+            from_client(
+                request.session,
+                user,
+                &header,
+                message,
+                tracked.send_id(index),
+                is_dead_letter,
+            )
         })
         .peekable();
-    if let Some(client_id) = messages.peek().and_then(|first| first.properties.get(REPLY_TO_CLIENT))
+    if let Some(requester) = messages.peek().and_then(|first| first.properties.get(REPLY_TO_CLIENT))
+        && ClientKey::user_of(requester) == user
     {
+        let client_id = ClientKey::id_of(requester);
         members::register_requester(request, client_id, header.field("producerGroup", "a"))?;
     }
     if let Some(first) = messages.peek() {
@@ -212,7 +218,7 @@ pub(super) async fn send_merged(
     let mut queues = Vec::with_capacity(requests.len());
     for (index, header) in requests.iter().map(SendHeader::new).enumerate() {
         let message =
-            from_client(session, &header, header.message(), tracked.send_id(index), false);
+            from_client(session, None, &header, header.message(), tracked.send_id(index), false);
         // The metrics attribute a request to the type of its first message, so all types must
         // match.
         let is_other_type =
@@ -295,6 +301,7 @@ fn next_chunk(messages: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Reco
 
 fn from_client(
     session: &Session,
+    requesting_user: Option<&str>,
     header: &SendHeader<'_>,
     sent: BatchMessage,
     send_id: u64,
@@ -312,6 +319,7 @@ fn from_client(
         born_ms: u64::try_from(born_ms).ok(),
         retries: u32::try_from(header.int_field("reconsumeTimes", "j")).unwrap_or(0),
         is_dead_letter,
+        requesting_user,
         born_host: client,
         store_host: node,
         fallback_id: &format_args!("{client}-{born_ms}-{send_id:x}"),
@@ -448,6 +456,7 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
     let position = request.int_field("commitLogOffset").and_then(PhysicalOffset::decode);
     let mut topics =
         position.map_or_else(Vec::new, |position| position.candidate_topics(request.node()));
+    topics.retain(|topic| request.may_access(topic));
     let topic = request.field("topic").to_owned();
     if !topic.is_empty() && !topics.contains(&topic) {
         topics.push(topic);
@@ -472,14 +481,33 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
 /// connected only to the one that stored the request.
 pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
-    let reply = from_client(request.session, &header, header.message(), 0, false);
-    // Replies are not stored, so they bypass `Service::call`, which authorizes other sends.
-    request.node().authorize(&request.caller.access, Resources::topic(&reply.topic))?;
+    let reply = from_client(request.session, None, &header, header.message(), 0, false);
+    // Replies are not stored, so they bypass `Service::call`, which checks other sends. A reply can
+    // reach any client, so it needs the permission for the reply topic whichever topic it names.
+    let reply_topic = format!("{}{}", request.node().config.cluster, names::REPLY_TOPIC_SUFFIX);
+    for topic in [&reply.topic, &reply_topic] {
+        request.node().authorize(&request.caller.access, Resources::topic(topic))?;
+    }
+    let property_bytes = header.field("properties", "i").len();
+    for (part, bytes, max) in [
+        ("body", reply.body.len(), BODY_BYTES_MAX),
+        ("properties", property_bytes, PROPERTY_BYTES_MAX),
+    ] {
+        if bytes > max {
+            let text =
+                format!("the reply has {bytes} bytes in its {part}; at most {max} are allowed");
+            return Err(RemotingError::new(codes::MESSAGE_ILLEGAL, text));
+        }
+    }
     compression::check(std::slice::from_ref(&reply), request.caller.deadline).await?;
     let client = reply.properties.get(REPLY_TO_CLIENT).cloned();
     let client = client.ok_or_else(|| bad_request("the reply has no REPLY_TO_CLIENT property"))?;
     let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::now_ms() };
-    let recipient = Recipient::Client(client.clone());
+    let recipient = match ClientKey::user_of(&client) {
+        Some(_) => Recipient::Client(client.clone()),
+        None => Recipient::WithId { id: client.clone(), group: None },
+    };
+    let client = ClientKey::id_of(&client).to_owned();
     let delivered = request.node().notify_in_cluster(&recipient, &notification);
     let timed_out = |_| RequestError::Unavailable(format!("timed out locating client {client}"));
     if !tokio::time::timeout_at(request.caller.deadline, delivered).await.map_err(timed_out)? {

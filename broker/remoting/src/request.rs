@@ -3,7 +3,8 @@
 use std::ops::Deref;
 
 use raftmq_core::node::Node;
-use raftmq_core::request::{BrokerRequest, RequestContext, RequestError};
+use raftmq_core::request::{BrokerRequest, RequestContext, RequestError, Resources};
+use raftmq_proto::ClientKey;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
 
@@ -28,6 +29,17 @@ impl Deref for ClientRequest<'_> {
 impl ClientRequest<'_> {
     pub(super) fn node(&self) -> &Node {
         &self.session.service.node
+    }
+
+    /// Returns the key of the requesting user's client that has the ID in a field of the request.
+    pub(super) fn client_key(&self, client_id: &str) -> ClientKey {
+        ClientKey::new(self.caller.access.user.as_deref(), client_id)
+    }
+
+    /// Returns whether the request is authorized for `topic`. Use it for a name that the broker has
+    /// looked up, which an error message must not reveal.
+    pub(super) fn may_access(&self, topic: &str) -> bool {
+        self.node().is_authorized(&self.caller.access, Resources::topic(topic))
     }
 
     /// Executes a protocol-independent request with the client's permissions and deadline.

@@ -14,8 +14,10 @@ use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
 use raftmq_env::sync::Mutex;
+use raftmq_proto::ClientKey;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::requester::{RouteRequester, TOOL_PAUSE};
+use raftmq_transport::ConnectionInfo;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -59,6 +61,8 @@ pub(super) struct Session {
     /// port. This is the index of the name whose port accepted the connection, or `None` for the
     /// port that is shared with gRPC.
     pub(super) broker_index: Option<u32>,
+    /// The connection, or `None` in tests.
+    pub(super) connection_info: Option<ConnectionInfo>,
     /// The client's address.
     pub(super) peer_address: SocketAddr,
     /// This node's address as routes advertise it.
@@ -102,7 +106,7 @@ pub(super) struct Session {
 /// The identity that a client has reported.
 #[derive(Clone, Debug)]
 struct ClientIdentity {
-    id: String,
+    id: ClientKey,
     language: String,
     /// The ID of the client's notification stream.
     stream: Option<u64>,
@@ -114,8 +118,8 @@ struct ClientIdentity {
 /// which clients send up to 30 s after their first message. Dropping it unregisters the producer.
 struct UnidentifiedProducer {
     service: Service,
-    /// A client ID that is derived from the address of the connection.
-    id: String,
+    /// A key whose client ID is derived from the address of the connection.
+    id: ClientKey,
     groups: BTreeSet<String>,
     /// The authenticated user of the first half message.
     access: AuthContext,
@@ -148,6 +152,7 @@ impl Session {
             held_sends: HeldSends::default(),
             service,
             broker_index,
+            connection_info: None,
             peer_address,
             local_address,
             address_strings,
@@ -168,15 +173,15 @@ impl Session {
     /// Creates the context for a request on this connection that must complete by `deadline`.
     pub(super) fn context(&self, deadline: Instant) -> RequestContext {
         let address = self.address_strings[0].clone();
-        let (client_id, language) = match &*self.client.lock() {
+        let (client_key, language) = match &*self.client.lock() {
             Some(identity) => (identity.id.clone(), identity.language.clone()),
-            None => (address.clone(), "unknown".to_owned()),
+            None => (ClientKey::new(None, &address), "unknown".to_owned()),
         };
         let response_permit =
-            self.service.node.memory.response_permit_on(Some(self.peer_address), &client_id);
+            self.service.node.memory.response_permit_on(Some(self.peer_address), &client_key);
         let (namespace, access) = Default::default();
         RequestContext {
-            client_id,
+            client_key,
             language,
             namespace,
             address,
@@ -196,7 +201,10 @@ impl Session {
         }
         let producer = producer.get_or_insert_with(|| UnidentifiedProducer {
             service: self.service.clone(),
-            id: format!("{}@no-heartbeat", self.peer_address),
+            id: ClientKey::new(
+                access.user.as_deref(),
+                &format!("{}@no-heartbeat", self.peer_address),
+            ),
             groups: BTreeSet::new(),
             access: access.clone(),
         });
@@ -207,7 +215,7 @@ impl Session {
         }
         producer.groups.append(&mut profile.producer_groups);
         profile.producer_groups.clone_from(&producer.groups);
-        profile.user = producer.access.user.as_deref().map(str::to_owned);
+        let profile = profile.owned_by(producer.access.user.as_deref(), producer.access.key_hash);
         let clients = &self.service.node.clients;
         // If the registry is full, the checks wait for another producer.
         if clients.register(&producer.id, profile, None).is_ok()
@@ -238,8 +246,8 @@ impl Session {
     /// Passes a response from the client to the task that waits for it.
     pub(super) fn handle_client_response(&self, frame: &Frame) {
         if frame.body.len() <= CLIENT_RESPONSE_BYTES_MAX {
-            let client_id = self.client.lock().as_ref().map(|identity| identity.id.clone());
-            let responders = client_id.map(Responder::Client).into_iter();
+            let client_key = self.client.lock().as_ref().map(|identity| identity.id.to_string());
+            let responders = client_key.map(Responder::Client).into_iter();
             let responders = responders.chain([Responder::Connection(self.connection_id)]);
             let body = String::from_utf8_lossy(&frame.body).into_owned();
             let response =
@@ -271,10 +279,10 @@ impl Session {
         }
     }
 
-    /// Waits briefly for a heartbeat that lists `group`, and returns the client's ID if it arrives.
+    /// Waits briefly for a heartbeat that lists `group`, and returns the client's key if it arrives.
     /// A starting consumer sends its heartbeat to one broker after another while it already
     /// rebalances. Admin tools send none, so all requests of a connection share one waiting period.
-    pub(super) async fn wait_for_member(&self, group: &str) -> Option<String> {
+    pub(super) async fn wait_for_member(&self, group: &str) -> Option<ClientKey> {
         let deadline = *self.first_heartbeat_wait.get_or_init(Instant::now) + HEARTBEAT_WAIT;
         loop {
             let id = self.client.lock().as_ref().map(|identity| identity.id.clone());
@@ -298,7 +306,7 @@ impl Session {
         if self.is_rebalance_scheduled.swap(true, Ordering::Relaxed) {
             return;
         }
-        let permit = self.service.node.memory.response_permit(&caller.client_id, &caller.address);
+        let permit = caller.response_permit.for_client(&caller.client_key);
         let notification = (Notification::MembersChanged(group.to_owned()), permit);
         let (notifications, is_scheduled) =
             (self.notifications.clone(), self.is_rebalance_scheduled.clone());
@@ -310,14 +318,14 @@ impl Session {
         }));
     }
 
-    /// Returns whether the connection belongs to a client with an ID other than `id`.
-    pub(super) fn has_other_client_id(&self, id: &str) -> bool {
-        self.client.lock().as_ref().is_some_and(|identity| identity.id != id)
+    /// Returns whether the connection belongs to a client with a key other than `key`.
+    pub(super) fn has_other_client(&self, key: &ClientKey) -> bool {
+        self.client.lock().as_ref().is_some_and(|identity| identity.id != *key)
     }
 
     /// Binds the connection to the requesting client, so that the broker can send it notifications.
     pub(super) fn identify(&self, caller: &RequestContext) {
-        let RequestContext { client_id: id, language, access, .. } = caller;
+        let RequestContext { client_key: id, language, access, .. } = caller;
         let mut client = self.client.lock();
         let has_stream =
             client.as_ref().is_some_and(|identity| identity.id == *id && identity.stream.is_some());
@@ -331,7 +339,7 @@ impl Session {
         let previous = client.replace(ClientIdentity { id, language, stream, access });
         drop(client);
         *self.unidentified_producer.lock() = None;
-        self.detach_client(previous.filter(|previous| previous.id != caller.client_id));
+        self.detach_client(previous.filter(|previous| previous.id != caller.client_key));
     }
 
     /// Starts tracking the sends of `count` messages, of which the earliest began at `born_ms` by
@@ -368,10 +376,10 @@ impl Session {
 
     /// Schedules the release of the connection's queue locks, after the client closed it at
     /// `closed_at`.
-    pub(super) fn release_locks_later(&self, closed_at: Instant) {
+    pub(super) fn release_locks_later(&self, caller: &RequestContext, closed_at: Instant) {
         let groups = std::mem::take(&mut *self.locked_groups.lock());
         if !groups.is_empty() {
-            self.service.release_locks_later(self.connection_id, groups, closed_at);
+            self.service.release_locks_later(caller, self.connection_id, groups, closed_at);
         }
     }
 
@@ -389,7 +397,7 @@ impl Session {
         clients.connection_closed(&id, &self.address_strings[0]);
         if stream.is_some_and(|stream| clients.stream_closed(&id, stream)) {
             let caller =
-                RequestContext { client_id: id, ..self.context(Instant::now() + REQUEST_TIMEOUT) };
+                RequestContext { client_key: id, ..self.context(Instant::now() + REQUEST_TIMEOUT) };
             self.service.disconnected(&caller);
         }
     }

@@ -136,9 +136,32 @@ pub fn is_authorized(
     resource: Resource<'_>,
     source_ip: IpAddr,
 ) -> bool {
-    if user.is_super {
-        return true;
-    }
+    user.is_super || policies_allow(&user.policies, actions, resource, Some(source_ip))
+}
+
+/// Returns whether `user` is enabled and may consume in `group`, and from `topic` if that is given.
+/// `source_ip` is `None` if the address is unknown.
+pub fn may_consume(
+    user: &wire::UserRecord,
+    group: &str,
+    topic: Option<&str>,
+    source_ip: Option<IpAddr>,
+) -> bool {
+    let topic = topic.map(|name| {
+        raftmq_proto::names::group_of_topic(name).map_or(Resource::Topic(name), Resource::Group)
+    });
+    let allows = |resource| policies_allow(&user.policies, &[Action::Sub], resource, source_ip);
+    !user.disabled && (user.is_super || allows(Resource::Group(group)) && topic.is_none_or(allows))
+}
+
+/// Evaluates policies. If the source address is unknown, policies for certain networks are resolved
+/// in the user's favor: allow policies apply and deny policies do not.
+fn policies_allow(
+    policies: &[wire::Policy],
+    actions: &[Action],
+    resource: Resource<'_>,
+    source_ip: Option<IpAddr>,
+) -> bool {
     let is_all_topics = resource == Resource::AllTopics;
     let resource = resource.to_string();
     let is_allowed = |action: &Action| {
@@ -148,34 +171,29 @@ pub fn is_authorized(
             (denies_some || pattern_matches(&policy.resource, &resource))
                 && policy.actions.iter().any(|name| name == ALL_ACTIONS || name == action.name())
                 && (networks.is_empty()
-                    || networks.iter().any(|network| network_contains(network, source_ip)))
+                    || source_ip.map_or(!policy.deny, |source_ip| {
+                        networks.iter().any(|network| network_contains(network, source_ip))
+                    }))
         };
-        let mut decisions =
-            user.policies.iter().filter(applies).map(|policy| !policy.deny).peekable();
+        let mut decisions = policies.iter().filter(applies).map(|policy| !policy.deny).peekable();
         decisions.peek().is_some() && decisions.all(|allows| allows)
     };
     actions.iter().any(is_allowed)
 }
 
-/// Returns whether a user's policies allow sending to `topic`. The source address is unknown, so
-/// policies restricted to certain networks are resolved in the user's favor: allow policies apply
-/// and deny policies do not. Sending to a retry or dead-letter topic requires `Sub` on its consumer
-/// group.
+/// Returns whether a user's policies allow sending to `topic` from an unknown address. Sending to a
+/// retry or dead-letter topic requires `Sub` on its consumer group.
 pub fn may_send(user: &wire::User, topic: &str) -> bool {
-    let applicable =
-        user.policies.iter().filter(|policy| !policy.deny || policy.source_ips.is_empty());
-    let policies =
-        applicable.map(|policy| wire::Policy { source_ips: Vec::new(), ..policy.clone() });
-    let user = wire::UserRecord {
-        is_super: user.is_super,
-        policies: policies.collect(),
-        ..wire::UserRecord::default()
-    };
     let (action, resource) = match raftmq_proto::names::group_of_topic(topic) {
         Some(group) => (Action::Sub, Resource::Group(group)),
         None => (Action::Pub, Resource::Topic(topic)),
     };
-    is_authorized(&user, &[action], resource, IpAddr::from([0_u8; 4]))
+    user.is_super || policies_allow(&user.policies, &[action], resource, None)
+}
+
+/// Returns the nonzero hash under which deliveries record their user.
+pub fn user_hash(name: &str) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(name.as_bytes()).max(1)
 }
 
 /// Returns whether `resource` matches `pattern`, which may end in the wildcard `*`.

@@ -9,7 +9,9 @@
 use std::sync::Arc;
 
 use raftmq_proto::ids::GroupTopic;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{ClientKey, raftmq as wire};
+
+use crate::acl::user_hash;
 
 /// The invisible time that each automatic renewal grants. The leader renews a delivery on behalf of
 /// its owner, the push consumer that received it, while that client is alive.
@@ -64,6 +66,8 @@ pub struct Inflight {
     pub attempt_hash: u64,
     pub(crate) previous_nonce: u64,
     pub(crate) filter_hash: u64,
+    /// The [`user_hash`] of the user that received the message, or 0 without access control.
+    pub user_hash: u64,
 }
 
 /// A pop command that is being applied. It creates the in-flight record for each popped message.
@@ -71,6 +75,7 @@ pub struct Inflight {
 pub struct PopContext<'a> {
     command: &'a wire::Pop,
     state: InflightState,
+    user_hash: u64,
     nonce: u64,
     time_ms: u64,
 }
@@ -83,7 +88,8 @@ impl<'a> PopContext<'a> {
             "" => InflightState::Timed,
             client_id => InflightState::Owned(client_id.into()),
         };
-        Self { command, state, nonce, time_ms }
+        let user_hash = ClientKey::user_of(&command.client_id).map_or(0, user_hash);
+        Self { command, state, user_hash, nonce, time_ms }
     }
 
     /// Returns the consumer group and the topic.
@@ -103,6 +109,7 @@ impl<'a> PopContext<'a> {
             attempt_hash: self.command.attempt_hash,
             previous_nonce: 0,
             filter_hash: self.command.filter_hash,
+            user_hash: self.user_hash,
         }
     }
 
@@ -309,6 +316,7 @@ impl Delivery {
             suspended: inflight.state == InflightState::Suspended,
             abandoned: matches!(inflight.state, InflightState::Abandoned(_)),
             filter_hash: inflight.filter_hash,
+            user_hash: inflight.user_hash,
         }
     }
 }
@@ -340,6 +348,7 @@ impl From<wire::InflightRecord> for Delivery {
             attempt_hash: record.attempt_hash,
             previous_nonce: record.changed_from,
             filter_hash: record.filter_hash,
+            user_hash: record.user_hash,
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_proto::ClientKey;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::limits::LITE_TOPICS_MAX;
 use raftmq_proto::raftmq::start::Kind;
@@ -148,7 +149,7 @@ pub async fn list(
 ) -> Result<wire::ListGroupsResponse, Status> {
     let shared = node.shared_client_ids(None).await.into_iter().map(|id| wire::SharedClientId {
         group: id.group,
-        client_id: id.client_id,
+        client_id: ClientKey::id_of(&id.client_id).to_owned(),
         process_addresses: id.addresses,
     });
     let shared_client_ids: Vec<_> = shared.collect();
@@ -207,7 +208,7 @@ pub async fn describe(
         shared.into_iter().map(|id| (id.client_id, id.addresses)).collect();
     let clients = node.state.flat_map_in_steps(&clients, |state, (client_id, client)| {
         Some(wire::GroupClient {
-            client_id: client_id.clone(),
+            client_id: ClientKey::id_of(client_id).to_owned(),
             language: client.profile.language.clone(),
             client_type: client.profile.kind.name().to_owned(),
             last_seen_ms_ago: client.last_seen.elapsed().as_millis() as u64,

@@ -1,6 +1,7 @@
 //! Lists lite topics page by page, and resolves the queues that an admin request refers to. A lite
 //! topic is a named queue within a topic of type LITE.
 
+use raftmq_proto::ClientKey;
 use raftmq_proto::ids::QueueId;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
@@ -87,7 +88,10 @@ fn describe(state: &State, topic: &Topic, queue_id: QueueId, lite: &LiteTopic) -
             commit_offset: cursor.commit_offset().get(),
             inflight_count: cursor.inflight.len() as u64,
             subscriber_count: consumer_state.lite.subscriber_count(queue_id) as u64,
-            client_ids: subscribers.take(CLIENTS_MAX).map(|id| id.to_string()).collect(),
+            client_ids: subscribers
+                .take(CLIENTS_MAX)
+                .map(|key| ClientKey::id_of(key).to_owned())
+                .collect(),
         })
     });
     wire::LiteTopic {

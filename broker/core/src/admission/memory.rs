@@ -4,9 +4,9 @@
 //! heartbeats and acknowledgements still pass while large sends wait for a leader.
 //!
 //! A client that does not read its responses gets no further responses, so it cannot exhaust the
-//! shared budget. Because a client could evade that limit by changing its ID, each source IP is
-//! also limited: it may use no more than it leaves free for other addresses, and its connections
-//! share that amount.
+//! shared budget. Because a client could evade that limit by changing its ID, each tenant (a user,
+//! or else a source IP) is also limited: it may use no more than it leaves free for other tenants,
+//! and its connections share that amount.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,8 +14,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
+use raftmq_proto::ClientKey;
 pub use raftmq_transport::RequestPermit;
-use raftmq_transport::{BytesByOwner, MemoryUsage, RequestBudget};
+use raftmq_transport::{BytesByOwner, MemoryUsage, RequestBudget, Requester, UserId};
 
 use crate::error::{Limit, RequestError};
 
@@ -57,7 +58,7 @@ pub struct MemoryBudget {
 /// The bytes currently charged for responses.
 #[derive(Debug, Default)]
 struct ResponseUsage {
-    /// The usage per client ID.
+    /// The usage per encoded [`ClientKey`].
     by_client: BytesByOwner<String>,
     all: MemoryUsage,
 }
@@ -85,67 +86,83 @@ impl MemoryBudget {
         self.responses.lock().by_client.bytes
     }
 
-    /// Starts accounting for a request that arrives on `connection`.
-    pub fn request_permit(&self, connection: Option<SocketAddr>) -> RequestPermit {
-        self.requests.begin(connection)
+    /// Starts accounting for a request of `requester`.
+    pub fn request_permit(&self, requester: impl Into<Requester>) -> RequestPermit {
+        self.requests.begin(requester)
     }
 
-    /// Charges the extra `bytes` that a request from `address` occupies after decoding, until the
+    /// Charges the extra `bytes` that a request of `requester` occupies after decoding, until the
     /// returned permit is dropped. Returns `None` if they are too few to charge.
     ///
     /// # Errors
     /// Returns [`Limit::RequestBytes`] if the budget is exhausted.
     pub fn reserve_decoded(
         &self,
-        address: &str,
+        requester: Requester,
         bytes: usize,
     ) -> Result<Option<RequestPermit>, RequestError> {
         if bytes <= UNCOUNTED_BYTES_MAX {
             return Ok(None);
         }
-        let permit = self.request_permit(address.parse().ok());
+        let permit = self.request_permit(requester);
         if permit.add(bytes) { Ok(Some(permit)) } else { Err(request_budget_exceeded()) }
     }
 
     /// Creates an empty permit for a response to the client at `address` (`host:port`).
     pub fn response_permit(
         self: &Arc<Self>,
-        client_id: &str,
+        client_key: &str,
         address: &str,
     ) -> Arc<ResponsePermit> {
         // Internal requests of a node have no address.
-        self.response_permit_on(address.parse().ok(), client_id)
+        self.response_permit_on(address.parse().ok(), client_key)
     }
 
     /// Like [`Self::response_permit`], for a caller that has the client's socket address.
     pub fn response_permit_on(
         self: &Arc<Self>,
         connection: Option<SocketAddr>,
-        client_id: &str,
+        client_key: &str,
     ) -> Arc<ResponsePermit> {
-        let (client_id, bytes) = (client_id.to_owned(), AtomicUsize::new(0));
-        Arc::new(ResponsePermit { memory: self.clone(), client_id, connection, bytes })
+        let requester = requester(connection, client_key);
+        let (client_key, bytes) = (client_key.to_owned(), AtomicUsize::new(0));
+        Arc::new(ResponsePermit { memory: self.clone(), client_key, requester, bytes })
     }
+}
+
+/// Returns the account of the client with the encoded `client_key` on `connection`.
+pub(crate) fn requester(connection: Option<SocketAddr>, client_key: &str) -> Requester {
+    Requester { connection, user: ClientKey::user_of(client_key).map(UserId::new) }
 }
 
 /// The memory charged for one response until it is fully sent. Dropping the permit releases it.
 #[derive(Debug)]
 pub struct ResponsePermit {
     memory: Arc<MemoryBudget>,
-    client_id: String,
-    connection: Option<SocketAddr>,
+    client_key: String,
+    requester: Requester,
     bytes: AtomicUsize,
 }
 
 impl ResponsePermit {
+    /// Returns the account to which the response is charged.
+    pub fn requester(&self) -> Requester {
+        self.requester
+    }
+
+    /// Returns an empty permit for another client on the same connection.
+    pub fn for_client(&self, client_key: &str) -> Arc<Self> {
+        self.memory.response_permit_on(self.requester.connection, client_key)
+    }
+
     /// Returns whether the budgets allow another response to this client.
     pub fn has_capacity(&self) -> bool {
         self.has_capacity_in(&self.memory.responses.lock())
     }
 
     fn has_capacity_in(&self, ResponseUsage { by_client, all }: &ResponseUsage) -> bool {
-        by_client.get(&self.client_id) < CLIENT_RESPONSE_BYTES_MAX
-            && all.is_fair(self.connection, RESPONSE_BYTES_MAX - 1)
+        by_client.get(&self.client_key) < CLIENT_RESPONSE_BYTES_MAX
+            && all.is_fair(self.requester, RESPONSE_BYTES_MAX - 1)
     }
 
     /// Waits until [`Self::has_capacity`] holds, then charges `bytes`.
@@ -162,7 +179,7 @@ impl ResponsePermit {
         if self.try_reserve(bytes) {
             return true;
         }
-        let waiting = self.memory.waiting.begin(self.connection);
+        let waiting = self.memory.waiting.begin(self.requester);
         let may_wait = waiting.add(received_bytes);
         if may_wait {
             self.reserve(bytes).await;
@@ -207,8 +224,8 @@ impl ResponsePermit {
 
     fn charge(&self, usage: &mut ResponseUsage, bytes: usize) {
         let before = self.bytes.swap(bytes, Ordering::Relaxed);
-        usage.by_client.update(&self.client_id, before, bytes);
-        usage.all.update(self.connection, before, bytes);
+        usage.by_client.update(&self.client_key, before, bytes);
+        usage.all.update(self.requester, before, bytes);
     }
 
     /// Wraps `message` in a gRPC response that holds this permit until it is sent. See

@@ -2,9 +2,11 @@
 //!
 //! [`memory`] bounds the bytes of requests and responses in flight, `disk` rejects sends when a
 //! disk of the broker group is nearly full, `rate` enforces the rate limits of topics and consumer
-//! groups, and `audit` limits the rate of audit log lines. All state is local to the node.
+//! groups, `audit` limits the rate of audit log lines, and `authentication` throttles the guessing
+//! of secret keys. All state is local to the node.
 
 pub(crate) mod audit;
+pub(crate) mod authentication;
 pub mod disk;
 pub mod memory;
 pub mod rate;

@@ -2,7 +2,7 @@
 //! group.
 //!
 //! Invariant: the registry holds at most [`CLIENTS_MAX`] clients and [`PROFILE_BYTES_MAX`] bytes,
-//! and a host may not grow beyond the number of bytes that it leaves free for other hosts. To make
+//! and a tenant (a user, or else a host) may not use more bytes than it leaves free. To make
 //! room for a new client, the least recently seen clients are evicted as long as they are dead. If
 //! that is not enough, the new client is rejected.
 
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use lru::LruCache;
 use raftmq_env::time::Instant;
+use raftmq_proto::ClientKey;
 use raftmq_transport::BytesByOwner;
 use tokio::sync::mpsc;
 
@@ -26,7 +27,7 @@ const CLIENTS_MAX: usize = 100_000;
 /// The memory budget for all clients, mostly for their profiles: the groups and subscriptions that
 /// they report.
 pub(super) const PROFILE_BYTES_MAX: usize = 256 << 20;
-/// The fixed number of bytes charged per client. It makes a host with many small clients reach its
+/// The fixed number of bytes charged per client. It makes a tenant with many small clients reach its
 /// memory limit before it can fill the registry to `CLIENTS_MAX`.
 const CLIENT_OVERHEAD_BYTES: usize = 2 << 10;
 /// The maximum number of entries copied per acquisition of the registry lock.
@@ -59,6 +60,11 @@ pub(super) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or("", |(host, _)| host)
 }
 
+/// Returns the party whose share of the registry a client uses: its user, or else its host.
+pub(super) fn tenant(profile: &Profile) -> String {
+    profile.user.as_deref().unwrap_or_else(|| host(&profile.address)).to_owned()
+}
+
 impl Client {
     pub(super) fn new(profile: Profile, sources: HeartbeatSources) -> Self {
         let (streams, peer_reports, published_topics, hosts) = Default::default();
@@ -73,13 +79,6 @@ impl Client {
             request_timeout: None,
             sources,
         }
-    }
-
-    /// Returns whether the client belongs to a user other than `user`. Returns `false` if either
-    /// user is absent, which means that the node that the client contacted has access control
-    /// disabled.
-    pub(super) fn is_foreign(&self, user: Option<&str>) -> bool {
-        self.profile.user.as_deref().zip(user).is_some_and(|(owner, user)| owner != user)
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -111,9 +110,9 @@ impl Client {
 
 /// All registered clients and their secondary indexes.
 pub(super) struct ClientIndex {
-    /// The clients by ID, evicted in least recently seen order.
+    /// The clients by encoded `ClientKey`, evicted in least recently seen order.
     pub(super) by_id: LruCache<String, Client>,
-    /// The memory usage per host.
+    /// The memory usage per [`tenant`].
     pub(super) profile_bytes: BytesByOwner<String>,
     /// The remoting members of each consumer group that use client-side rebalancing.
     pub(super) rebalancing_by_group: IdIndex,
@@ -121,6 +120,10 @@ pub(super) struct ClientIndex {
     pub(super) pop_by_group: IdIndex,
     /// The gRPC members of each consumer group.
     pub(super) grpc_by_group: IdIndex,
+    /// The clients of each user.
+    pub(super) by_user: IdIndex,
+    /// The remoting clients that have a user, by the ID that they report.
+    pub(super) by_reported_id: IdIndex,
     /// The IDs of the clients that each other node has reported.
     by_reporting_node: IdIndex<u64>,
     /// The gRPC producers of each topic.
@@ -148,10 +151,10 @@ fn client_bytes(id: &str, Client { profile, published_topics, .. }: &Client) -> 
     CLIENT_OVERHEAD_BYTES + profile.bytes() + indexed.sum::<usize>() + published.sum::<usize>()
 }
 
-/// Returns whether the host of `client` may use `more` additional bytes. Its current usage counts
-/// twice, so that it leaves as much free for other hosts.
+/// Returns whether the tenant of `client` may use `more` additional bytes. Its current usage counts
+/// twice, so that it leaves as much free for other tenants.
 pub(super) fn has_capacity(usage: &BytesByOwner<String>, client: &Profile, more: usize) -> bool {
-    usage.bytes + usage.get(&host(&client.address).to_owned()) + more <= PROFILE_BYTES_MAX
+    usage.bytes + usage.get(&tenant(client)) + more <= PROFILE_BYTES_MAX
 }
 
 /// A secondary index from a key, such as a topic or group name, to client IDs.
@@ -181,6 +184,8 @@ impl ClientIndex {
             rebalancing_by_group: IdIndex::default(),
             pop_by_group: IdIndex::default(),
             grpc_by_group: IdIndex::default(),
+            by_user: IdIndex::default(),
+            by_reported_id: IdIndex::default(),
             by_reporting_node: IdIndex::default(),
             by_topic: IdIndex::default(),
             by_producer_group: IdIndex::default(),
@@ -237,7 +242,13 @@ impl ClientIndex {
     /// Stores a client as the most recently seen one, and indexes its profile.
     pub(super) fn insert(&mut self, id: &str, client: Client) {
         let (profile, bytes) = (&client.profile, client_bytes(id, &client));
-        self.profile_bytes.update(&host(&profile.address).to_owned(), 0, bytes);
+        self.profile_bytes.update(&tenant(profile), 0, bytes);
+        if let Some(user) = &profile.user {
+            self.by_user.insert(user.clone(), id);
+            if profile.kind == ClientKind::Classic {
+                self.by_reported_id.insert(ClientKey::id_of(id).to_owned(), id);
+            }
+        }
         for (group, member) in &profile.groups {
             self.filters.remove(group);
             self.group_index(profile.kind, member).insert(group.clone(), id);
@@ -256,7 +267,11 @@ impl ClientIndex {
     pub(super) fn take(&mut self, id: &str) -> Option<Client> {
         let client = self.by_id.pop(id)?;
         let (profile, bytes) = (&client.profile, client_bytes(id, &client));
-        self.profile_bytes.update(&host(&profile.address).to_owned(), bytes, 0);
+        self.profile_bytes.update(&tenant(profile), bytes, 0);
+        if let Some(user) = &profile.user {
+            self.by_user.remove(user, id);
+            self.by_reported_id.remove(&ClientKey::id_of(id).to_owned(), id);
+        }
         for (group, member) in &profile.groups {
             self.filters.remove(group);
             self.group_index(profile.kind, member).remove(group, id);

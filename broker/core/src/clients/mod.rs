@@ -5,7 +5,7 @@
 //! group and whose in-flight messages stay invisible. After an election, each node sends the new
 //! leader its *client list*: reports of all its clients.
 //!
-//! A client ID belongs to the user that registered it for as long as the client is alive. Without
+//! Every ID in this module is an encoded `ClientKey`, so no user can name another's client. Without
 //! access control, a client can be terminated only from a host that has sent settings or a
 //! heartbeat with its ID. This prevents mistakes, not attacks. A stricter check would lock out
 //! valid clients, which connect to every node, sometimes through a name server or another proxy.
@@ -33,11 +33,12 @@ use raftmq_env::time::Instant;
 use tokio::sync::{oneshot, watch};
 
 pub use self::filters::{FILTERS_MAX, FilterLookup};
-use self::index::{Client, ClientIndex, has_capacity, host, index_entry_bytes};
+use self::index::{Client, ClientIndex, has_capacity, host, index_entry_bytes, tenant};
 use self::notification::ClientQueryResponse;
 pub(crate) use self::notify::CLIENT_QUERY_TIMEOUT;
 pub use self::notify::QueuedNotification;
 use self::profile::ConnectionLabels;
+pub(crate) use self::profile::key_hash;
 #[cfg(any(test, feature = "test-util"))]
 pub use self::profile::test_profile;
 pub use self::profile::{ClientKind, ConsumeFrom, Member, Profile, TopicFilter};
@@ -116,8 +117,7 @@ impl ClientRegistry {
     /// changed. `via_node` is the reporting node, or `None` for a local client.
     ///
     /// # Errors
-    /// Returns [`RequestError::ForeignClient`] if the ID belongs to another user, or
-    /// [`Limit::Clients`] if the registry is full.
+    /// Returns [`Limit::Clients`] if the registry is full.
     pub fn register(
         &self,
         id: &str,
@@ -166,13 +166,6 @@ impl ClientRegistry {
         source: Option<HeartbeatSource>,
     ) -> Result<BTreeSet<String>, RequestError> {
         let mut index = self.index.lock();
-        let foreign =
-            index.by_id.peek(id).filter(|client| client.is_foreign(profile.user.as_deref()));
-        match foreign.map(Client::is_alive) {
-            Some(true) => return Err(RequestError::ForeignClient(id.to_owned())),
-            Some(false) => drop(index.remove(id)),
-            None => (),
-        }
         let mut sources = HeartbeatSources::default();
         match (source, index.by_id.peek_mut(id)) {
             (Some(source), Some(client)) => {
@@ -240,19 +233,11 @@ impl ClientRegistry {
         Ok(changed)
     }
 
-    /// Refreshes the liveness of a client after a request signed by `user`.
-    ///
-    /// # Errors
-    /// Returns [`RequestError::ForeignClient`] if the ID belongs to a live client of another user.
-    pub fn touch(&self, id: &str, user: Option<&str>) -> Result<(), RequestError> {
+    /// Refreshes the liveness of a client after a request.
+    pub fn touch(&self, id: &str) {
         if let Some(client) = self.index.lock().by_id.get_mut(id) {
-            if !client.is_foreign(user) {
-                client.last_seen = Instant::now();
-            } else if client.is_alive() {
-                return Err(RequestError::ForeignClient(id.to_owned()));
-            }
+            client.last_seen = Instant::now();
         }
-        Ok(())
     }
 
     /// Records the host that sent a heartbeat, which allows that host to terminate the client.
@@ -262,12 +247,11 @@ impl ClientRegistry {
         }
     }
 
-    /// Returns whether the client is registered and `user`, connecting from `address`, may act on
-    /// its behalf.
-    pub fn is_owned_by(&self, id: &str, user: Option<&str>, address: &str) -> bool {
-        self.index.lock().by_id.peek(id).is_some_and(|client| {
-            !client.is_foreign(user) && (user.is_some() || client.hosts.contains(host(address)))
-        })
+    /// Returns whether the client is registered and a request from `address` may act on its behalf.
+    pub fn is_owned_by(&self, id: &str, address: &str) -> bool {
+        let is_owner =
+            |client: &Client| client.profile.user.is_some() || client.hosts.contains(host(address));
+        self.index.lock().by_id.peek(id).is_some_and(is_owner)
     }
 
     /// Returns whether the client is connected to this node.
@@ -296,7 +280,7 @@ impl ClientRegistry {
             let fits = client.published_topics.len() < TOPICS_MAX
                 && has_capacity(profile_bytes, &client.profile, bytes);
             if fits && !client.published_topics.contains(&topic) {
-                profile_bytes.update(&host(&client.profile.address).to_owned(), 0, bytes);
+                profile_bytes.update(&tenant(&client.profile), 0, bytes);
                 by_topic.insert(topic.clone(), id);
                 client.published_topics.insert(topic);
             }
@@ -320,12 +304,23 @@ impl ClientRegistry {
         self.index.lock().remove(id).is_some()
     }
 
-    /// Removes a client unless it belongs to a user other than `user`.
-    pub(crate) fn remove_if_owned(&self, id: &str, user: Option<&str>) {
+    /// Returns the users that have a registered client.
+    pub(crate) fn users(&self) -> Vec<String> {
+        self.index.lock().by_user.0.keys().cloned().collect()
+    }
+
+    /// Returns the clients of a user.
+    pub(crate) fn clients_of_user(&self, user: &str) -> BTreeSet<String> {
+        self.index.lock().by_user.0.get(user).cloned().unwrap_or_default()
+    }
+
+    /// Removes a client from consumer groups. It stays connected, and may join them again.
+    pub(crate) fn leave_groups(&self, id: &str, groups: &BTreeSet<String>) {
         let mut index = self.index.lock();
-        if index.by_id.peek(id).is_some_and(|client| !client.is_foreign(user)) {
-            index.remove(id);
-        }
+        let Some(mut client) = index.take(id) else { return };
+        client.profile.groups.retain(|group, _| !groups.contains(group));
+        index.insert(id, client);
+        groups.iter().for_each(|group| self.filter_signal(group).send_replace(()));
     }
 
     /// Records that a client has disconnected from node `via_node`, or from this node if `None`.
@@ -504,26 +499,6 @@ mod tests {
     use crate::clients::notification::{Notification, Recipient};
 
     #[test]
-    fn client_id_belongs_to_its_user_while_the_client_is_alive() {
-        let clients = ClientRegistry::new(Arc::default());
-        let owned_by = |user: &str| {
-            let user = Some(user.to_owned());
-            Profile { user, ..test_profile(ClientKind::Classic, &["g"]) }
-        };
-        clients.register("c", owned_by("a"), None).unwrap();
-        // A remoting client is alive as long as its connection is open.
-        let (stream, _receiver) = mpsc::channel(1);
-        let number = clients.stream_opened("c", stream).unwrap();
-        clients.register("c", owned_by("b"), None).unwrap_err();
-        clients.touch("c", Some("a")).unwrap();
-        clients.touch("c", Some("b")).unwrap_err();
-        clients.stream_closed("c", number);
-        clients.touch("c", Some("b")).unwrap();
-        clients.register("c", owned_by("b"), None).unwrap();
-        assert_eq!(clients.profile("c").unwrap().user.as_deref(), Some("b"));
-    }
-
-    #[test]
     fn without_auth_only_a_clients_hosts_can_terminate_it() {
         let clients = ClientRegistry::new(Arc::default());
         for address in ["10.0.0.1:5", "10.0.0.2:5"] {
@@ -531,7 +506,7 @@ mod tests {
             let profile = Profile { address, ..test_profile(ClientKind::PushConsumer, &["g"]) };
             clients.register("c", profile, None).unwrap();
         }
-        let is_owner = |address: &str| clients.is_owned_by("c", None, address);
+        let is_owner = |address: &str| clients.is_owned_by("c", address);
         assert!(is_owner("10.0.0.1:6") && is_owner("10.0.0.2:7") && !is_owner("10.0.0.3:5"));
     }
 

@@ -101,8 +101,16 @@ impl Notification {
 /// The recipient of a notification.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Recipient {
-    /// The client with the given ID.
+    /// The client with the given encoded `ClientKey`.
     Client(String),
+    /// A remoting client of any user that reports the ID.
+    WithId {
+        /// The client ID that an admin tool or a reply names.
+        id: String,
+        /// The consumer group in which an authenticated client must be a member, if any. It keeps
+        /// an unrelated user that reports the same ID from being selected.
+        group: Option<String>,
+    },
     /// Any gRPC client that publishes to the given topic.
     ProducerOf(String),
     /// Any remoting client in the given producer group.

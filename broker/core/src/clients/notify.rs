@@ -69,6 +69,17 @@ impl ClientRegistry {
         };
         let ids = match recipient {
             Recipient::Client(id) => return stream(id).into_iter().collect(),
+            Recipient::WithId { id, group } => {
+                let is_member = |key: &&String| {
+                    let groups = index.by_id.peek(*key).map(|client| &client.profile.groups);
+                    group
+                        .as_ref()
+                        .is_none_or(|group| groups.is_some_and(|all| all.contains_key(group)))
+                };
+                let of_users =
+                    index.by_reported_id.0.get(id).into_iter().flatten().filter(is_member);
+                return of_users.chain([id]).find_map(stream).into_iter().collect();
+            }
             Recipient::ProducerOf(topic) => index.by_topic.0.get(topic),
             Recipient::ProducerIn(producer_group) => index.by_producer_group.0.get(producer_group),
         };
@@ -79,9 +90,13 @@ impl ClientRegistry {
 
     /// Sends a query to a remoting client. Returns `None` if the client is not connected to this
     /// node or does not respond in time.
-    pub async fn query(&self, id: &str, question: ClientQuery) -> Option<ClientQueryResponse> {
-        let target = self.streams(&Recipient::Client(id.to_owned()), 0, |_| true).pop()?;
-        self.send_query(Responder::Client(id.to_owned()), target, question).await
+    pub async fn query(
+        &self,
+        recipient: &Recipient,
+        question: ClientQuery,
+    ) -> Option<ClientQueryResponse> {
+        let target = self.streams(recipient, 0, |_| true).pop()?;
+        self.send_query(Responder::Client(target.0.clone()), target, question).await
     }
 
     /// Like [`Self::query`], but uses one connection, which need not have sent a heartbeat.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
 
 /// The type of a client.
@@ -70,11 +71,24 @@ pub struct Profile {
     /// The producer groups of a remoting client. A transaction check may go to any member of a
     /// producer group.
     pub producer_groups: BTreeSet<String>,
-    /// The user that owns the client ID, if access control is enabled.
+    /// The client's user, if access control is enabled.
     pub user: Option<String>,
+    /// The [`key_hash`] with which the client last authenticated, or 0 without a user.
+    pub key_hash: u64,
+}
+
+/// Returns a nonzero hash of a user's secret key, with which a replaced key is detected.
+pub(crate) fn key_hash(user: &wire::UserRecord) -> u64 {
+    let key = user.secret.as_ref().map_or("", |secret| &secret.key);
+    xxhash_rust::xxh3::xxh3_64(key.as_bytes()).max(1)
 }
 
 impl Profile {
+    /// Returns the profile with the given user and hash of its secret key.
+    pub fn owned_by(self, user: Option<&str>, key_hash: u64) -> Self {
+        Self { user: user.map(str::to_owned), key_hash, ..self }
+    }
+
     /// Returns a copy with `groups` as its consumer groups. This avoids cloning the original
     /// groups, which may subscribe to thousands of topics.
     pub(super) fn with_groups(&self, groups: BTreeMap<String, Member>) -> Self {
@@ -184,5 +198,6 @@ pub fn test_profile(kind: ClientKind, groups: &[&str]) -> Profile {
         groups: groups.iter().map(|group| ((*group).to_owned(), Member::default())).collect(),
         producer_groups: BTreeSet::new(),
         user: None,
+        key_hash: 0,
     }
 }

@@ -181,11 +181,10 @@ impl BrokerRequest for ClientTermination {
     /// If a proposal fails, the remaining deliveries become visible when their invisible time
     /// expires.
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
-        let client_id = &caller.client_id;
-        node.clients.touch(client_id, caller.access.user.as_deref())?;
+        let client_id = &caller.client_key;
         node.clients.remove(client_id);
         let command = Command::ReleaseClient(wire::ReleaseClient {
-            client_id: client_id.clone(),
+            client_id: client_id.to_string(),
             visible_at_ms: clock::now_ms(),
         });
         loop {

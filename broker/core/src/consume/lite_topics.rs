@@ -156,7 +156,7 @@ impl BrokerRequest for SubscribeLite {
     }
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
-        let change = diff_subscriptions(node, self, &caller.client_id)?;
+        let change = diff_subscriptions(node, self, &caller.client_key)?;
         let bytes: usize = change.added.iter().map(String::len).sum();
         let _reservation =
             (bytes > NAMES_BYTES_MAX).then(|| node.disk_budget.reserve(&[bytes])).transpose()?;
@@ -283,6 +283,12 @@ fn unsubscribe_change(
     }
 }
 
+/// Returns the commands that remove all subscriptions of a client in one group and parent topic.
+pub(crate) fn unsubscribe_all(node: &Node, ids: GroupTopic, client_id: &str) -> Vec<Command> {
+    let queue_ids = copy_subscriptions(node, ids, client_id);
+    split_into_commands(&unsubscribe_change(node, ids, client_id, &queue_ids))
+}
+
 /// Splits a subscription change into commands. Each command both adds and removes, so that a client
 /// that replaces subscriptions stays within its quota.
 fn split_into_commands(change: &wire::SubscribeLite) -> Vec<Command> {
@@ -311,9 +317,7 @@ pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
     if leading_for > NEW_LEADER_GRACE_PERIOD {
         let departed = node.spawn_blocking(find_departed_clients).await.unwrap_or_default();
         for (ids, client_id) in departed {
-            let queue_ids = copy_subscriptions(node, ids, &client_id);
-            let change = unsubscribe_change(node, ids, &client_id, &queue_ids);
-            for command in split_into_commands(&change) {
+            for command in unsubscribe_all(node, ids, &client_id) {
                 // The client may have reconnected. After a failed proposal, the next sweep retries.
                 if node.clients.is_alive(&client_id)
                     || node.proposer.propose(&command).await.is_err()

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId};
 use raftmq_proto::limits::LABEL_BYTES_MAX;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +54,7 @@ pub struct LockConnection {
 pub struct LockQueues {
     /// The consumer group. A lock excludes only other clients of the same group.
     pub group: String,
-    /// The id that the client reports for itself.
+    /// The encoded `ClientKey` of the requesting user and the ID that the request reports.
     pub client_id: String,
     /// The connection on which the request arrived.
     pub connection: LockConnection,
@@ -74,15 +74,15 @@ impl BrokerRequest for LockQueues {
     }
 
     fn validate(&self, _: &Node) -> Result<(), RequestError> {
-        match self.client_id.len() {
+        match ClientKey::id_of(&self.client_id).len() {
             0 => Err(RequestError::NoClientId),
             1..=LABEL_BYTES_MAX => Ok(()),
             length => Err(RequestError::LongClientId(length)),
         }
     }
 
-    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<Vec<bool>, HandleError> {
-        node.clients.touch(&self.client_id, caller.access.user.as_deref())?;
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Vec<bool>, HandleError> {
+        node.clients.touch(&self.client_id);
         let group_id = node.group_id(&self.group)?;
         let mut queues: Vec<wire::QueueId> = {
             let state = node.state.read();
@@ -241,7 +241,7 @@ impl BrokerRequest for ReleaseLocks {
             propose(node, &command, &queues).await?;
             tracing::info!(
                 group = self.group,
-                client_id = command.client_id,
+                client_id = ClientKey::id_of(&command.client_id),
                 queue_count = queues.len(),
                 "released the queue locks of a disconnected consumer"
             );

@@ -15,9 +15,7 @@ use crate::clients::ConsumeFrom;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::log::clock;
 use crate::node::Node;
-use crate::request::{
-    AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources,
-};
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, Queue};
@@ -54,9 +52,6 @@ pub struct GetOffset {
 
 impl BrokerRequest for GetOffset {
     const NAME: &'static str = "get-offset";
-    /// This is the first request of a remoting consumer, also for its group's retry topic, so the
-    /// topic and group may not exist yet.
-    const AUTO_CREATE: AutoCreation = AutoCreation::ConsumerResources;
     type Response = QueueOffset;
 
     fn resources(&self) -> Resources<'_> {
@@ -107,7 +102,7 @@ impl GetOffset {
         node: &Node,
         caller: &RequestContext,
     ) -> Result<(), HandleError> {
-        let Some(start) = node.clients.consume_from(&caller.client_id, &self.group) else {
+        let Some(start) = node.clients.consume_from(&caller.client_key, &self.group) else {
             return Ok(());
         };
         let Some((ids, _)) = self.unstarted_queues(node) else { return Ok(()) };
@@ -216,9 +211,9 @@ impl CommitOffset {
         let consumer = find_consumer(&state, &self.group, &self.topic);
         let lock = consumer.and_then(|consumer| consumer.locks.get(&QueueId(self.queue_id as u32)));
         let is_locked = |lock: &wire::LockRecord| {
-            lock.client_id != caller.client_id && lock.until_ms > clock::not_before(state.time_ms)
+            lock.client_id != *caller.client_key && lock.until_ms > clock::not_before(state.time_ms)
         };
-        if node.clients.is_member(&caller.client_id, &self.group) {
+        if node.clients.is_member(&caller.client_key, &self.group) {
             return lock.is_some_and(is_locked);
         }
         let cursor = consumer.and_then(|consumer| consumer.cursor(QueueId(self.queue_id as u32)));

@@ -429,7 +429,7 @@ impl Pull {
         }
         // Use a separate memory permit: after a timeout the read keeps running on its thread, while
         // the caller's permit accounts for the leader's response.
-        let read_permit = node.memory.response_permit(&caller.client_id, &caller.address);
+        let read_permit = node.memory.response_permit(&caller.client_key, &caller.address);
         let read =
             self.read(node, &read_permit, Filtering::default(), &found, self.offset, self.count);
         let Ok(pulled) = tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read).await else {
@@ -474,7 +474,7 @@ impl Pull {
 
     /// Returns whether the messages that this pull skips are lost for the group's other members.
     fn shares_offsets(&self, node: &Node, caller: &RequestContext) -> bool {
-        self.reader.is_some() && !node.clients.is_broadcasting(&caller.client_id, &self.group)
+        self.reader.is_some() && !node.clients.is_broadcasting(&caller.client_key, &self.group)
     }
 
     /// Stores what a pull with a valid offset reveals about its group: that it has followed a
@@ -528,7 +528,7 @@ impl Pull {
         }
         let has_offset = find_consumer(&node.state.read(), &self.group, &self.topic)
             .is_some_and(|consumer| consumer.cursor(QueueId(self.queue_id as u32)).is_some());
-        if has_offset || node.clients.consume_from(&caller.client_id, &self.group).is_none() {
+        if has_offset || node.clients.consume_from(&caller.client_key, &self.group).is_none() {
             return None;
         }
         u64::try_from(self.offset).ok().map(QueueOffset)
@@ -667,7 +667,7 @@ mod tests {
         let mut profile = test_profile(ClientKind::Classic, &[group]);
         let member = Member { pushes: true, start, ..Member::default() };
         profile.groups.insert(group.to_owned(), member);
-        node.clients.register(&caller.client_id, profile, None).unwrap();
+        node.clients.register(&caller.client_key, profile, None).unwrap();
     }
 
     fn get_offset(group: &str, queue_id: i64) -> GetOffset {
@@ -833,7 +833,7 @@ mod tests {
             read.await.unwrap().0
         };
         assert_eq!(read().await.messages.len(), 1);
-        let other = node.memory.response_permit(&caller.client_id, &caller.address);
+        let other = node.memory.response_permit(&caller.client_key, &caller.address);
         other.resize(32 << 20);
         let pulled = read().await;
         assert_eq!((pulled.messages.len(), pulled.next_offset), (0, QueueOffset(0)));

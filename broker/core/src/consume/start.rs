@@ -111,10 +111,10 @@ impl GetSubscriptionTime {
     /// broadcasting member on its host. A lite pull consumer reads from a new broker for up to 30 s
     /// before it sends a heartbeat there.
     pub(crate) fn look_up(&self, node: &Node, caller: &RequestContext) -> Option<u64> {
-        if caller.client_id == caller.address {
+        if caller.is_unidentified() {
             node.clients.host_subscribed_since_ms(&caller.address, &self.group, &self.topic)
         } else {
-            node.clients.subscribed_since_ms(&caller.client_id, &self.group, &self.topic)
+            node.clients.subscribed_since_ms(&caller.client_key, &self.group, &self.topic)
         }
     }
 }

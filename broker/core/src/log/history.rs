@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_proto::ClientKey;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::history_event::Kind;
@@ -246,7 +247,7 @@ impl History {
         for (kind, attempt) in events {
             let event = self.push_event(index, pop.group_id(), kind, attempt);
             if attempt > 0 {
-                event.client_id.clone_from(&pop.client_id);
+                ClientKey::id_of(&pop.client_id).clone_into(&mut event.client_id);
                 event.until_ms = pop.visible_at_ms;
             }
         }
@@ -309,7 +310,7 @@ impl History {
             let record = delivery
                 .and_then(|delivery| delivery.renew(receipt.nonce, Some(renew.visible_at_ms)));
             let Some(record) = record else { continue };
-            let client_id = record.client_id().map(ToString::to_string).unwrap_or_default();
+            let client_id = record.client_id().map_or("", |key| ClientKey::id_of(key)).to_owned();
             let attempt = record.attempt;
             state.delivery = Some(record.into());
             // Renewals occur every few seconds while a consumer works, so consecutive ones are
@@ -343,7 +344,7 @@ impl History {
         }
         for (index, group_id, attempt) in released {
             let event = self.push_event(index, group_id, Kind::Released, attempt);
-            event.client_id.clone_from(&release.client_id);
+            ClientKey::id_of(&release.client_id).clone_into(&mut event.client_id);
             event.until_ms = release.visible_at_ms;
         }
     }

@@ -66,6 +66,7 @@ pub async fn assemble(
         next_due,
         acl,
         audit_limiter: Arc::default(),
+        failed_authentications: Arc::default(),
         missing_topics: Arc::default(),
         stop,
     };

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::remoting::codes;
+use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_raft_store::{MemberInfo, is_refused};
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +92,11 @@ impl Node {
         group: &str,
     ) -> Option<u64> {
         let outlet = self.connections.outlet(connection)?;
-        let fields = [("consumerGroup", group), ("clientId", client_id), ("jstackEnable", "false")];
+        let fields = [
+            ("consumerGroup", group),
+            ("clientId", ClientKey::id_of(client_id)),
+            ("jstackEnable", "false"),
+        ];
         let fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let query = ClientQuery { code: codes::GET_CONSUMER_RUNNING_INFO, fields, body: vec![] };
         let response = self.clients.query_connection(connection, outlet, query);

@@ -37,6 +37,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::cluster_view::ClusterView;
 use crate::admission::audit::AuditLimiter;
+use crate::admission::authentication::FailedAuthentications;
 use crate::admission::disk::DiskBudget;
 use crate::admission::memory::MemoryBudget;
 use crate::admission::rate::RateLimiter;
@@ -111,6 +112,7 @@ pub struct Node {
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
     pub(crate) audit_limiter: Arc<AuditLimiter>,
+    pub(crate) failed_authentications: Arc<FailedAuthentications>,
     pub(crate) missing_topics: Arc<Mutex<MissingTopics>>,
     /// Cancelled when the node stops serving requests.
     pub stop: CancellationToken,

@@ -60,7 +60,11 @@ impl Node {
         notification: &Notification,
     ) -> bool {
         let Ok(encoded) = rmp_serde::to_vec_named(&(recipient, notification)) else { return false };
-        let forwarded = wire::ForwardedNotification { notice: encoded.into(), whole_group: true };
+        let forwarded = wire::ForwardedNotification {
+            notice: encoded.into(),
+            whole_group: true,
+            applied_index: 0,
+        };
         for group in self.cached_broker_groups().await.unwrap_or_default().iter() {
             let Some(leader) = self.peers.leader_channel(group) else { continue };
             let request = request_with_timeout(BROKER_GROUP_NOTIFY_TIMEOUT, forwarded.clone());
@@ -86,8 +90,15 @@ impl Node {
         timeout: Duration,
     ) -> Option<wire::NotifyResponse> {
         let encoded = rmp_serde::to_vec_named(&(recipient, notification)).ok()?;
-        let notification =
-            wire::ForwardedNotification { notice: encoded.into(), whole_group: false };
+        // A transaction check contains a message, so the peer must know the current policies.
+        let is_restricted = self.config.require_auth
+            && matches!(notification, Notification::CheckTransaction { .. });
+        let applied = self.raft.applied().position.filter(|_| is_restricted);
+        let notification = wire::ForwardedNotification {
+            notice: encoded.into(),
+            whole_group: false,
+            applied_index: applied.map_or(0, |position| position.index),
+        };
         for MemberInfo { node_id, peer_address, .. } in peers {
             let Some(mut peer) = self.peers.peer(&peer_address) else { continue };
             match peer.notify(request_with_timeout(timeout, notification.clone())).await {
@@ -115,18 +126,17 @@ impl Node {
     /// connected or does not respond.
     pub async fn query_client(
         &self,
-        client_id: &str,
+        recipient: &Recipient,
         query: &ClientQuery,
     ) -> Option<ClientQueryResponse> {
-        if let Some(response) = self.clients.query(client_id, query.clone()).await {
+        if let Some(response) = self.clients.query(recipient, query.clone()).await {
             return Some(response);
         }
-        let recipient = Recipient::Client(client_id.to_owned());
         let notification = Notification::Question { number: 0, question: query.clone() };
         let response = self
             .notify_through_peers(
                 self.peer_members(),
-                &recipient,
+                recipient,
                 &notification,
                 CLIENT_QUERY_TIMEOUT,
             )

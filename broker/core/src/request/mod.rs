@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::ClientKey;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -168,9 +168,10 @@ pub struct AuthContext {
     /// The user that signed the request. `None` if access control is disabled or the request is
     /// internal.
     pub user: Option<Arc<str>>,
-    /// The user's record at authentication time, including the signing key. `None` if this node did
-    /// not verify the signature.
-    pub signed_by: Option<Arc<wire::UserRecord>>,
+    /// The revision of the user against which the request was authorized, or 0 without a user.
+    pub revision: u64,
+    /// A hash of the secret key that signed the request, or 0 if this node did not verify it.
+    pub key_hash: u64,
     /// The client's source address, which policies may restrict.
     pub from: IpAddr,
     /// The request name, which determines the required permission.
@@ -181,15 +182,15 @@ pub struct AuthContext {
 impl Default for AuthContext {
     fn default() -> Self {
         let from = Ipv4Addr::UNSPECIFIED.into();
-        Self { user: None, signed_by: None, from, request: RequestName::Method("") }
+        Self { user: None, revision: 0, key_hash: 0, from, request: RequestName::Method("") }
     }
 }
 
 /// The context of a request: client identity, deadline and response memory permit.
 #[derive(Clone, Debug)]
 pub struct RequestContext {
-    /// The ID that the client chose.
-    pub client_id: String,
+    /// The client's user and the ID that it chose.
+    pub client_key: ClientKey,
     /// The client's programming language, or empty if there is none. The value is a metric label,
     /// so an unrecognized name is replaced with `unknown`.
     pub language: String,
@@ -210,12 +211,12 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
-    /// Returns the context of an anonymous client, without a language or namespace, whose deadline
+    /// Returns a context without a language, a namespace or an authenticated user, whose deadline
     /// is `timeout` from now.
-    pub fn new(node: &Node, client_id: String, address: String, timeout: Duration) -> Self {
+    pub fn new(node: &Node, client_key: ClientKey, address: String, timeout: Duration) -> Self {
         Self {
-            response_permit: node.memory.response_permit(&client_id, &address),
-            client_id,
+            response_permit: node.memory.response_permit(&client_key, &address),
+            client_key,
             language: String::new(),
             namespace: String::new(),
             address,
@@ -223,6 +224,24 @@ impl RequestContext {
             access: AuthContext::default(),
             awaited_request_id: None,
         }
+    }
+
+    /// Returns the context of a request of the node itself.
+    pub fn internal(node: &Node, timeout: Duration) -> Self {
+        Self::new(node, ClientKey::new(None, &node.config.broker_name()), String::new(), timeout)
+    }
+
+    /// Returns a copy for the client of the same user that reports `client_id`.
+    pub fn with_client_id(&self, client_id: &str) -> Self {
+        let client_key = ClientKey::new(self.access.user.as_deref(), client_id);
+        let response_permit = self.response_permit.for_client(&client_key);
+        Self { client_key, response_permit, ..self.clone() }
+    }
+
+    /// Returns whether a remoting client has not reported its ID on this connection, so that its
+    /// address stands in for it.
+    pub fn is_unidentified(&self) -> bool {
+        self.client_key.id() == self.address
     }
 
     /// Returns the time remaining until the deadline.
@@ -233,7 +252,8 @@ impl RequestContext {
     /// Returns the context of a test client of `node`.
     #[cfg(any(test, feature = "test-util"))]
     pub fn for_test(node: &Node) -> Self {
-        let context = Self::new(node, "c".to_owned(), String::new(), Duration::from_secs(10));
+        let context =
+            Self::new(node, ClientKey::new(None, "c"), String::new(), Duration::from_secs(10));
         Self { language: "JAVA".to_owned(), ..context }
     }
 }

@@ -2,54 +2,175 @@
 //!
 //! Each protocol calls [`Node::authenticate`] before it reads more of a request than necessary. The
 //! handler then calls [`Node::authorize`] for the request's topic and consumer group. Every
-//! `BrokerRequest` is authorized before it is routed to the leader, so a request that
-//! arrives on the peer port has already been authorized by the forwarding node.
+//! `BrokerRequest` is authorized before it is routed to the leader.
+//!
+//! A follower's copy of the users may be stale. A forwarded request therefore carries the revision
+//! of its user, which the leader compares with its own. Before a node serves a request without the
+//! leader, it calls [`Node::confirm_users`].
 //!
 //! `service::permissions` defines the required permissions, and [`raftmq_state::acl`] evaluates the
 //! policies.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_raft_store::Leadership;
+use raftmq_transport::{ConnectionInfo, UserId};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::permissions::RequiredPermission;
-use crate::clients::Profile;
+use super::read_index;
+use crate::admission::audit;
+use crate::clients::{Profile, key_hash};
+use crate::log::clock;
 use crate::node::Node;
 use crate::request::{AuthContext, RequestError, RequestName, Resources};
 use raftmq_state::acl::{Action, Resource, is_authorized};
 
+/// The signed size from which verification counts as blocking work. Hashing this many bytes takes
+/// at least 0.1 ms, which would delay other clients.
+const LARGE_CONTENT_BYTES: usize = 64 << 10;
+/// The number of characters of a resource that a denial quotes. No valid name is longer.
+const NAME_CHARS_MAX: usize = 300;
+/// The maximum wait in [`Node::confirm_users`]. It covers an election, and is below the 3 s after
+/// which remoting clients time out.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2_400);
+
+/// Limits the hashing of large requests to one at a time, which leaves CPU cores for other work.
+static HASHING: Semaphore = Semaphore::const_new(1);
+
 impl Node {
     /// Verifies the signature of a request and returns the caller's identity, which is anonymous if
-    /// access control is disabled.
+    /// access control is disabled. After repeated failures from the connection's address, it first
+    /// waits (`admission::authentication`).
     ///
     /// # Errors
     /// Fails if the request is unsigned, the signature is invalid or the user is disabled. A node
     /// that has not joined its broker group may not have replicated all users yet, so it reports an
     /// unknown user or a wrong key as [`RequestError::Unavailable`].
-    pub fn authenticate<'a>(
+    pub async fn authenticate<'a>(
         &self,
         request: RequestName,
-        from: IpAddr,
+        connection: Option<&ConnectionInfo>,
         signed: impl FnOnce() -> Option<SignedRequest<'a>>,
     ) -> Result<AuthContext, RequestError> {
-        let access = AuthContext { from: from.to_canonical(), request, ..AuthContext::default() };
+        let mut access = AuthContext { request, ..AuthContext::default() };
+        if let Some(connection) = connection {
+            access.from = connection.address.ip().to_canonical();
+        }
         if !self.config.require_auth {
             return Ok(access);
         }
-        let user = signed()
-            .ok_or(RequestError::NotSigned)
-            .and_then(|signed| self.verify_signature(&signed));
+        let user = match signed() {
+            Some(signed) => self.verify_throttled(&signed, access.from, connection).await,
+            None => Err(RequestError::NotSigned),
+        };
         let user = user.inspect_err(|error| self.audit_denial(&access, error))?;
-        Ok(AuthContext { user: Some(user.name.as_str().into()), signed_by: Some(user), ..access })
+        let (revision, key_hash) = (user.revision, key_hash(&user));
+        Ok(AuthContext { user: Some(user.name.as_str().into()), revision, key_hash, ..access })
+    }
+
+    async fn verify_throttled(
+        &self,
+        signed: &SignedRequest<'_>,
+        from: IpAddr,
+        connection: Option<&ConnectionInfo>,
+    ) -> Result<Arc<wire::UserRecord>, RequestError> {
+        let user_id = UserId::new(signed.access_key);
+        let unverified = connection.filter(|connection| connection.user() != Some(user_id));
+        if let Some(connection) = unverified
+            && let Some(delay) = self.failed_authentications.delay(from)
+            && !Box::pin(connection.delay_authentication(user_id, delay)).await
+        {
+            return Err(RequestError::Unavailable(format!(
+                "too many authentications from {from} have failed; retry with backoff"
+            )));
+        }
+        let verified = if signed.content_bytes() < LARGE_CONTENT_BYTES {
+            self.verify_signature(signed)
+        } else {
+            // The semaphore is never closed, so acquiring cannot fail.
+            let _permit = HASHING.acquire().await;
+            tokio::task::block_in_place(|| self.verify_signature(signed))
+        };
+        let user = verified.inspect_err(|error| {
+            if matches!(error, RequestError::WrongSignature(_)) {
+                self.failed_authentications.record(from);
+            }
+        })?;
+        let age_max = self.config.signature_age_max;
+        signed.check_date(clock::now_ms(), age_max).map_err(RequestError::SignatureDate)?;
+        if let Some(connection) = unverified {
+            connection.record_user(user_id);
+        }
+        Ok(user)
     }
 
     /// Returns whether the user's secret key has changed, or the user was deleted, since
     /// authentication. Streams, long polls and sessions outlive their signature check.
     pub fn has_stale_key(&self, access: &AuthContext) -> bool {
-        let Some(signer) = &access.signed_by else { return false };
-        self.acl.borrow().user(&signer.name).is_none_or(|current| current.secret != signer.secret)
+        let Some(name) = &access.user else { return false };
+        self.acl.borrow().user(name).is_none_or(|user| !has_current_key(access, user))
+    }
+
+    /// Returns the revision of the request's user on this node. It is 0 if the request has no user
+    /// or the user does not exist.
+    pub(super) fn user_revision(&self, access: &AuthContext) -> u64 {
+        let revision = |name: &str| Some(self.acl.borrow().user(name)?.revision);
+        access.user.as_deref().and_then(revision).unwrap_or(0)
+    }
+
+    /// Returns whether the request was authorized against another revision of its user than this
+    /// node has.
+    pub(super) fn has_stale_revision(&self, access: &AuthContext) -> bool {
+        access.revision != 0 && access.revision != self.user_revision(access)
+    }
+
+    /// Waits until [`Self::has_stale_revision`] holds.
+    pub(super) async fn wait_for_stale_revision(&self, access: &AuthContext) {
+        let mut acl = self.acl.clone();
+        if acl
+            .wait_for(|acl| {
+                let user = access.user.as_deref().and_then(|name| acl.user(name));
+                user.is_none_or(|user| user.revision != access.revision)
+            })
+            .await
+            .is_err()
+        {
+            // Raft has stopped, and the process is about to exit.
+            std::future::pending().await
+        }
+    }
+
+    /// Waits until this node has applied every acknowledged change to users, and updates the
+    /// revision in `access`. The caller must authorize the request afterwards.
+    ///
+    /// While the broker group has no leader, requests that read only metadata pass, so that
+    /// operators can diagnose the outage.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Unavailable`] if this node does not catch up with a leader in time.
+    pub async fn confirm_users(&self, access: &mut AuthContext) -> Result<(), RequestError> {
+        if access.user.is_none() {
+            return Ok(());
+        }
+        let is_diagnosis = || {
+            access.request.reads_metadata_only() && *self.leadership.borrow() == Leadership::None
+        };
+        if !is_diagnosis()
+            && let Err(error) =
+                Box::pin(read_index::catch_up(self, Instant::now() + CONFIRM_TIMEOUT)).await
+            && !is_diagnosis()
+        {
+            let text = format!("failed to confirm that the user is still authorized: {error}");
+            return Err(RequestError::Unavailable(text));
+        }
+        access.revision = self.user_revision(access);
+        Ok(())
     }
 
     fn verify_signature(
@@ -99,6 +220,16 @@ impl Node {
         self.check_permission(access, resources).is_ok()
     }
 
+    /// Returns whether the user may send to or consume from `resources`, and may therefore have them
+    /// created automatically. Other users can only read them.
+    pub fn may_auto_create(&self, access: &AuthContext, resources: Resources<'_>) -> bool {
+        let allows = |method| {
+            let request = RequestName::Method(method);
+            self.is_authorized(&AuthContext { request, ..access.clone() }, resources)
+        };
+        allows("receive_message") || resources.group.is_none() && allows("send_message")
+    }
+
     /// Returns whether a client is authorized to end transactions in `topic`, and may therefore see
     /// its half messages.
     pub(crate) fn may_end_transactions(&self, client: &Profile, topic: &str) -> bool {
@@ -107,6 +238,7 @@ impl Node {
             user: client.user.as_deref().map(Arc::from),
             from: address.map_or(AuthContext::default().from, |address| address.ip()),
             request: RequestName::Method("end_transaction"),
+            key_hash: client.key_hash,
             ..AuthContext::default()
         };
         self.is_authorized(&access, Resources::topic(topic))
@@ -122,7 +254,7 @@ impl Node {
         }
         let name = access.user.as_deref().ok_or(RequestError::NotSigned)?;
         let user = self.acl.borrow().user(name).cloned();
-        let user = user.filter(|_| !self.has_stale_key(access));
+        let user = user.filter(|user| has_current_key(access, user));
         let user = user.ok_or_else(|| RequestError::WrongSignature(name.to_owned()))?;
         if user.disabled {
             return Err(RequestError::UserDisabled(name.to_owned()));
@@ -143,7 +275,7 @@ impl Node {
                 return Err(RequestError::NotAllowed {
                     user: name.to_owned(),
                     actions: names.join(" or "),
-                    resource: resource.to_string(),
+                    resource: format!("{:.NAME_CHARS_MAX$}", resource.to_string()),
                     from: access.from,
                 });
             }
@@ -152,12 +284,34 @@ impl Node {
     }
 
     fn audit_denial(&self, access: &AuthContext, error: &RequestError) {
-        if self.audit_limiter.record_denial() {
+        metrics::counter!("raftmq_requests_refused_total", "cause" => "access").increment(1);
+        if self.may_audit(access) {
             let AuthContext { user, from, request, .. } = access;
             let (user, reason) = (user.as_deref(), error.to_string());
+            let reason = audit::truncate(&reason);
             tracing::warn!(target: "audit", user, %from, %request, reason, "refused");
         }
     }
+
+    /// Counts an audit line that is not about an administrative change against the user's quota, and
+    /// returns whether it may be logged.
+    pub fn may_audit(&self, access: &AuthContext) -> bool {
+        self.audit_limiter.admit_event(access.user.as_deref())
+    }
+
+    /// Waits until the user's quota allows another change, whose audit line is never suppressed.
+    /// Super users have no such quota.
+    pub async fn admit_change(&self, access: &AuthContext) {
+        let Some(name) = &access.user else { return };
+        let is_super = self.acl.borrow().user(name).is_some_and(|user| user.is_super);
+        if !is_super {
+            self.audit_limiter.admit_change(name).await;
+        }
+    }
+}
+
+fn has_current_key(access: &AuthContext, user: &wire::UserRecord) -> bool {
+    access.key_hash == 0 || access.key_hash == key_hash(user)
 }
 
 /// Maps a topic to the ACL resource and actions to check. Retry and dead-letter topics are checked

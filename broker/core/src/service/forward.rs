@@ -16,9 +16,9 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use raftmq_env::task;
 use raftmq_proto::framed::{FramedStream, Purpose};
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::forwarded_request::Action;
 use raftmq_proto::raftmq::relay_server::Relay;
+use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
@@ -34,7 +34,9 @@ use super::members::{
 use super::read_index::GetReadIndex;
 use super::throughput::{GetConsumed, GetSendLatency, GetThroughput};
 use super::{LONG_POLLS_MAX, REQUESTS_MAX, handle_as_leader};
-use crate::admission::memory::{RequestPermit, ResponsePermit, response_budget_exceeded};
+use crate::admission::memory::{
+    RequestPermit, ResponsePermit, requester, response_budget_exceeded,
+};
 use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
 use crate::consume::{
@@ -124,7 +126,12 @@ async fn forward<C: BrokerRequest>(
     };
     let stream = node.peers.request_stream(peer_address, broker_group_id, purpose);
     let mut call = stream.call();
-    let first = timeout_at(context.deadline, call.send(envelope::<C>(context, encoded))).await;
+    let mut envelope = envelope::<C>(context, encoded);
+    if broker_group_id != node.raft.broker_group_id() {
+        // A revision is a log index of this broker group, whose leader has already checked it.
+        envelope.user_revision = 0;
+    }
+    let first = timeout_at(context.deadline, call.send(envelope)).await;
     let mut chunk = first.map_err(|_| deadline_exceeded())??;
     if chunk.remaining_bytes == 0 {
         // A small response needs no charge, and the permit may hold one for data that the caller
@@ -154,12 +161,12 @@ async fn forward<C: BrokerRequest>(
 fn envelope<C: BrokerRequest>(context: &RequestContext, call: Bytes) -> wire::ForwardedRequest {
     wire::ForwardedRequest {
         name: C::NAME.to_owned(),
-        client_id: context.client_id.clone(),
+        client_key: context.client_key.to_string(),
         language: context.language.clone(),
         client_address: context.address.clone(),
         timeout_ms: context.remaining().as_millis() as u64,
         call,
-        user: context.access.user.as_deref().unwrap_or_default().to_owned(),
+        user_revision: context.access.revision,
         number: 0,
         action: Action::Call.into(),
         awaited_request_id: context.awaited_request_id,
@@ -215,10 +222,12 @@ impl Relay for ForwardService {
     ) -> Result<Response<wire::NotifyResponse>, Status> {
         let (recipient, notification): (Recipient, Notification) =
             decode(&request.get_ref().notice)?;
-        let clients = &self.node.clients;
+        if let index @ 1.. = request.get_ref().applied_index {
+            self.node.raft.wait_for_index(index).await.map_err(Status::unavailable)?;
+        }
         let response = match (&recipient, notification) {
-            (Recipient::Client(id), Notification::Question { question, .. }) => {
-                let reply = clients.query(id, question).await;
+            (recipient, Notification::Question { question, .. }) => {
+                let reply = self.node.clients.query(recipient, question).await;
                 let encoded = reply.as_ref().map(encode).transpose()?;
                 wire::NotifyResponse {
                     told: reply.is_some(),
@@ -255,10 +264,10 @@ impl Relay for ForwardService {
     }
 }
 
-/// Charges a forwarded request to the memory budget. The budget is accounted per connection, and
-/// all forwarded requests count as coming from the same one.
+/// Charges a forwarded request to the memory budget. It counts against the share of its client.
 fn reserve_memory(node: &Node, request: &wire::ForwardedRequest) -> Result<RequestPermit, Status> {
-    let permit = node.memory.request_permit(None);
+    let requester = requester(request.client_address.parse().ok(), &request.client_key);
+    let permit = node.memory.request_permit(requester);
     let text = "request memory limit reached for this node; retry with backoff";
     if permit.add(request.call.len()) { Ok(permit) } else { Err(Status::resource_exhausted(text)) }
 }
@@ -356,7 +365,7 @@ impl ForwardedCalls {
         let abandon_guard = request.awaited_request_id.map(|request_id| AbandonGuard {
             node: node.clone(),
             runtime: task::Handle::current(),
-            awaited: Some((request.client_id.clone(), request_id)),
+            awaited: Some((request.client_key.clone(), request_id)),
         });
         let handler = async move {
             let _permit = permit;
@@ -458,20 +467,14 @@ async fn handle_forwarded(
     node: &Node,
     request: wire::ForwardedRequest,
 ) -> Result<EncodedResponse, Status> {
-    let user = Some(request.user).filter(|user| !user.is_empty());
-    // Check that the client ID does not belong to another user. The forwarding node cannot tell if
-    // the client is not registered there.
-    let owner_check = node.clients.touch(&request.client_id, user.as_deref());
+    let client_key = ClientKey::from_encoded(&request.client_key);
+    node.clients.touch(&client_key);
     let timeout = Duration::from_millis(request.timeout_ms);
     // The context needs no namespace, because topic and group names are already qualified.
-    let mut context = RequestContext::new(node, request.client_id, request.client_address, timeout);
+    let mut context = RequestContext::new(node, client_key, request.client_address, timeout);
     context.language = request.language;
-    context.access.user = user.map(Arc::from);
-    if let Err(error) = owner_check {
-        let bytes = encode(&Outcome::<()>::Refused(error))?.into();
-        let permit = context.response_permit;
-        return Ok(EncodedResponse { bytes, receipt_handles: Vec::new(), _permit: permit });
-    }
+    context.access.user = context.client_key.user().map(Arc::from);
+    context.access.revision = request.user_revision;
     handle_by_name(node, context, &request.name, &request.call).await
 }
 
@@ -755,33 +758,6 @@ mod tests {
         assert_eq!(round_trip(&error), error);
     }
 
-    #[tokio::test]
-    async fn forwarded_request_cannot_use_another_users_client_id() {
-        let (node, _raft, _directory) = single_node_fixture().await;
-        let user = Some("owner".to_owned());
-        let profile = Profile { user, ..test_profile(ClientKind::LitePushConsumer, &[]) };
-        node.clients.register("c", profile, None).unwrap();
-        let subscribe = SubscribeLite {
-            group: "g".to_owned(),
-            topic: "t".to_owned(),
-            complete: true,
-            added: Vec::new(),
-            removed: Vec::new(),
-            start: None,
-        };
-        let request = wire::ForwardedRequest {
-            name: SubscribeLite::NAME.to_owned(),
-            client_id: "c".to_owned(),
-            user: "other".to_owned(),
-            call: encode(&subscribe).unwrap().into(),
-            ..Default::default()
-        };
-        let response = handle_forwarded(&node, request).await.unwrap();
-        let outcome: Outcome<()> = decode(&response.bytes).unwrap();
-        let expected = RequestError::ForeignClient("c".to_owned());
-        assert!(matches!(outcome, Outcome::Refused(error) if error == expected));
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn abandoned_pull_is_failed_through_another_connection() {
         let (node, raft, _directory) = single_node_fixture().await;
@@ -792,7 +768,7 @@ mod tests {
         let (stream, mut notifications) = mpsc::channel(1);
         node.clients.stream_opened("c", stream);
         let wait = Duration::from_secs(20);
-        let context = RequestContext::new(&node, "c".to_owned(), String::new(), wait);
+        let context = RequestContext::new(&node, ClientKey::new(None, "c"), String::new(), wait);
         let context = RequestContext { awaited_request_id: Some(7), ..context };
         let (leader, pull) = (serve(&raft, peer_routes(&node)), Pull::for_test(0, wait));
         let mut call = Box::pin(forward_to_leader(&node, &leader, &context, &pull));

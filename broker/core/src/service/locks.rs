@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Service;
+use super::{Service, execute_with_retry};
 use crate::clients::connections::{ConnectionId, LOCK_RELEASE_DELAY};
 use crate::consume::ReleaseLocks;
 use crate::request::RequestContext;
@@ -18,21 +18,23 @@ impl Service {
     /// [`LOCK_RELEASE_DELAY`] of `closed_at`. Call this only if the client closed the connection.
     pub fn release_locks_later(
         &self,
+        caller: &RequestContext,
         connection_id: ConnectionId,
         groups: BTreeSet<String>,
         closed_at: Instant,
     ) {
         // Without a permit, the locks expire as usual.
-        let Ok(permit) = self.acquire_permit(true) else { return };
+        let Ok(permit) = self.acquire_permit(caller, true) else { return };
         let service = self.clone();
         let release = async move {
             let _permit = permit;
             tokio::time::sleep_until(closed_at + LOCK_RELEASE_DELAY).await;
-            let (node, name) = (&service.node, service.node.config.broker_name());
-            let context = RequestContext::new(node, name, String::new(), RELEASE_TIMEOUT);
+            let context = RequestContext::internal(&service.node, RELEASE_TIMEOUT);
             for group in groups {
                 let request = ReleaseLocks { group, connection_id };
-                if let Err(error) = Box::pin(service.execute_with_retry(&context, &request)).await {
+                if let Err(error) =
+                    Box::pin(execute_with_retry(&service.node, &context, &request)).await
+                {
                     tracing::debug!(%error, group = request.group, "failed to release queue locks");
                 }
             }

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use raftmq_env::sync::Mutex;
+use raftmq_proto::ClientKey;
 use raftmq_raft_store::Leadership;
 use raftmq_raft_store::timer::sleep_aligned;
 use serde::{Deserialize, Serialize};
@@ -25,11 +26,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Service;
+use super::{Service, execute_with_retry};
 use crate::clients::{ClientKind, FilterLookup, Profile};
 use crate::consume;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
+use crate::tasks::revocation::evict_if_revoked;
 
 /// The time that a stopping node waits for a new leader in order to send its client list. If the
 /// node was the leader, its successor waits for that list.
@@ -89,14 +91,14 @@ impl Service {
     /// Registers the requesting client and reports it to the leader in the background.
     ///
     /// # Errors
-    /// Fails if the client ID belongs to another user or the client registry is full.
+    /// Fails if the client registry is full.
     pub fn register_client(
         &self,
         context: &RequestContext,
         profile: Profile,
     ) -> Result<(), RequestError> {
         let (clients, profile) = (&self.node.clients, with_owner(context, profile));
-        self.after_registration(context, clients.register(&context.client_id, profile, None)?);
+        self.after_registration(context, clients.register(&context.client_key, profile, None)?);
         Ok(())
     }
 
@@ -116,9 +118,9 @@ impl Service {
     ) -> Result<(), RequestError> {
         let (clients, profile) = (&self.node.clients, with_owner(context, profile));
         if self.node.leading_term().is_none() {
-            clients.clear_peer_sources(&context.client_id);
+            clients.clear_peer_sources(&context.client_key);
         }
-        let changed = clients.heartbeat(&context.client_id, profile, None)?;
+        let changed = clients.heartbeat(&context.client_key, profile, None)?;
         open_stream();
         self.after_registration(context, changed);
         Ok(())
@@ -126,8 +128,9 @@ impl Service {
 
     fn after_registration(&self, context: &RequestContext, changed: BTreeSet<String>) {
         self.node.clients.mark_changed(changed);
+        evict_if_revoked(&self.node, &context.client_key);
         // Report the stored profile, which includes the state merged from earlier updates.
-        if let Some(profile) = self.node.clients.profile(&context.client_id) {
+        if let Some(profile) = self.node.clients.profile(&context.client_key) {
             self.spawn_report(context, Some(profile));
         }
     }
@@ -143,7 +146,8 @@ impl Service {
         profile: Profile,
     ) -> Result<(), RequestError> {
         let (clients, profile) = (&self.node.clients, with_owner(context, profile));
-        clients.mark_changed(clients.register(&context.client_id, profile.clone(), None)?);
+        clients.mark_changed(clients.register(&context.client_key, profile.clone(), None)?);
+        evict_if_revoked(&self.node, &context.client_key);
         let context =
             RequestContext { deadline: Instant::now() + REPORT_TIMEOUT, ..context.clone() };
         self.report_to_leader(&context, Some(profile)).await;
@@ -153,7 +157,7 @@ impl Service {
     /// Records that the client has disconnected from this node, and reports that to the leader.
     pub fn disconnected(&self, context: &RequestContext) {
         let clients = &self.node.clients;
-        clients.mark_changed(clients.disconnected(&context.client_id, None));
+        clients.mark_changed(clients.disconnected(&context.client_key, None));
         self.spawn_report(context, None);
     }
 
@@ -165,17 +169,17 @@ impl Service {
             return;
         }
         let mut pending = self.pending_registrations.0.lock();
-        if let Some(next) = pending.get_mut(&context.client_id) {
+        if let Some(next) = pending.get_mut(&*context.client_key) {
             *next = Some((context.clone(), profile));
             return;
         }
-        let Ok(permit) = self.acquire_permit(false) else { return };
-        pending.insert(context.client_id.clone(), None);
+        let Ok(permit) = self.acquire_permit(context, false) else { return };
+        pending.insert(context.client_key.to_string(), None);
         let (service, mut update) = (self.clone(), Some((context.clone(), profile)));
         raftmq_env::task::spawn(async move {
             let _permit = permit;
             while let Some((context, profile)) = update {
-                let client_id = context.client_id.clone();
+                let client_id = context.client_key.clone();
                 let context =
                     RequestContext { deadline: Instant::now() + REPORT_TIMEOUT, ..context };
                 service.report_to_leader(&context, profile).await;
@@ -187,18 +191,13 @@ impl Service {
     async fn report_to_leader(&self, context: &RequestContext, profile: Option<Profile>) {
         let request = RegisterClient { node_id: self.node.config.node_id, profile };
         // A lost update is not resent, because later updates supersede it.
-        let result = self.execute_with_retry(context, &request).await;
-        if let (Err(RequestError::ForeignClient(_)), Some(profile)) = (result, &request.profile) {
-            // The leader knows that another user owns the ID. Drop the local registration, so that
-            // it does not lock out the owner.
-            self.node.clients.remove_if_owned(&context.client_id, profile.user.as_deref());
-        }
+        let _ = execute_with_retry(&self.node, context, &request).await;
     }
 }
 
 /// Returns `profile` with the authenticated user as its owner.
 fn with_owner(context: &RequestContext, profile: Profile) -> Profile {
-    Profile { user: context.access.user.as_deref().map(str::to_owned), ..profile }
+    profile.owned_by(context.access.user.as_deref(), context.access.key_hash)
 }
 
 /// Runs the membership task, which notifies members of group changes and sends the client list to
@@ -242,7 +241,7 @@ async fn report_unrenewed(service: &Service, age: Duration) {
     let arrived = unrenewed.iter().map(|receipt| handle::encode(receipt, issuer)).collect();
     let context =
         RequestContext { deadline: Instant::now() + REPORT_TIMEOUT, ..node_context(node) };
-    let _ = service.execute_with_retry(&context, &ConfirmDeliveries { arrived }).await;
+    let _ = execute_with_retry(&service.node, &context, &ConfirmDeliveries { arrived }).await;
 }
 
 /// The number of notifications that remain to be repeated, by consumer group.
@@ -355,7 +354,7 @@ async fn send_client_list(service: &Service) {
         let arrived = batch.iter().map(|receipt| handle::encode(receipt, issuer)).collect();
         let marker = ClientListComplete { node_id: node.config.node_id, arrived };
         // If the marker is lost, the leader proceeds after a timeout.
-        if service.execute_with_retry(&node_context(node), &marker).await.is_err() {
+        if execute_with_retry(&service.node, &node_context(node), &marker).await.is_err() {
             break;
         }
     }
@@ -363,14 +362,14 @@ async fn send_client_list(service: &Service) {
 
 /// Returns a request context for acting on behalf of a client.
 fn client_context(node: &Node, client_id: &str, profile: &Profile) -> RequestContext {
-    let (client_id, address) = (client_id.to_owned(), profile.address.clone());
-    let context = RequestContext::new(node, client_id, address, NEW_LEADER_TIMEOUT);
+    let (client_key, address) = (ClientKey::from_encoded(client_id), profile.address.clone());
+    let context = RequestContext::new(node, client_key, address, NEW_LEADER_TIMEOUT);
     RequestContext { language: profile.language.clone(), ..context }
 }
 
 /// Returns a request context for a request of the node itself.
 fn node_context(node: &Node) -> RequestContext {
-    RequestContext::new(node, node.config.broker_name(), String::new(), NEW_LEADER_TIMEOUT)
+    RequestContext::internal(node, NEW_LEADER_TIMEOUT)
 }
 
 /// A request that reports a client's profile from the node that the client is connected to.
@@ -394,7 +393,7 @@ impl BrokerRequest for RegisterClient {
             // The local registry is already up to date for this node's clients.
             return Ok(());
         }
-        let (id, via_node) = (&context.client_id, Some(self.node_id));
+        let (id, via_node) = (&context.client_key, Some(self.node_id));
         if let Some(term) = node.leading_term() {
             node.clients.begin_client_lists(term);
         }
@@ -406,6 +405,7 @@ impl BrokerRequest for RegisterClient {
             None => node.clients.disconnected(id, via_node),
         };
         node.clients.mark_changed(changed);
+        evict_if_revoked(node, id);
         Ok(())
     }
 }
@@ -476,7 +476,10 @@ impl BrokerRequest for ListMembers {
         if node.clients.uses_pop(&self.group) {
             return Err(RequestError::MixedGroup(self.group.clone()).into());
         }
-        Ok(node.clients.rebalancing_members(&self.group))
+        // Clients of different users may report the same ID.
+        let keys = node.clients.rebalancing_members(&self.group);
+        let ids: BTreeSet<_> = keys.iter().map(|key| ClientKey::id_of(key).to_owned()).collect();
+        Ok(ids.into_iter().collect())
     }
 }
 
@@ -500,10 +503,9 @@ impl BrokerRequest for ListGroupClients {
 
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
         node.wait_for_client_lists().await?;
-        if self.producers {
-            return Ok(node.clients.producers(&self.group));
-        }
-        Ok(node.clients.consumers(&self.group))
+        let (clients, group) = (&node.clients, &self.group);
+        let all = if self.producers { clients.producers(group) } else { clients.consumers(group) };
+        Ok(all.into_iter().map(|(key, profile)| (ClientKey::id_of(&key).into(), profile)).collect())
     }
 }
 
@@ -533,7 +535,7 @@ impl BrokerRequest for GetGroupFilter {
     ) -> Result<Self::Response, HandleError> {
         node.wait_for_client_lists().await?;
         let Self { topic, group, version } = self;
-        Ok(match node.clients.pull_filter(&caller.client_id, group, topic, *version) {
+        Ok(match node.clients.pull_filter(&caller.client_key, group, topic, *version) {
             // After a restart, the caller may be a member whose filter is not registered yet.
             FilterLookup::Inferred(filter)
                 if filter.version != *version
@@ -685,9 +687,9 @@ mod tests {
         for update in [Some(profile.clone()), Some(profile), None] {
             service.spawn_report(&context, update);
         }
-        let next = service.pending_registrations.next(&context.client_id);
+        let next = service.pending_registrations.next(&context.client_key);
         assert!(next.is_some_and(|(_, profile)| profile.is_none()));
-        assert!(service.pending_registrations.next(&context.client_id).is_none());
+        assert!(service.pending_registrations.next(&context.client_key).is_none());
 
         let receipt = wire::Receipt { group_id: 1, topic_id: 2, queue_id: 3, offset: 4, nonce: 5 };
         let arrived = vec![handle::encode(&receipt, service.node.raft.broker_group_id())];

@@ -24,6 +24,7 @@ mod pull;
 mod read_index;
 pub mod throughput;
 
+use std::borrow::Cow;
 use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,8 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use raftmq_proto::names;
 use raftmq_raft_store::{Leadership, ProposeError};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use raftmq_transport::{Quota, QuotaPermit};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 #[cfg(feature = "fuzzing")]
@@ -73,8 +75,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(480);
 pub struct Service {
     /// The local node, for requests that are served without contacting the leader.
     pub node: Node,
-    request_permits: Arc<Semaphore>,
-    long_poll_permits: Arc<Semaphore>,
+    request_permits: Arc<Quota>,
+    long_poll_permits: Arc<Quota>,
     /// The clients whose connection or disconnection this node is currently reporting to the
     /// leader.
     pending_registrations: Arc<PendingRegistrations>,
@@ -89,8 +91,8 @@ impl Service {
     pub fn new(node: Node) -> Self {
         Self {
             node,
-            request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            long_poll_permits: Arc::new(Semaphore::new(LONG_POLLS_MAX)),
+            request_permits: Quota::new(REQUESTS_MAX),
+            long_poll_permits: Quota::new(LONG_POLLS_MAX),
             pending_registrations: Arc::default(),
             read_leases: Arc::default(),
             read_rounds: Arc::default(),
@@ -124,24 +126,22 @@ impl Service {
         self.node.authorize(&context.access, request.resources())?;
         validate_names(request.resources())?;
         request.validate(&self.node)?;
+        let requester = context.response_permit.requester();
         let _memory_permit =
-            self.node.memory.reserve_decoded(&context.address, request.decoded_bytes())?;
+            self.node.memory.reserve_decoded(requester, request.decoded_bytes())?;
         let Some(empty_response) = request.empty_response() else {
-            let _permit = self.acquire_permit(false)?;
-            return self.execute_with_retry(context, request).await;
+            let _permit = self.acquire_permit(context, false)?;
+            return execute_with_retry(&self.node, context, request).await;
         };
         if !context.response_permit.has_capacity() {
             return Err(response_budget_exceeded());
         }
-        let _permit = self.acquire_permit(true)?;
-        let response = tokio::select! {
+        let _permit = self.acquire_permit(context, true)?;
+        tokio::select! {
             biased;
-            result = self.execute_with_retry(context, request) => result?,
-            () = self.wait_for_long_poll_shutdown() => empty_response,
-        };
-        // The user's permissions may have changed during the long poll.
-        self.node.authorize(&context.access, request.resources())?;
-        Ok(response)
+            result = execute_with_retry(&self.node, context, request) => result,
+            () = self.wait_for_long_poll_shutdown() => Ok(empty_response),
+        }
     }
 
     /// Completes when long polls must end because the node is stopping. Otherwise they would delay
@@ -151,81 +151,95 @@ impl Service {
         tokio::time::sleep(LONG_POLL_SHUTDOWN_GRACE).await;
     }
 
-    fn acquire_permit(&self, is_long_poll: bool) -> Result<OwnedSemaphorePermit, RequestError> {
+    fn acquire_permit(
+        &self,
+        context: &RequestContext,
+        is_long_poll: bool,
+    ) -> Result<QuotaPermit, RequestError> {
         let (permits, limit) = if is_long_poll {
             (&self.long_poll_permits, Limit::Polls { max: LONG_POLLS_MAX })
         } else {
             (&self.request_permits, Limit::Requests { max: REQUESTS_MAX })
         };
-        permits.clone().try_acquire_owned().map_err(|_| RequestError::over_limit(limit))
+        let user = context.response_permit.requester().user;
+        permits.try_acquire(user).ok_or_else(|| RequestError::over_limit(limit))
     }
+}
 
-    async fn execute_with_retry<C: BrokerRequest>(
-        &self,
-        context: &RequestContext,
-        request: &C,
-    ) -> Result<C::Response, RequestError> {
-        let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
-        let mut leadership = self.node.leadership.clone();
-        let mut failed_leaders = Vec::new();
-        let mut backoff = BACKOFF_MIN;
-        loop {
-            let leader = leadership.borrow_and_update().clone();
-            match &leader {
-                // A leader that has lost its quorum never completes the request, so apply the same
-                // timeout as when there is no leader.
-                Leadership::Local { .. } => {
-                    let outcome = handle_as_leader(&self.node, context, request);
-                    match tokio::time::timeout_at(deadline, outcome).await {
-                        Ok(Ok(response)) => return Ok(response),
-                        Ok(Err(HandleError::Rejected(error))) => return Err(error),
-                        Ok(Err(HandleError::RetryOnLeader(error))) => {
-                            tracing::debug!(%error, "retrying the request");
-                        }
-                        Err(_) => tracing::debug!("request timed out on the leader"),
+/// Executes an authorized request on the leader, and retries it until its deadline.
+async fn execute_with_retry<C: BrokerRequest>(
+    node: &Node,
+    context: &RequestContext,
+    request: &C,
+) -> Result<C::Response, RequestError> {
+    let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
+    let mut leadership = node.leadership.clone();
+    let mut failed_leaders = Vec::new();
+    let mut backoff = BACKOFF_MIN;
+    let mut context = Cow::Borrowed(context);
+    loop {
+        // The leader rejects a request whose user has changed, so authorize it again.
+        let revision = node.user_revision(&context.access);
+        if revision != context.access.revision {
+            node.authorize(&context.access, request.resources())?;
+            context.to_mut().access.revision = revision;
+        }
+        let context = &*context;
+        let leader = leadership.borrow_and_update().clone();
+        match &leader {
+            // A leader that has lost its quorum never completes the request, so apply the same
+            // timeout as when there is no leader.
+            Leadership::Local { .. } => {
+                let outcome = handle_as_leader(node, context, request);
+                match tokio::time::timeout_at(deadline, outcome).await {
+                    Ok(Ok(response)) => return Ok(response),
+                    Ok(Err(HandleError::Rejected(error))) => return Err(error),
+                    Ok(Err(HandleError::RetryOnLeader(error))) => {
+                        tracing::debug!(%error, "retrying the request");
                     }
+                    Err(_) => tracing::debug!("request timed out on the leader"),
                 }
-                // Also watch for a leader change: a stalled or partitioned leader never responds,
-                // even after a new one is elected.
-                Leadership::Remote { peer_address, .. } => tokio::select! {
-                    biased;
-                    result = forward::forward_to_leader(&self.node, peer_address, context, request) => match result {
-                        Ok(Ok(response)) => return Ok(response),
-                        Ok(Err(HandleError::Rejected(error))) => return Err(error),
-                        Ok(Err(HandleError::RetryOnLeader(error))) => {
-                            tracing::debug!(%error, "peer did not execute the forwarded request");
+            }
+            // Also watch for a leader change: a stalled or partitioned leader never responds,
+            // even after a new one is elected.
+            Leadership::Remote { peer_address, .. } => tokio::select! {
+                biased;
+                result = forward::forward_to_leader(node, peer_address, context, request) => match result {
+                    Ok(Ok(response)) => return Ok(response),
+                    Ok(Err(HandleError::Rejected(error))) => return Err(error),
+                    Ok(Err(HandleError::RetryOnLeader(error))) => {
+                        tracing::debug!(%error, "peer did not execute the forwarded request");
+                    }
+                    Err(status) => {
+                        tracing::debug!(%status, "failed to forward the request");
+                        // Count only broken connections. Their status wraps a transport error,
+                        // whereas a status that the leader sent has no `Error::source`.
+                        if status.source().is_some() && !failed_leaders.contains(&leader) {
+                            failed_leaders.push(leader.clone());
                         }
-                        Err(status) => {
-                            tracing::debug!(%status, "failed to forward the request");
-                            // Count only broken connections. Their status wraps a transport error,
-                            // whereas a status that the leader sent has no `Error::source`.
-                            if status.source().is_some() && !failed_leaders.contains(&leader) {
-                                failed_leaders.push(leader.clone());
-                            }
-                            if failed_leaders.len() >= LEADER_FAILURES_MAX {
-                                return Err(leader_failures_error());
-                            }
+                        if failed_leaders.len() >= LEADER_FAILURES_MAX {
+                            return Err(leader_failures_error());
                         }
-                    },
-                    () = wait_for_leader_change(&mut leadership, &leader) => {
-                        tracing::debug!("leader changed during a forwarded request");
-                        continue;
                     }
                 },
-                Leadership::None => (),
-            }
-            // Wait for a leader change, or back off briefly in case the failure was transient.
-            let retry_at = deadline.min(Instant::now() + backoff);
-            tokio::select! {
-                () = wait_for_leader_change(&mut leadership, &leader) => backoff = BACKOFF_MIN,
-                () = tokio::time::sleep_until(retry_at) => {
-                    backoff = BACKOFF_MAX.min(backoff * 2);
+                () = wait_for_leader_change(&mut leadership, &leader) => {
+                    tracing::debug!("leader changed during a forwarded request");
+                    continue;
                 }
+            },
+            Leadership::None => (),
+        }
+        // Wait for a leader change, or back off briefly in case the failure was transient.
+        let retry_at = deadline.min(Instant::now() + backoff);
+        tokio::select! {
+            () = wait_for_leader_change(&mut leadership, &leader) => backoff = BACKOFF_MIN,
+            () = tokio::time::sleep_until(retry_at) => {
+                backoff = BACKOFF_MAX.min(backoff * 2);
             }
-            if Instant::now() >= deadline {
-                metrics::counter!("raftmq_requests_without_leader_total").increment(1);
-                return Err(timeout_error(&self.node, &leader));
-            }
+        }
+        if Instant::now() >= deadline {
+            metrics::counter!("raftmq_requests_without_leader_total").increment(1);
+            return Err(timeout_error(node, &leader));
         }
     }
 }
@@ -241,7 +255,7 @@ async fn handle_as_leader<C: BrokerRequest>(
     request: &C,
 ) -> Result<C::Response, HandleError> {
     let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
-    let outcome = handle_unconfirmed(node, context, request).await;
+    let outcome = handle_while_authorized(node, context, request).await;
     let needs_confirmation =
         matches!(&outcome, Err(HandleError::Rejected(error)) if error.depends_on_state());
     if needs_confirmation
@@ -251,6 +265,26 @@ async fn handle_as_leader<C: BrokerRequest>(
         return Err(ProposeError::NotLeader.into());
     }
     outcome
+}
+
+/// Executes a request unless it was authorized against a stale revision of its user. A long poll
+/// ends as soon as its user changes. The receiving node then authorizes and sends it again.
+async fn handle_while_authorized<C: BrokerRequest>(
+    node: &Node,
+    context: &RequestContext,
+    request: &C,
+) -> Result<C::Response, HandleError> {
+    let stale = HandleError::RetryOnLeader(ProposeError::NotLeader);
+    if node.has_stale_revision(&context.access) {
+        return Err(stale);
+    }
+    let may_outlive_revision = context.access.revision != 0 && request.empty_response().is_some();
+    let changed = async { Box::pin(node.wait_for_stale_revision(&context.access)).await };
+    tokio::select! {
+        biased;
+        () = changed, if may_outlive_revision => Err(stale),
+        outcome = handle_unconfirmed(node, context, request) => outcome,
+    }
 }
 
 async fn handle_unconfirmed<C: BrokerRequest>(

@@ -60,7 +60,8 @@ impl RequestName {
 
             // The topics are the ones that the client publishes to and gets transaction checks for.
             "telemetry" => RequiredPermission { topic: &[Pub], ..group(&[Sub]) },
-            "heartbeat" => group(&[Sub]),
+            // The topics are the subscriptions of a remoting consumer.
+            "heartbeat" => both(&[Sub]),
 
             "query_assignment"
             | "receive_message"

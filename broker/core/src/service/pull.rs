@@ -109,8 +109,7 @@ impl Service {
         let service = self.clone();
         // Use a new permit, because sharing the pull's permit would keep its response counted
         // against the memory budget until the report is done.
-        let response_permit =
-            self.node.memory.response_permit(&context.client_id, &context.address);
+        let response_permit = context.response_permit.for_client(&context.client_key);
         let deadline = Instant::now() + READ_LEASE_TTL + REPORT_TIMEOUT;
         let context = RequestContext { response_permit, deadline, ..context.clone() };
         raftmq_env::task::spawn(async move {

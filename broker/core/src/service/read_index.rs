@@ -11,7 +11,7 @@ use raftmq_raft_store::{Leadership, LogIndex, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::Service;
+use super::{Service, execute_with_retry};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 
@@ -51,6 +51,20 @@ pub(super) struct ReadRounds {
     completed: tokio::sync::Mutex<u64>,
 }
 
+/// Runs one round: waits until `node` has applied every write that was acknowledged before the call.
+pub(super) async fn catch_up(node: &Node, deadline: Instant) -> Result<(), RequestError> {
+    let context =
+        RequestContext::internal(node, deadline.saturating_duration_since(Instant::now()));
+    let index = execute_with_retry(node, &context, &GetReadIndex).await?;
+    let applied = tokio::time::timeout_at(deadline, node.raft.wait_for_index(index.get())).await;
+    applied.map_err(|_| timeout_error())?.map(drop).map_err(RequestError::Unavailable)
+}
+
+fn timeout_error() -> RequestError {
+    let text = "this node did not catch up with a leader in time; use another node";
+    RequestError::Unavailable(text.to_owned())
+}
+
 impl Service {
     /// Waits until this node has applied every write that was acknowledged before the call.
     ///
@@ -58,7 +72,6 @@ impl Service {
     /// Returns [`RequestError::Unavailable`] if the broker group has no leader, if this node does
     /// not catch up by `deadline`, or if its state has diverged from the other replicas.
     pub async fn catch_up(&self, deadline: Instant) -> Result<(), RequestError> {
-        let unavailable = |text: &str| RequestError::Unavailable(text.to_owned());
         let rounds = &self.read_rounds;
         // A round that has already started may have obtained its index before the latest write.
         let earlier = rounds.started.load(Ordering::SeqCst);
@@ -66,21 +79,17 @@ impl Service {
             let mut completed = rounds.completed.lock().await;
             if *completed <= earlier {
                 let round = rounds.started.fetch_add(1, Ordering::SeqCst) + 1;
-                let timeout = deadline.saturating_duration_since(Instant::now());
-                let context =
-                    RequestContext::new(&self.node, String::new(), String::new(), timeout);
-                let index = self.execute_with_retry(&context, &GetReadIndex).await?;
-                let applied = self.node.raft.wait_for_index(index.get()).await;
-                applied.map_err(RequestError::Unavailable)?;
+                catch_up(&self.node, deadline).await?;
                 *completed = round;
             }
             Ok::<_, RequestError>(())
         };
-        tokio::time::timeout_at(deadline, Box::pin(caught_up)).await.map_err(|_| {
-            unavailable("this node did not catch up with a leader in time; use another node")
-        })??;
+        tokio::time::timeout_at(deadline, Box::pin(caught_up))
+            .await
+            .map_err(|_| timeout_error())??;
         if self.node.raft.is_quarantined() {
-            return Err(unavailable("this node is rebuilding its state; use another node"));
+            let text = "this node is rebuilding its state; use another node";
+            return Err(RequestError::Unavailable(text.to_owned()));
         }
         Ok(())
     }

@@ -459,6 +459,7 @@ async fn merge_one(node: &Node, definition: &wire::MetadataEntry) -> Result<(), 
     }
     for deletion in &remote.deletions {
         if !is_deleted(&local, deletion.id, deletion.deleted_ms) {
+            audit_user_change(kind, &name, "delete");
             node.proposer.propose(&delete_command(kind, &name, deletion)).await?;
         }
     }
@@ -483,12 +484,21 @@ async fn merge_one(node: &Node, definition: &wire::MetadataEntry) -> Result<(), 
     }
     let Some(put) = upsert_command(node, definition, exists) else { return Ok(()) };
     let put = Command::Versioned(Box::new(put), version);
+    audit_user_change(kind, &name, if exists { "update" } else { "create" });
     let queue_count = definition.topic.as_ref().map_or(0, |topic| topic.queue_count);
     // One command adds a limited number of queues. A rejection means that a newer change won.
     while let CommandReply::Topic(topic) = node.proposer.propose(&put).await?
         && topic.queue_count < queue_count
     {}
     if exists { Ok(()) } else { init_consumer_offsets(node, definition).await }
+}
+
+/// Writes a change to a user that came from another broker group to the audit log. The line precedes
+/// the proposal, whose outcome may stay unknown.
+fn audit_user_change(kind: Kind, name: &str, change: &str) {
+    if kind == Kind::User {
+        tracing::info!(target: "audit", name, change, "synchronizing a user from another broker group");
+    }
 }
 
 /// Mirrors another broker group's restore of a topic, if the topic exists locally as a deleted

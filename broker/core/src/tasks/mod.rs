@@ -5,6 +5,7 @@
 //! - `first_user` creates the initial super user.
 //! - `registrar` registers routes with the name servers.
 //! - `retention` deletes old messages.
+//! - `revocation` evicts the consumers whose user may no longer consume.
 //! - `tiering` moves old segments to the object store.
 //! - `timers` fires delayed messages and transaction checks.
 //! - `transaction_checks`, which `timers` runs, sends those checks to producers.
@@ -20,6 +21,7 @@ pub mod metadata_sync;
 pub mod redelivery;
 pub mod registrar;
 pub mod retention;
+pub mod revocation;
 pub mod tiering;
 pub mod timers;
 mod transaction_checks;

@@ -28,7 +28,7 @@ use crate::consume::read_by_physical_offset;
 use crate::request::ClientRequest;
 use crate::session::Session;
 use raftmq_core::admin::{ATTEMPTS_MAX, run_blocking};
-use raftmq_core::clients::notification::ClientQuery;
+use raftmq_core::clients::notification::{ClientQuery, Recipient};
 use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile};
 use raftmq_core::log::clock;
 use raftmq_core::metrics::throughput::ConsumedVolume;
@@ -602,7 +602,9 @@ pub(super) async fn forward_to_client(
     let client_id = request.field("clientId");
     let forwarded =
         ClientQuery { code: request.code, fields: without_credentials(&request.fields), body };
-    let response = request.node().query_client(client_id, &forwarded).await.ok_or_else(|| {
+    let group = Some(request.field("consumerGroup").to_owned());
+    let recipient = Recipient::WithId { id: client_id.to_owned(), group };
+    let response = request.node().query_client(&recipient, &forwarded).await.ok_or_else(|| {
         let text = format!(
             "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
         );
@@ -635,6 +637,7 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
     };
     let description = format!("{:?}", without_credentials(&request.fields));
     let error = result.as_ref().err().map(|error| error.remark.as_str());
+    request.node().admit_change(&request.caller.access).await;
     audit_change(&request.caller.access, &description, error);
     result
 }

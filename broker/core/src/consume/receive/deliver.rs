@@ -170,7 +170,7 @@ impl PopAttempt<'_> {
     async fn is_too_large(&self, message: &Record) -> bool {
         // The remoting protocol has no such limit.
         if !LIMITED_LANGUAGES.contains(&self.caller.language.as_str())
-            || self.node.clients.kind(&self.caller.client_id) == Some(ClientKind::Classic)
+            || self.node.clients.kind(&self.caller.client_key) == Some(ClientKind::Classic)
         {
             return false;
         }

@@ -125,7 +125,7 @@ impl BrokerRequest for Receive {
         let poll_deadline = started + long_poll_timeout(caller, self.wait);
         let subscription = self.filter.subscription();
         let mut waiter_permit = None;
-        let mut guard = EndGuard { client_id: &caller.client_id, selector: None };
+        let mut guard = EndGuard { client_id: &caller.client_key, selector: None };
         let mut filter_results = FilterResults::default();
         // Whether the last poll found nothing and no wakeup has arrived since.
         let mut is_idle = false;
@@ -142,7 +142,7 @@ impl BrokerRequest for Receive {
             }
             let dispatcher = &*node.dispatchers.get_or_create(term, ids);
             let selector = &*guard.selector.insert(dispatcher.selector(target.is_lite));
-            let notifier = selector.register(&caller.client_id, &subscription);
+            let notifier = selector.register(&caller.client_key, &subscription);
             let arrived = notifier.notified();
             let should_poll =
                 !is_idle || target.is_retry || selector.should_poll(&notifier, POLL_DEDUP_WINDOW);
@@ -234,7 +234,7 @@ impl Receive {
         // A new remoting member counts as using client-side rebalancing until its first pop.
         // Members that already pop skip the check, which would otherwise reject them whenever a new
         // member has joined but not yet popped.
-        let uses_pop = node.clients.client_uses_pop(&caller.client_id, &self.group);
+        let uses_pop = node.clients.client_uses_pop(&caller.client_key, &self.group);
         if !uses_pop && node.clients.uses_client_rebalance(&self.group) {
             return Err(RequestError::MixedGroup(self.group.clone()).into());
         }
@@ -286,7 +286,7 @@ impl Receive {
                 "lite topics do not support filters; subscribe to lite topics by name instead";
             return Err(RequestError::Filter(text.to_owned()));
         }
-        match node.clients.kind(&caller.client_id) {
+        match node.clients.kind(&caller.client_key) {
             Some(kind) if !kind.is_lite() => {
                 Err(RequestError::OnlyLiteConsumers(self.topic.clone()))
             }
@@ -356,7 +356,7 @@ impl PopAttempt<'_> {
         if !caller.response_permit.has_capacity() {
             node.rate_limiter.refund_receive(group_id, rate_max, allowed, 0);
             // Another client may have the memory to take the message.
-            selector.forward_wakeup(&caller.client_id, notifier);
+            selector.forward_wakeup(&caller.client_key, notifier);
             return Ok(Polled::Throttled(THROTTLE_PAUSE_MIN));
         }
         let popped =
@@ -382,7 +382,7 @@ impl PopAttempt<'_> {
             let retries = self.try_pop_retries(retry_ids, count).await?;
             if !retries.is_empty() {
                 // This request may have been woken for a message of the requested topic.
-                self.selector.wake_next(&self.caller.client_id);
+                self.selector.wake_next(&self.caller.client_key);
                 return Ok(retries);
             }
             if retry_ids == self.target.ids {
@@ -537,8 +537,9 @@ pub(super) mod tests {
             node.proposer.propose(&Command::CreateGroup(create)).await.unwrap();
             node.clients.register(group, test_profile(kind, &[]), None).unwrap();
             let receive = Receive { group: group.to_owned(), ..receive(32) };
-            let (client_id, language) = (group.to_owned(), language.to_owned());
-            let caller = RequestContext { client_id, language, ..RequestContext::for_test(&node) };
+            let (client_key, language) =
+                (raftmq_proto::ClientKey::new(None, group), language.to_owned());
+            let caller = RequestContext { client_key, language, ..RequestContext::for_test(&node) };
             let received = receive.handle(&node, &caller).await.unwrap();
             let offsets: Vec<_> =
                 received.iter().map(|delivered| delivered.placed.offset.get()).collect();

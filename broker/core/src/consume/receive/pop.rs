@@ -53,7 +53,7 @@ impl PopAttempt<'_> {
             popped.extend(self.complete_early_pop(outcome, &mut entries).await?);
         }
         if has_more || fifo {
-            selector.wake_next(&caller.client_id);
+            selector.wake_next(&caller.client_key);
         }
         if by_priority {
             popped.sort_by_key(|grant| std::cmp::Reverse(grant.queue_id));
@@ -86,7 +86,7 @@ impl PopAttempt<'_> {
         loop {
             if !caller.response_permit.has_capacity() {
                 // Other requests exhausted the memory budget while this request was waiting.
-                selector.abandon_selection(&caller.client_id);
+                selector.abandon_selection(&caller.client_key);
                 return Ok(None);
             }
             let selected = match self.query(count, filter_hash, filter_results, &index_cache) {
@@ -154,7 +154,7 @@ impl PopAttempt<'_> {
             count,
             now_ms,
             visible_at_ms: now_ms + receive.invisible.as_millis() as u64,
-            client_id: &caller.client_id,
+            client_id: &caller.client_key,
             renew: receive.renew,
             max_attempts: group.max_attempts,
             fifo: group.fifo,

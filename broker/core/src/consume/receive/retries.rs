@@ -142,8 +142,12 @@ impl PopAttempt<'_> {
             topic_id: ids.topic.get(),
             queues: vec![wire::QueuePop { queue_id: QUEUE.get(), again, ..Default::default() }],
             visible_at_ms: now_ms + receive.invisible.as_millis() as u64,
-            renew_client_id: if receive.renew { caller.client_id.clone() } else { String::new() },
-            client_id: caller.client_id.clone(),
+            renew_client_id: if receive.renew {
+                caller.client_key.to_string()
+            } else {
+                String::new()
+            },
+            client_id: caller.client_key.to_string(),
             filter_hash: origin,
             ..Default::default()
         });

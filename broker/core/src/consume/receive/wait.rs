@@ -44,7 +44,7 @@ impl PopAttempt<'_> {
         {
             if wakeup == Wakeup::Notified {
                 // The notification may concern messages that the early pop does not take.
-                self.selector.forward_wakeup(&self.caller.client_id, notifier);
+                self.selector.forward_wakeup(&self.caller.client_key, notifier);
             }
             outcome = Some(registration.outcome().await);
         }
@@ -66,7 +66,7 @@ impl PopAttempt<'_> {
             filter: receive.filter.clone(),
             count,
             invisible_ms: receive.invisible.as_millis() as u64,
-            client_id: caller.client_id.clone(),
+            client_id: caller.client_key.to_string(),
             renew: receive.renew,
             attempt_hash: receive.attempt_hash,
             one_per_message_group: receive.one_per_message_group,

@@ -17,14 +17,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER};
 use raftmq_proto::signature::SignedRequest;
+use raftmq_proto::{header, raftmq as wire};
 use raftmq_raft_store::Leadership;
 use raftmq_transport::ConnectionInfo as Connection;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
+use crate::admission::audit;
 use crate::node::Node;
 use crate::peers::BrokerGroupChannel;
 use crate::request::{AuthContext, RequestError, RequestName, Resources};
@@ -35,6 +37,10 @@ use raftmq_state::metadata::Kind;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum wait for a leader before a request is rejected.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The header of a forwarded request that names its user.
+const USER_HEADER: &str = "x-raftmq-user";
+/// The header with the revision of that user, if the request stays within the broker group.
+const USER_REVISION_HEADER: &str = "x-raftmq-user-revision";
 
 /// The result of an admin method: its response message, or a gRPC error status.
 pub type AdminResult<T> = Result<Response<T>, Status>;
@@ -56,7 +62,8 @@ pub struct AdminService {
 pub enum AdminOrigin {
     /// The admin port, where each request carries a signature.
     AdminPort,
-    /// A client that another protocol has already authenticated.
+    /// A client that another protocol has already authenticated, followed by
+    /// [`Node::confirm_users`].
     Client(AuthContext),
     /// A peer that has already authorized the request. The request is not forwarded again within
     /// this broker group.
@@ -139,9 +146,18 @@ impl AdminService {
     {
         Box::pin(async move {
             let access = self.admit(&spec, &request).await?;
-            let Some(access) = access.filter(|access| access.request.is_audited()) else {
-                return self.execute(spec, request).await;
+            let is_audited = match self.origin {
+                AdminOrigin::ThisNode => false,
+                // The forwarding node has logged the request. A change to users is logged again,
+                // because a peer with a stolen certificate would not log it.
+                AdminOrigin::PeerPort => matches!(spec.syncs, Some((Kind::User, _))),
+                AdminOrigin::AdminPort | AdminOrigin::Client(_) => access.request.is_audited(),
             };
+            set_user_headers(request.metadata_mut(), &access);
+            if !is_audited {
+                return self.execute(spec, request).await;
+            }
+            self.node.admit_change(&access).await;
             let (service, description) = (self.clone(), format!("{:?}", request.get_ref()));
             // A change must complete and be audited even if the client disconnects: a half-moved
             // topic accepts no messages, and no change may bypass the audit log. Remove the
@@ -159,25 +175,34 @@ impl AdminService {
         })
     }
 
-    /// Authenticates and authorizes a request. Returns the caller's identity, or `None` if the
-    /// request comes from a node.
+    /// Authenticates and authorizes a request. Returns the caller's identity.
     async fn admit<R, A>(
         &self,
         spec: &MethodSpec<R, A>,
         request: &Request<R>,
-    ) -> Result<Option<AuthContext>, Status> {
+    ) -> Result<AuthContext, Status> {
         let name = RequestName::Method(spec.name);
+        let connection = request.extensions().get::<Connection>();
+        let from = connection.map_or(AuthContext::default().from, |peer| peer.address.ip());
+        let anonymous = AuthContext { from, request: name, ..AuthContext::default() };
         let access = match &self.origin {
-            AdminOrigin::PeerPort | AdminOrigin::ThisNode => return Ok(None),
+            AdminOrigin::ThisNode => return Ok(anonymous),
+            AdminOrigin::PeerPort => {
+                return self.admit_forwarded(spec.target, request.metadata(), anonymous);
+            }
             AdminOrigin::Client(client) => AuthContext { request: name, ..client.clone() },
             AdminOrigin::AdminPort => {
-                let connection = request.extensions().get::<Connection>();
-                let from = connection.map_or(AuthContext::default().from, |peer| peer.address.ip());
                 if spec.name == "create_user" && self.allows_bootstrap_user(from).await {
-                    return Ok(Some(AuthContext { from, request: name, ..AuthContext::default() }));
+                    return Ok(anonymous);
                 }
                 let signed = || SignedRequest::from_headers(request.metadata().as_ref());
-                self.node.authenticate(name, from, signed).map_err(|error| auth_status(&error))?
+                let access = self.node.authenticate(name, connection, signed).await;
+                let mut access = access.map_err(|error| auth_status(&error))?;
+                if let Some(connection) = connection.filter(|_| access.user.is_some()) {
+                    connection.protect_connection();
+                }
+                self.node.confirm_users(&mut access).await.map_err(|error| auth_status(&error))?;
+                access
             }
         };
         let authorize = |access: &AuthContext, resources| {
@@ -188,7 +213,24 @@ impl AdminService {
             let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
             authorize(&access, source)?;
         }
-        Ok(Some(access))
+        Ok(access)
+    }
+
+    /// Returns the identity that a forwarded request carries. The leader rejects a stale revision.
+    fn admit_forwarded(
+        &self,
+        target: Target,
+        metadata: &MetadataMap,
+        anonymous: AuthContext,
+    ) -> Result<AuthContext, Status> {
+        let user = Some(header(metadata, USER_HEADER)).filter(|user| !user.is_empty());
+        let revision = header(metadata, USER_REVISION_HEADER).parse().unwrap_or(0);
+        let access = AuthContext { user: user.map(Into::into), revision, ..anonymous };
+        // A member that is addressed by its ID may lag behind the forwarding node.
+        if !matches!(target, Target::Member(_)) && self.node.has_stale_revision(&access) {
+            return Err(Status::unavailable("the requesting user has just been changed; retry"));
+        }
+        Ok(access)
     }
 
     /// Returns whether a user may be created without authentication, which requires a loopback
@@ -205,9 +247,13 @@ impl AdminService {
     }
 
     /// Executes a request locally or forwards it to the responsible node.
-    async fn execute<R, A>(&self, spec: MethodSpec<R, A>, request: Request<R>) -> AdminResult<A> {
+    async fn execute<R, A>(
+        &self,
+        spec: MethodSpec<R, A>,
+        mut request: Request<R>,
+    ) -> AdminResult<A> {
         let (node, local_group) = (&self.node, &self.node.config.broker_group);
-        let target_group = raftmq_proto::header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
+        let target_group = header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
         let is_remote_group = !target_group.is_empty() && target_group != *local_group;
         let peer = match spec.target {
             Target::Anywhere => None,
@@ -219,6 +265,7 @@ impl AdminService {
                 return Err(Status::unavailable(text));
             }
             _ if is_remote_group => {
+                request.metadata_mut().remove(USER_REVISION_HEADER);
                 let leader = self.broker_group_leader(&target_group).await?;
                 let result = map_transport_error(spec.name, (spec.forward)(leader, request).await);
                 return result.map_err(|error| with_broker_group(&target_group, error));
@@ -298,6 +345,15 @@ impl AdminService {
     }
 }
 
+/// Replaces the headers that carry the caller's identity to another node. A client may have set them.
+fn set_user_headers(metadata: &mut MetadataMap, access: &AuthContext) {
+    match access.user.as_deref().and_then(|user| user.parse().ok()) {
+        Some(user) => metadata.insert(USER_HEADER, user),
+        None => metadata.remove(USER_HEADER),
+    };
+    metadata.insert(USER_REVISION_HEADER, access.revision.into());
+}
+
 /// Prefixes an `Unavailable` error with the name of the remote broker group, so that it is not
 /// mistaken for an error of the local group.
 fn with_broker_group(name: &str, error: Status) -> Status {
@@ -348,6 +404,7 @@ pub fn auth_status(error: &RequestError) -> Status {
 pub fn audit_change(access: &AuthContext, asked: &str, reason: Option<&str>) {
     let AuthContext { user, from, request, .. } = access;
     let user = user.as_deref().unwrap_or("nobody");
+    let (asked, reason) = (audit::truncate(asked), reason.map(audit::truncate));
     match reason {
         None => tracing::info!(target: "audit", user, %from, %request, asked, "done"),
         Some(reason) => {

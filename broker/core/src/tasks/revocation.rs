@@ -1,0 +1,233 @@
+//! Evicts the consumers whose user was changed or deleted and may no longer consume.
+//!
+//! Every node removes such clients from their consumer groups, so that the other members rebalance.
+//! The leader also releases their in-flight messages, queue locks and lite topic subscriptions. It
+//! finds those in the replicated state, so a new leader completes what its predecessor began.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
+use raftmq_proto::{ClientKey, raftmq as wire};
+use raftmq_state::acl::{AccessControl, may_consume, user_hash};
+use raftmq_state::command::Command;
+use raftmq_state::{ConsumerState, Delivery};
+use tokio_util::sync::CancellationToken;
+
+use crate::clients::key_hash;
+use crate::consume::lite_topics;
+use crate::log::clock;
+use crate::node::Node;
+
+/// The minimum interval between two passes, which coalesces a series of changes. A second pass
+/// after this time also finds the deliveries that were in the log but not applied during the first.
+const PASS_INTERVAL: Duration = Duration::from_millis(200);
+/// The maximum number of release commands in flight.
+const RELEASES_IN_FLIGHT_MAX: usize = 1024;
+
+/// The consumer groups that clients were removed from, by encoded [`ClientKey`].
+type Evicted = HashMap<String, BTreeSet<String>>;
+
+/// Runs a pass after each change to users and each change of the leader, until `stop` is cancelled.
+pub async fn run(node: Node, stop: CancellationToken) {
+    if node.config.require_auth {
+        stop.run_until_cancelled(follow_changes(&node)).await;
+    }
+}
+
+async fn follow_changes(node: &Node) {
+    let (mut acl, mut leadership) = (node.acl.clone(), node.leadership.clone());
+    let mut previous = Arc::<AccessControl>::default();
+    loop {
+        tokio::select! {
+            Ok(()) = acl.changed() => (),
+            Ok(()) = leadership.changed() => (),
+            else => return,
+        }
+        let current = acl.borrow_and_update().clone();
+        let mut evicted = Evicted::new();
+        for user in node.clients.users() {
+            if current.user(&user).is_none() || current.user(&user) != previous.user(&user) {
+                for client in node.clients.clients_of_user(&user) {
+                    let groups = evict_if_revoked(node, &client);
+                    evicted.extend((!groups.is_empty()).then_some((client, groups)));
+                }
+            }
+        }
+        previous = current;
+        if node.leading_term().is_some() {
+            let evicted = Arc::new(evicted);
+            release(node, evicted.clone()).await;
+            tokio::time::sleep(PASS_INTERVAL).await;
+            release(node, evicted).await;
+        }
+    }
+}
+
+/// Removes a client from the consumer groups in which its user may not consume all of its
+/// subscriptions, or from all groups if its secret key was replaced. Returns those groups.
+///
+/// Each registration calls this too, because the user may have changed since it was authorized.
+pub(crate) fn evict_if_revoked(node: &Node, client: &str) -> BTreeSet<String> {
+    let name = ClientKey::user_of(client).filter(|_| node.config.require_auth);
+    let Some((name, profile)) = name.and_then(|name| Some((name, node.clients.profile(client)?)))
+    else {
+        return BTreeSet::new();
+    };
+    let user = node.acl.borrow().user(name).cloned();
+    let user = user.filter(|user| key_hash(user) == profile.key_hash);
+    let from = profile.address.parse::<SocketAddr>().ok().map(|address| address.ip());
+    let revoked = profile.groups.into_iter().filter(|(group, member)| {
+        let mut topics = member.filters.keys().map(|topic| Some(topic.as_str())).chain([None]);
+        user.as_ref().is_none_or(|user| !topics.all(|topic| may_consume(user, group, topic, from)))
+    });
+    let groups: BTreeSet<_> = revoked.map(|(group, _)| group).collect();
+    if !groups.is_empty() {
+        node.clients.leave_groups(client, &groups);
+        node.clients.mark_changed(groups.clone());
+    }
+    groups
+}
+
+/// Releases everything that revoked consumers hold. If this node loses the leadership, the next
+/// leader repeats the search.
+async fn release(node: &Node, evicted: Arc<Evicted>) {
+    let commands = node.spawn_blocking(move |node| find_releases(node, &evicted)).await;
+    let commands = commands.unwrap_or_default();
+    for batch in commands.chunks(RELEASES_IN_FLIGHT_MAX) {
+        let outcomes = join_all(batch.iter().map(|command| node.proposer.propose(command))).await;
+        if outcomes.iter().any(Result::is_err) {
+            return;
+        }
+    }
+    if !commands.is_empty() {
+        tracing::info!(
+            count = commands.len(),
+            "released the messages and locks of revoked consumers"
+        );
+    }
+}
+
+/// Returns the commands that release what revoked consumers hold. The cost grows with the number of
+/// in-flight messages, because they are not indexed by user.
+fn find_releases(node: &Node, evicted: &Evicted) -> Vec<Command> {
+    let acl = node.acl.borrow().clone();
+    let users = acl.users().map(|user| (user_hash(&user.name), &**user)).collect();
+    let now_ms = clock::not_before(node.state.read().time_ms);
+    let mut commands = Vec::new();
+    for ids in node.state.consumer_state_ids() {
+        let names = {
+            let state = node.state.read();
+            let names = state.groups.get(&ids.group).zip(state.topics.get(&ids.topic));
+            names.map(|(group, topic)| (group.name.clone(), topic.record.name.clone()))
+        };
+        let Some((group, topic)) = names else { continue };
+        let verdicts = HashMap::new();
+        let mut search = Search { ids, group, topic, users: &users, evicted, verdicts, now_ms };
+        search.deliveries(node, &mut commands);
+        search.locks_and_subscriptions(node, &mut commands);
+    }
+    commands
+}
+
+/// The search in the state of one consumer group and topic.
+struct Search<'a> {
+    ids: GroupTopic,
+    group: String,
+    topic: String,
+    /// All users, by [`user_hash`].
+    users: &'a HashMap<u64, &'a wire::UserRecord>,
+    evicted: &'a Evicted,
+    /// Whether each user that was looked up may consume here.
+    verdicts: HashMap<u64, bool>,
+    now_ms: u64,
+}
+
+impl Search<'_> {
+    /// Returns whether the user with this hash is revoked, or `client` was evicted from the group.
+    fn is_revoked(&mut self, user_hash: u64, client: Option<&str>) -> bool {
+        let may_consume = || {
+            let user = self.users.get(&user_hash);
+            user.is_some_and(|user| may_consume(user, &self.group, Some(&self.topic), None))
+        };
+        let evicted_from = client.and_then(|client| self.evicted.get(client));
+        user_hash != 0 && !*self.verdicts.entry(user_hash).or_insert_with(may_consume)
+            || evicted_from.is_some_and(|groups| groups.contains(&self.group))
+    }
+
+    fn is_client_revoked(&mut self, client: &str) -> bool {
+        self.is_revoked(ClientKey::user_of(client).map_or(0, user_hash), Some(client))
+    }
+
+    fn deliveries(&mut self, node: &Node, commands: &mut Vec<Command>) {
+        // An unowned delivery whose invisible time has ended is already visible.
+        for is_owned in [true, false] {
+            let mut from = (if is_owned { 0 } else { self.now_ms + 1 }, QueueId(0), QueueOffset(0));
+            loop {
+                let state = node.state.read();
+                let Some(consumer) = state.consumer_states.get(&self.ids) else { return };
+                let range = from..(u64::MAX, QueueId::MAX, QueueOffset::MAX);
+                let keys: Box<dyn Iterator<Item = _>> = if is_owned {
+                    Box::new(consumer.owned.range(range).copied())
+                } else {
+                    Box::new(consumer.unowned(.., range))
+                };
+                let is_done = state.step(keys, |(visible_at_ms, queue_id, offset)| {
+                    from = (visible_at_ms, queue_id, offset + 1);
+                    commands.extend(self.release_delivery(consumer, queue_id, offset));
+                });
+                if is_done {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn release_delivery(
+        &mut self,
+        consumer: &ConsumerState,
+        queue_id: QueueId,
+        offset: QueueOffset,
+    ) -> Option<Command> {
+        let inflight = consumer.delivery(queue_id, offset).and_then(Delivery::inflight)?;
+        let owner = inflight.client_id().map(|client| &**client);
+        self.is_revoked(inflight.user_hash, owner).then(|| {
+            Command::ChangeInvisible(wire::ChangeInvisible {
+                receipt: Some(wire::Receipt::new(self.ids, queue_id, offset, inflight.nonce)),
+                visible_at_ms: self.now_ms,
+                // The message has not failed, so the next delivery keeps the attempt number.
+                suspended: true,
+            })
+        })
+    }
+
+    fn locks_and_subscriptions(&mut self, node: &Node, commands: &mut Vec<Command>) {
+        let (locks, subscribers) = {
+            let state = node.state.read();
+            let Some(consumer) = state.consumer_states.get(&self.ids) else { return };
+            let subscribers = consumer.lite.members().map(|(client, _)| client.clone());
+            (consumer.locks.clone(), subscribers.collect::<Vec<_>>())
+        };
+        for (queue_id, lock) in locks {
+            if lock.until_ms > self.now_ms && self.is_client_revoked(&lock.client_id) {
+                let queue =
+                    wire::QueueId { topic_id: self.ids.topic.get(), queue_id: queue_id.get() };
+                commands.push(Command::LockQueues(wire::LockQueues {
+                    group_id: self.ids.group.get(),
+                    client_id: lock.client_id,
+                    queues: vec![queue],
+                    connection: lock.connection,
+                    ..Default::default()
+                }));
+            }
+        }
+        for client in subscribers {
+            if self.is_client_revoked(&client) {
+                commands.extend(lite_topics::unsubscribe_all(node, self.ids, &client));
+            }
+        }
+    }
+}
