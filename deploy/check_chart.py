@@ -63,10 +63,7 @@ def main():
     if any(kind == "Deployment" for kind, _ in objects((directory / "prod.yaml").read_text())):
         sys.exit("an upgrade would restart all name servers at once; put them in one StatefulSet")
 
-    for name in ("prod.yaml", "nodePorts.yaml"):  # User-provided and cert-manager certificates.
-        pod = objects((directory / name).read_text())["StatefulSet", "raftmq-namesrv"]["spec"]["template"]["spec"]
-        if "items" not in pod["volumes"][0]["projected"]["sources"][0]["secret"] or "first-user" in json.dumps(pod):
-            sys.exit("name servers must not mount the secret key of the first user")
+    check_security({file.stem: objects(file.read_text()) for file in directory.iterdir()})
 
     in_zones = objects((directory / "prod-zones.yaml").read_text())["StatefulSet", "raftmq-broker"]
     if in_zones["spec"]["template"]["spec"]["topologySpreadConstraints"][0].get("minDomains") != 3:
@@ -76,6 +73,45 @@ def main():
         refused = run("--values=-", input=json.dumps(values))
         if refused.returncode == 0 or expected not in refused.stderr:
             sys.exit(f"{values} was not rejected with {expected!r}: {refused.stderr}")
+
+
+def check_security(rendered):
+    """`rendered` has the objects of each profile and of each kind of external access."""
+
+    def pod(values, name):
+        return rendered[values]["StatefulSet", name]["spec"]["template"]["spec"]
+
+    def secret(values):
+        (source,) = pod(values, "raftmq-namesrv")["volumes"][0]["projected"]["sources"]
+        return source["secret"]
+
+    def sources(values, name, port):
+        rules = rendered[values]["NetworkPolicy", name]["spec"]["ingress"]
+        (rule,) = (rule for rule in rules if {"port": port} in rule["ports"])
+        return rule.get("from")
+
+    if {item["key"] for item in secret("prod").get("items", [])} != {"ca.crt", "namesrv.crt", "namesrv.key"}:
+        sys.exit("name servers must mount only the CA certificate and their own certificate and key")
+    for name, role in ((secret("nodePorts")["name"], "raftmq-namesrv"), ("raftmq-certificate", "raftmq-broker")):
+        if {"raftmq-broker", "raftmq-namesrv"} & set(rendered["nodePorts"]["Certificate", name]["spec"]["dnsNames"]) != {role}:
+            sys.exit(f"{name} must have the role {role} and no other")
+
+    no_name_server = {"key": "app.kubernetes.io/component", "operator": "NotIn", "values": ["namesrv"]}
+    for port in ("peer", "admin"):
+        if any(no_name_server not in it["podSelector"].get("matchExpressions", []) for it in sources("prod", "raftmq-broker", port)):
+            sys.exit(f"name servers must not reach the {port} port")
+
+    for profile in ("prod", "prod-zones"):
+        for name in ("raftmq-broker", "raftmq-namesrv"):
+            if {"name": "RAFTMQ_PLAINTEXT", "value": "nobody"} not in pod(profile, name)["containers"][0]["env"]:
+                sys.exit(f"with {profile}.yaml, {name} must require TLS")
+            if not sources(profile, name, "http"):
+                sys.exit(f"with {profile}.yaml, the metrics port of {name} must be restricted")
+
+    for access, policy in (("loadBalancers", "Local"), ("oneLoadBalancer", "Local"), ("nodePorts", None)):
+        external = (it for (_, name), it in rendered[access].items() if name.endswith("-external"))
+        if {it["spec"].get("externalTrafficPolicy") for it in external} != {policy}:
+            sys.exit(f"with {access}, the externalTrafficPolicy of all external Services must be {policy}")
 
 
 def run(*options, **more):

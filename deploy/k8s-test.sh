@@ -250,9 +250,11 @@ load_image() {
 install() {
     kubectl create namespace "$namespace" > /dev/null
     undo+=(uninstall)
-    "$binary" init-security "node,*.$namespace.svc,raftmq-namesrv,*.$domain" > /dev/null
-    k create secret generic raftmq-security --from-file=ca.crt=security/ca.crt --from-file=tls.crt=security/node.crt \
-        --from-file=tls.key=security/node.key --from-file=security/first-user > /dev/null
+    "$binary" init-security "broker,*.$namespace.svc,*.$domain" \
+        "namesrv,raftmq-namesrv.$namespace.svc,raftmq-namesrv.$domain" > /dev/null
+    k create secret generic raftmq-security --from-file=ca.crt=security/ca.crt --from-file=tls.crt=security/broker.crt \
+        --from-file=tls.key=security/broker.key --from-file=security/first-user \
+        --from-file=security/namesrv.crt --from-file=security/namesrv.key > /dev/null
     helm install raftmq "$here/helm" --set "image=$image,spread=preferred" \
         --set broker.resources.requests.cpu=10m,namesrv.resources.requests.cpu=10m "$@" > /dev/null
     settle

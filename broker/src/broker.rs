@@ -27,6 +27,7 @@ use tonic::transport::server::Router;
 use crate::fatal::fatal_exit;
 use crate::http;
 use raftmq_console::Console;
+use raftmq_core::admission::memory::MemoryBudget;
 use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::{Service, members, peer_routes};
@@ -44,6 +45,8 @@ const STREAMS_MAX: u32 = 4096;
 const PENDING_RESETS_MAX: usize = 100;
 /// The maximum size of a health check or reflection request, which contains only service names.
 const INTROSPECTION_BYTES_MAX: usize = 4 << 10;
+/// The memory of an open reflection stream, whose responses contain whole descriptor files.
+const REFLECTION_STREAM_BYTES: usize = 1 << 20;
 /// The distance below a remoting port of RocketMQ's "VIP channel" port, which older clients may be
 /// configured to use.
 const VIP_PORT_DISTANCE: u32 = 2;
@@ -100,7 +103,7 @@ impl Broker {
         let stop = CancellationToken::new();
         // Load the certificates before connecting to any peer, which may require mutual TLS.
         let host = config.client_advertise.rsplit_once(':').map_or("", |(host, _)| host);
-        let tls = config.tls.load(&[host.to_owned()], config.plaintext)?;
+        let tls = config.tls.load(Role::Broker, &[host.to_owned()], config.plaintext)?;
         let on_fatal: FatalHandler = Arc::new(|error| {
             // The page cache cannot be trusted after a failed write. The other nodes keep serving.
             fatal_exit(&format!("unrecoverable storage error: {error}"));
@@ -112,7 +115,15 @@ impl Broker {
         // for a response, whereas a refused client fails over to another node immediately.
         let peers = net::Listener::bind(&config.peer_listen)
             .map_err(|source| listen_error(&config.peer_listen, source))?;
-        let connection_budget = ConnectionBudget::from_descriptor_limit(config.descriptors);
+        let (limit_bytes, limits) = (config.memory_limit_bytes, node.memory.limits);
+        tracing::info!(limit_bytes, ?limits, "derived the memory budgets");
+        let by_descriptors = ConnectionBudget::from_descriptor_limit(config.descriptors);
+        let connection_budget = ConnectionBudget {
+            clients: by_descriptors.clients.min(limits.connections),
+            admin: by_descriptors.admin.min(limits.admin_connections),
+            http: by_descriptors.http.min(limits.admin_connections),
+            ..by_descriptors
+        };
         let admin = bind(&config.admin_listen, tls.clone(), connection_budget.admin).await?;
         let admin = admin.name("admin").role(Role::Operator);
         let http_listener = bind(&config.http_listen, tls.clone(), connection_budget.http).await?;
@@ -189,6 +200,11 @@ impl Broker {
     /// intended for tests, and is always 0 in release builds.
     pub fn long_lock_hold_count(&self) -> u64 {
         self.node.state.long_lock_hold_count.load(Ordering::Relaxed)
+    }
+
+    /// Returns the node's memory budgets. It is intended for tests.
+    pub fn memory(&self) -> &MemoryBudget {
+        &self.node.memory
     }
 
     /// Waits until the broker group has a leader that is ready to serve requests.
@@ -275,18 +291,21 @@ fn server() -> Server {
 
 async fn serve_clients(service: Service, listener: Listener, stop: CancellationToken) {
     let (health, health_service) = tonic_health::server::health_reporter();
+    let node = service.node.clone();
+    let health_service = health_service.max_decoding_message_size(INTROSPECTION_BYTES_MAX);
     let messaging = AdmissionLayer::new(MessagingService::new(service));
     health.set_serving::<MessagingServiceServer<MessagingService>>().await;
     let mut server = server()
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(16 << 20)
         .add_service(messaging)
-        .add_service(health_service.max_decoding_message_size(INTROSPECTION_BYTES_MAX));
+        .add_service(grpc::admin::budgeted(health_service, &node, grpc::STREAM_BYTES));
     if let Ok(reflection) = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(raftmq_proto::DESCRIPTORS)
         .build_v1()
     {
         let reflection = reflection.max_decoding_message_size(INTROSPECTION_BYTES_MAX);
+        let reflection = grpc::admin::budgeted(reflection, &node, REFLECTION_STREAM_BYTES);
         server = server.add_service(reflection);
     }
     serve_grpc(server, listener, "client", stop).await;

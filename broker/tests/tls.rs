@@ -42,7 +42,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let authority = Authority::new().unwrap();
-    let node = authority.issue_node(&[]).unwrap();
+    let node = authority.issue_broker(&[]).unwrap();
     std::fs::write(path("ca.crt"), authority.root_certificate().unwrap().certificate).unwrap();
     std::fs::write(path("tls.crt"), node.certificate).unwrap();
     std::fs::write(path("tls.key"), node.key).unwrap();

@@ -215,12 +215,23 @@ impl Output {
 impl Driver {
     /// Starts a driver whose clients connect to `name_server`. Its logs are written to `directory`.
     pub fn start(client: Client, name_server: &str, directory: &Path) -> anyhow::Result<Self> {
+        Self::start_with(client, name_server, directory, &[])
+    }
+
+    /// Starts a driver like [`Self::start`], with additional environment variables.
+    pub fn start_with(
+        client: Client,
+        name_server: &str,
+        directory: &Path,
+        environment: &[(&str, &str)],
+    ) -> anyhow::Result<Self> {
         std::fs::create_dir_all(directory)?;
         let error_log = directory.join("errors.log");
         let errors = File::create(&error_log)?;
         let mut process = client
             .script("run")?
             .current_dir(directory)
+            .envs(environment.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(errors)

@@ -7,7 +7,7 @@ use raftmq_client::{AdminError, RpcError, SendError, remoting};
 use raftmq_proto::v2::Code;
 use raftmq_transport::TlsError;
 
-use crate::logging;
+use crate::{logging, output};
 
 /// The list of exit codes in `--help`.
 pub const EXIT_CODES: &str = "\
@@ -68,7 +68,7 @@ pub struct Failure {
 
 impl Failure {
     pub fn new(exit: Exit, message: impl fmt::Display) -> Self {
-        Self { exit, message: message.to_string(), hint: None }
+        Self { exit, message: output::escape(&message.to_string()).into_owned(), hint: None }
     }
 
     pub fn usage(message: impl fmt::Display) -> Self {
@@ -77,6 +77,12 @@ impl Failure {
 
     pub fn failed(message: impl fmt::Display) -> Self {
         Self::new(Exit::Failed, message)
+    }
+
+    /// Appends `lines` to the message, each on its own line.
+    pub fn details(mut self, lines: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.message = format!("{}\n{}", self.message, output::lines(lines)).trim_end().to_owned();
+        self
     }
 
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -101,7 +107,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
         match &self.hint {
-            Some(hint) => write!(f, "\n  hint: {hint}"),
+            Some(hint) => write!(f, "\n  hint: {}", output::escape(hint)),
             None => Ok(()),
         }
     }

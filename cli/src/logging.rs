@@ -26,6 +26,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
+use crate::output;
+
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
@@ -98,6 +100,26 @@ pub fn queued_stderr() -> BoxMakeWriter {
     BoxMakeWriter::new(priority.with_filter(has_priority).or_else(normal.with_filter(is_logged)))
 }
 
+/// Returns a writer that writes each line to standard error synchronously, for commands that are
+/// not servers. It escapes control characters, because the lines quote servers and messages.
+pub fn escaped_stderr() -> BoxMakeWriter {
+    BoxMakeWriter::new(|| EscapedStderr)
+}
+
+struct EscapedStderr;
+
+impl Write for EscapedStderr {
+    /// The subscriber passes one complete line to each call.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let text = output::lines([String::from_utf8_lossy(line).trim_end()]);
+        io::stderr().write_all(text.as_bytes()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
 /// Whether this process has received a shutdown signal.
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
@@ -128,6 +150,7 @@ pub fn dropped_lines() -> u64 {
 
 /// Prints text that is not a log line to standard error.
 pub fn print(text: &str) {
+    let text = output::escape_each_line(text);
     match QUEUES.get() {
         // An error means that the process is already exiting.
         Some(queues) => drop(queues.priority.clone().write_all(text.as_bytes())),
@@ -162,9 +185,10 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
     let (filter, handle) = reload::Layer::new(filter);
     let logs = tracing_subscriber::registry().with(filter);
     let lines = fmt::layer().with_writer(stderr);
+    let has_colors = is_server && io::stderr().is_terminal();
     // An error means that a subscriber is already installed, which only happens in tests.
     let _started = match format {
-        LogFormat::Text => logs.with(lines.with_ansi(std::io::stderr().is_terminal())).try_init(),
+        LogFormat::Text => logs.with(lines.with_ansi(has_colors)).try_init(),
         LogFormat::Json => logs.with(lines.json().flatten_event(true)).try_init(),
     };
     let _already_set = FILTER_STATE.set(FilterState { filter: handle, initial, source });

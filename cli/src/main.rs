@@ -25,6 +25,7 @@ mod descriptors;
 mod diagnose;
 mod exit;
 mod logging;
+mod memory;
 mod output;
 mod parse;
 mod progress;
@@ -32,13 +33,11 @@ mod recorder;
 mod status;
 mod stop;
 
-use std::io;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
-use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
 use crate::commands::AdminCommand;
 use crate::exit::{EXIT_CODES, Failure};
@@ -151,7 +150,7 @@ fn main() -> ExitCode {
         logging::init(cli.log_format, logging::SERVER_FILTER, logging::queued_stderr());
         logging::abort_on_panic();
     } else {
-        logging::init(cli.log_format, logging::COMMAND_FILTER, BoxMakeWriter::new(io::stderr));
+        logging::init(cli.log_format, logging::COMMAND_FILTER, logging::escaped_stderr());
     }
     let code = match run(cli.command) {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,7 +1,13 @@
 //! Command output on standard output: aligned text tables, or one JSON document per line.
 //!
 //! Errors and logs go to standard error; see the `exit` and `logging` modules.
+//!
+//! Output contains text from producers, consumers and servers, which must not control the terminal
+//! or forge a line. [`escape`] is therefore applied to all output, and no command prints raw bytes.
+//! Only line breaks need care, because the layout has its own: [`Table`], [`lines`] and `Failure`
+//! escape those in their parts, so text that can contain foreign values is assembled with them.
 
+use std::borrow::Cow;
 use std::io::Write;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
@@ -73,7 +79,7 @@ impl OutputArgs {
     }
 }
 
-/// Prints `text` verbatim. Exits with code 0 on a broken pipe, as happens in `raftmq ... | head`.
+/// Prints `text`. Exits with code 0 on a broken pipe, as happens in `raftmq ... | head`.
 pub fn print(text: &str) -> Result<(), Failure> {
     if !write(text)? {
         logging::flush();
@@ -85,11 +91,47 @@ pub fn print(text: &str) -> Result<(), Failure> {
 /// Writes `text` to standard output. Returns `false` if the reader has closed the pipe.
 fn write(text: &str) -> Result<bool, Failure> {
     let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    match out.write_all(escape_each_line(text).as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(Failure::failed(format!("failed to write to standard output: {error}"))),
     }
+}
+
+/// Replaces control characters, line separators and bidirectional formatting characters with JSON
+/// escape sequences, such as `\n` or `\u001b`. Compact JSON keeps its meaning, because it can contain
+/// these characters only in strings.
+pub fn escape(text: &str) -> Cow<'_, str> {
+    if !text.contains(needs_escape) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '\n' | '\r' | '\t' => escaped.extend(character.escape_default()),
+            _ if needs_escape(character) => escaped += &format!("\\u{:04x}", u32::from(character)),
+            _ => escaped.push(character),
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+fn needs_escape(character: char) -> bool {
+    character.is_control()
+        || matches!(
+            character,
+            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+        )
+}
+
+/// Escapes `text` except for its line breaks.
+pub fn escape_each_line(text: &str) -> String {
+    text.split('\n').map(escape).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns text that has exactly one line for each of `parts`, whatever they contain.
+pub fn lines(parts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    parts.into_iter().map(|part| escape(part.as_ref()).into_owned() + "\n").collect()
 }
 
 /// A text table in which each column is as wide as its widest cell.
@@ -135,7 +177,7 @@ impl<Row> fmt::Display for Table<'_, Row> {
             }
         }
         for row in 0..self.rows.len() {
-            table.add_row(self.columns.iter().map(|(_, cells)| &cells[row]));
+            table.add_row(self.columns.iter().map(|(_, cells)| escape(&cells[row])));
         }
         writeln!(f, "{}", table.trim_fmt())
     }
@@ -188,6 +230,23 @@ mod tests {
         let expected =
             ["NAME           QUEUES  NOTE", "demo                8", "a-longer-name    1024  x"];
         assert_eq!(table.to_string().lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn value_cannot_forge_a_row_or_a_line() {
+        let rows = ["a\nb\r\u{1b}[2J"];
+        let table = Table::new(&rows).column("ID", |row| row).to_string();
+        assert_eq!(table, "ID\na\\nb\\r\\u001b[2J\n");
+        assert_eq!(lines(["a\nb", "\u{9b}\u{202e}消息"]), "a\\nb\n\\u009b\\u202e消息\n");
+        let failure = Failure::failed("a\nb").details(["c\nd"]).hint("e\nf");
+        assert_eq!(failure.to_string(), "a\\nb\nc\\nd\n  hint: e\\nf");
+    }
+
+    #[test]
+    fn escaped_json_has_the_same_value() {
+        let value: String = ('\0'..'\u{2100}').flat_map(|character| ['\\', character]).collect();
+        let json = serde_json::to_string(&value).unwrap();
+        assert_eq!(serde_json::from_str::<String>(&escape(&json)).unwrap(), value);
     }
 
     #[test]

@@ -57,7 +57,21 @@ fn every_function_and_test_named_in_the_message_path_exists() {
 
 #[test]
 fn the_last_column_of_the_message_path_names_tests() {
-    let text = fs::read_to_string(root().join("docs/message-path.md")).unwrap();
+    assert_last_column_names_tests(
+        &fs::read_to_string(root().join("docs/message-path.md")).unwrap(),
+    );
+}
+
+#[test]
+fn every_security_claim_names_a_test() {
+    let text = fs::read_to_string(root().join("SECURITY.md")).unwrap();
+    let (_, claims) = text.split_once("| claim | tests |\n|---|---|\n").unwrap();
+    let (claims, _) = claims.split_once("\n\n").unwrap();
+    assert!(claims.lines().all(|claim| claim.ends_with("` |")), "a claim has no test");
+    assert_last_column_names_tests(claims);
+}
+
+fn assert_last_column_names_tests(text: &str) {
     let cells = text.lines().filter_map(|line| line.strip_suffix('|')?.rsplit('|').next());
     let non_tests: Vec<_> = cells
         .flat_map(|cell| cell.split('`').skip(1).step_by(2))

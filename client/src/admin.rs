@@ -19,7 +19,7 @@ use tonic::{Code, Request, Response, Status};
 use tracing::warn;
 
 use super::RpcError;
-use super::connection::{RESPONSE_BYTES_MAX, channel};
+use super::connection::{RESPONSE_BYTES_MAX, broker_channel};
 use super::error::{find_source, root_cause};
 
 /// The default request timeout. It exceeds the duration of an election, so that a request succeeds
@@ -206,7 +206,7 @@ impl Admin {
         for (position, address) in
             self.addresses.iter().enumerate().cycle().skip(start_index).take(count)
         {
-            let channel = channel(address).map_err(AdminError::InvalidAddress)?;
+            let channel = broker_channel(address).map_err(AdminError::InvalidAddress)?;
             if let Err(cause) =
                 probe_liveness(channel.clone(), PROBE_TIMEOUT.min(self.timeout)).await
             {

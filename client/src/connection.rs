@@ -58,6 +58,16 @@ struct Inner {
 
 /// Creates a channel to `address` that connects on the first request.
 pub(crate) fn channel(address: &str) -> Result<Channel, RpcError> {
+    Ok(raftmq_transport::channel(&endpoint(address)?))
+}
+
+/// Creates a channel like [`channel`] that accepts only a broker's certificate. Admin requests can
+/// contain secret keys, and their addresses can come from a name server.
+pub(crate) fn broker_channel(address: &str) -> Result<Channel, RpcError> {
+    Ok(raftmq_transport::broker_channel(&endpoint(address)?))
+}
+
+fn endpoint(address: &str) -> Result<Endpoint, RpcError> {
     let invalid = || RpcError::InvalidAddress { address: address.to_owned() };
     // Reject URLs, whose scheme would otherwise be resolved as the host name.
     let is_address =
@@ -74,7 +84,7 @@ pub(crate) fn channel(address: &str) -> Result<Channel, RpcError> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    Ok(raftmq_transport::channel(&endpoint))
+    Ok(endpoint)
 }
 
 impl Connection {

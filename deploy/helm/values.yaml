@@ -21,6 +21,7 @@ broker:
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     # There is no CPU limit, because a throttled leader misses heartbeats and loses its leadership.
+    # A broker sizes its budgets to the memory limit, up to 4 GiB (docs/limits.md).
     limits: {memory: 1Gi}
   # Broker settings as environment variables, such as RAFTMQ_RETENTION_MS: "86400000".
   env: {}
@@ -49,7 +50,7 @@ security:
   # Requires clients and admins to authenticate.
   users: true
   # The callers that may connect without TLS: `clients`, `nobody`, or `everybody` (for migrating a
-  # running cluster to TLS).
+  # running cluster to TLS). The production profiles set `nobody`.
   plaintext: clients
   # A cert-manager issuer, such as {name: my-ca, kind: ClusterIssuer}. If it is set, cert-manager
   # issues the certificates.
@@ -68,7 +69,8 @@ external:
 # The sources that may connect, as lists of NetworkPolicyPeer. An empty list allows all sources.
 networkPolicy:
   clients: []
-  # Also applies to the console, which shares the metrics port.
+  # Also applies to the console, which shares the metrics port. The production profiles allow only
+  # Prometheus in the namespace `monitoring`.
   metrics: []
 
 # Resources for the Prometheus operator and for Grafana's dashboard sidecar.

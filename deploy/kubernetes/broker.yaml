@@ -13,7 +13,7 @@
 # pod never will, so clients should use a short connect timeout and retry.
 ---
 # Without certificates (README.md), the peer and admin ports grant full access, so only RaftMQ's
-# pods may connect to them. Run admin commands inside a pod:
+# pods may connect to them, except for the name servers. Run admin commands inside a broker pod:
 #   kubectl exec raftmq-broker-1 -- raftmq cluster status
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -42,6 +42,7 @@ spec:
       from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: raftmq}
+            matchExpressions: [{key: app.kubernetes.io/component, operator: NotIn, values: [namesrv]}]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

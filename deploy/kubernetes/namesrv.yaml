@@ -163,5 +163,5 @@ spec:
               - secret:
                   name: raftmq-security
                   optional: true
-                  # Omits first-user, because a name server does not need the admin's secret key.
-                  items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
+                  # Omits the brokers' key and the first user, which grant access to all data.
+                  items: [{key: ca.crt, path: ca.crt}, {key: namesrv.crt, path: tls.crt}, {key: namesrv.key, path: tls.key}]

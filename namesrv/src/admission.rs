@@ -22,7 +22,7 @@ pub(crate) fn permit_factory()
         || RequestBudget::new(BYTES_MAX, CONNECTION_BYTES_MAX, SMALL_REQUEST_RESERVE_BYTES);
     let (brokers, others) = (new_budget(), new_budget());
     move |caller: Option<&ConnectionInfo>| {
-        let is_broker = caller.is_some_and(|caller| caller.role == Role::Node);
+        let is_broker = caller.is_some_and(|caller| caller.role == Role::Broker);
         let budget = if is_broker { &brokers } else { &others };
         budget.begin(caller.map(|caller| caller.address))
     }

@@ -106,7 +106,7 @@ fn lists_topics(request: &Frame) -> bool {
             | codes::GET_TOPICS_BY_CLUSTER
             | codes::GET_SYSTEM_TOPIC_LIST_FROM_NS
     );
-    is_known && request.unsupported_namespace_error().is_none()
+    is_known && request.header_error().is_none()
 }
 
 /// Lists all topics, the topics of one cluster, or the system topics, depending on the request
@@ -176,7 +176,7 @@ fn order_config(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
 }
 
 fn handle(table: &RouteTable, request: &Frame, format: RouteFormat, now: Instant) -> Frame {
-    if let Some(reason) = request.unsupported_namespace_error() {
+    if let Some(reason) = request.header_error() {
         return request.response_with_remark(codes::SYSTEM_ERROR, reason);
     }
     let success = |body: Vec<u8>| request.response(codes::SUCCESS).with_body(body);

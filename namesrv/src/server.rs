@@ -98,7 +98,7 @@ impl NameServer {
     /// reflection cannot be set up. No task is left running.
     pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         metrics::describe();
-        let tls = config.tls.load(&config.tls_names, config.plaintext)?;
+        let tls = config.tls.load(Role::NameServer, &config.tls_names, config.plaintext)?;
         let budget = ConnectionBudget::from_descriptor_limit(config.descriptors);
         let limits = |connections_max| Limits { connections_max, ..Limits::default() };
         let (remoting_sender, connections) = mpsc::channel(REMOTING_BACKLOG);

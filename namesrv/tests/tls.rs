@@ -1,7 +1,7 @@
 //! Tests broker authentication, limits and certificate reloading with TLS enabled.
 //!
 //! This is a separate test binary because the name server installs its certificate process-wide.
-//! Channels from `raftmq_transport::channel` present it, and thereby authenticate as brokers.
+//! Channels from `raftmq_transport::channel` present it until the test installs a broker's.
 
 #![allow(clippy::unwrap_used, reason = "a panic is the intended way to fail a test")]
 
@@ -15,7 +15,7 @@ use raftmq_proto::raftmq::{GroupRoute, RegisterRequest, RouteMember, RouteTopic}
 use raftmq_proto::route::auto_created_topic;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::{QueryRouteRequest, Resource};
-use raftmq_transport::{Authority, Tls};
+use raftmq_transport::{Authority, Tls, init_operator_tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -28,7 +28,7 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     let path = |name: &str| directory.path().join(name);
     let authority = Authority::new().unwrap();
     let issue = || {
-        let node = authority.issue_node(&[]).unwrap();
+        let node = authority.issue_name_server(&[]).unwrap();
         std::fs::write(path("tls.crt"), node.certificate).unwrap();
         std::fs::write(path("tls.key"), node.key).unwrap();
     };
@@ -69,6 +69,14 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     assert!(metrics.render().contains(counted), "{}", metrics.render());
     let mut client = MessagingServiceClient::new(anonymous);
     client.query_route(QueryRouteRequest::default()).await.unwrap();
+    let mut name_server = NameServerClient::new(raftmq_transport::channel(&endpoint));
+    let rejected = name_server.register(register()).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected}");
+    let issued = authority.issue_broker(&[]).unwrap();
+    std::fs::write(path("broker.crt"), issued.certificate).unwrap();
+    std::fs::write(path("broker.key"), issued.key).unwrap();
+    let identity = Some((path("broker.crt"), path("broker.key")));
+    init_operator_tls(path("ca.crt"), identity, None).unwrap();
     let mut broker = NameServerClient::new(raftmq_transport::channel(&endpoint));
     assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
 

@@ -47,13 +47,13 @@ impl Listener {
     }
 
     /// Creates a port for connections from other nodes from a bound socket. The port uses this
-    /// process's certificates and requires [`Role::Node`]. Must be called within a tokio runtime.
+    /// process's certificates and requires [`Role::Broker`]. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// Returns an error if the socket cannot be made non-blocking or registered with the runtime.
     pub fn from_std(tcp: std::net::TcpListener) -> io::Result<Self> {
         tcp.set_nonblocking(true)?;
-        Ok(Self::new(TcpListener::from_std(tcp)?, tls::process_certificates()).role(Role::Node))
+        Ok(Self::new(TcpListener::from_std(tcp)?, tls::process_certificates()).role(Role::Broker))
     }
 
     fn new(tcp: TcpListener, tls: Option<Certificates>) -> Self {

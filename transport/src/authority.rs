@@ -13,17 +13,17 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use crate::connect::NODE_NAME;
-use crate::tls::TlsError;
+use crate::tls::{BROKER_NAME, NAME_SERVER_NAME, Role, TlsError};
 
 const NAME: &str = "RaftMQ CA";
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_VALIDITY: Duration = DAY.saturating_mul(3650);
-/// The validity period of node and operator certificates.
+/// The validity period of server and operator certificates.
 const CERTIFICATE_VALIDITY: Duration = DAY.saturating_mul(365);
 /// The time by which `not_before` is backdated to tolerate clock skew.
 const BACKDATE: Duration = DAY;
 
-/// A certificate authority that issues node and operator certificates.
+/// A certificate authority that issues broker, name server and operator certificates.
 pub struct Authority(Issuer<'static, KeyPair>);
 
 /// A certificate and its private key.
@@ -75,14 +75,34 @@ impl Authority {
         })
     }
 
-    /// Issues a certificate for a broker or name server. `names` are the host names and IP
-    /// addresses that clients connect to.
+    /// Issues a certificate for a broker. `names` are the host names and IP addresses that clients
+    /// connect to.
     ///
     /// # Errors
-    /// Returns [`TlsError::Generate`] if a name is not valid in a certificate.
-    pub fn issue_node(&self, names: &[String]) -> Result<IssuedCertificate, TlsError> {
-        let mut params = CertificateParams::new([&[NODE_NAME.to_owned()], names].concat())?;
-        set_subject_and_validity(&mut params, NODE_NAME, CERTIFICATE_VALIDITY);
+    /// Returns a [`TlsError`] if a name is not valid in a certificate, or marks another role.
+    pub fn issue_broker(&self, names: &[String]) -> Result<IssuedCertificate, TlsError> {
+        reject_name(names, NAME_SERVER_NAME, Role::NameServer)?;
+        self.issue_server(BROKER_NAME, names)
+    }
+
+    /// Issues a certificate for a name server. `names` are the host names and IP addresses that
+    /// clients connect to.
+    ///
+    /// # Errors
+    /// Returns a [`TlsError`] if a name is not valid in a certificate, or marks another role.
+    pub fn issue_name_server(&self, names: &[String]) -> Result<IssuedCertificate, TlsError> {
+        reject_name(names, BROKER_NAME, Role::Broker)?;
+        self.issue_server(NAME_SERVER_NAME, names)
+    }
+
+    fn issue_server(
+        &self,
+        role_name: &str,
+        names: &[String],
+    ) -> Result<IssuedCertificate, TlsError> {
+        let fixed_names = [NODE_NAME, role_name].map(str::to_owned);
+        let mut params = CertificateParams::new([&fixed_names, names].concat())?;
+        set_subject_and_validity(&mut params, role_name, CERTIFICATE_VALIDITY);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(params)
@@ -106,6 +126,14 @@ impl Authority {
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.0)?.pem();
         Ok(IssuedCertificate { certificate, key: key.serialize_pem() })
+    }
+}
+
+/// Fails if `names` contains `reserved`, which marks the certificates of `role`.
+fn reject_name(names: &[String], reserved: &str, role: Role) -> Result<(), TlsError> {
+    match names.iter().find(|name| name.eq_ignore_ascii_case(reserved)) {
+        Some(name) => Err(TlsError::ReservedName { name: name.clone(), role }),
+        None => Ok(()),
     }
 }
 

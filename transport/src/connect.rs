@@ -1,6 +1,9 @@
 //! Outbound connections to RaftMQ servers, which use TLS once this process has loaded a CA
 //! certificate.
 //!
+//! Name servers tell others where the brokers are, so such an address proves nothing. The functions
+//! whose names start with `broker_` therefore accept only a server with a broker's certificate.
+//!
 //! During a rolling migration to TLS ([`crate::Plaintext::Everybody`]), a connection falls back to
 //! plaintext if TLS fails.
 
@@ -23,6 +26,7 @@ use tower::service_fn;
 use tracing::debug;
 
 use crate::crc_stream::{CRC_MAGIC, CrcStream};
+use crate::tls::{Role, role_from_chain};
 
 /// The DNS name that every broker and name server certificate contains in addition to the names
 /// that clients use. Connections within the cluster verify this name instead of the address, so
@@ -67,41 +71,62 @@ pub(crate) fn use_tls(config: Arc<ClientConfig>, plaintext_fallback: bool) {
     *TLS.write() = Some(ClientTls { config, plaintext_fallback });
 }
 
-/// Returns a gRPC channel that connects on first use and resolves the host name again on every
-/// reconnect.
+/// Returns a gRPC channel to a broker or name server. It connects on first use and resolves the
+/// host name again on every reconnect.
 pub fn channel(endpoint: &Endpoint) -> Channel {
-    if TLS.read().is_some() {
-        lazy_channel(endpoint, Framing::Raw)
-    } else {
-        endpoint.connect_lazy()
-    }
+    lazy_channel(endpoint, Framing::Raw, Role::NameServer)
 }
 
-/// Returns a lazily connected gRPC channel on which a broker forwards admin requests and
-/// notifications to another broker. Without TLS, it protects the data with CRC-32C checksums.
+/// Returns a channel like [`channel`] that accepts only a broker.
+pub fn broker_channel(endpoint: &Endpoint) -> Channel {
+    lazy_channel(endpoint, Framing::Raw, Role::Broker)
+}
+
+/// Returns a channel like [`channel`] that protects the data with CRC-32C checksums if it does not
+/// use TLS.
 pub fn crc_channel(endpoint: &Endpoint) -> Channel {
-    lazy_channel(endpoint, Framing::Crc)
+    lazy_channel(endpoint, Framing::Crc, Role::NameServer)
 }
 
-/// Opens a connection to `host:port` for a protocol other than gRPC.
+/// Returns a channel like [`crc_channel`] that accepts only a broker. Brokers use it to forward
+/// admin requests and notifications, and to sync metadata.
+pub fn broker_crc_channel(endpoint: &Endpoint) -> Channel {
+    lazy_channel(endpoint, Framing::Crc, Role::Broker)
+}
+
+/// Opens a connection to the broker or name server at `host:port` for a protocol other than gRPC.
 ///
 /// # Errors
 /// Returns an error if the server is unreachable or its certificate was not issued by the CA.
 pub async fn stream(
     address: String,
 ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Sync + Unpin> {
-    connect(address, Framing::Raw).await
+    connect(address, Framing::Raw, Role::NameServer).await
 }
 
-fn lazy_channel(endpoint: &Endpoint, framing: Framing) -> Channel {
+/// Opens a connection like [`stream`] that accepts only a broker.
+///
+/// # Errors
+/// Returns an error if the server is unreachable or has no broker certificate from the CA.
+pub async fn broker_stream(
+    address: String,
+) -> io::Result<impl AsyncRead + AsyncWrite + Send + Sync + Unpin> {
+    connect(address, Framing::Raw, Role::Broker).await
+}
+
+fn lazy_channel(endpoint: &Endpoint, framing: Framing, required: Role) -> Channel {
+    if framing == Framing::Raw && TLS.read().is_none() {
+        return endpoint.connect_lazy();
+    }
     endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| async move {
         let address = uri.authority().map_or_else(String::new, ToString::to_string);
-        connect(address, framing).await.map(TokioIo::new)
+        connect(address, framing, required).await.map(TokioIo::new)
     }))
 }
 
-async fn connect(address: String, framing: Framing) -> io::Result<Box<dyn Stream>> {
-    if let Some(stream) = try_connect_tls(&address).await {
+/// Connects to a server. With TLS, its certificate must have at least the role `required`.
+async fn connect(address: String, framing: Framing, required: Role) -> io::Result<Box<dyn Stream>> {
+    if let Some(stream) = try_connect_tls(&address, required).await {
         return Ok(Box::new(stream?));
     }
     let mut tcp = connect_tcp(address).await?;
@@ -113,12 +138,21 @@ async fn connect(address: String, framing: Framing) -> io::Result<Box<dyn Stream
 }
 
 /// Connects with TLS. Returns `None` if the caller should connect in plaintext instead.
-async fn try_connect_tls(address: &str) -> Option<io::Result<TlsStream<TcpStream>>> {
+async fn try_connect_tls(
+    address: &str,
+    required: Role,
+) -> Option<io::Result<TlsStream<TcpStream>>> {
     let ClientTls { config, plaintext_fallback } = TLS.read().clone()?;
     let connected = async {
         let name = ServerName::try_from(NODE_NAME).map_err(io::Error::other)?;
         let tcp = connect_tcp(address.to_owned()).await?;
-        TlsConnector::from(config).connect(name, tcp).await
+        let stream = TlsConnector::from(config).connect(name, tcp).await?;
+        let found = role_from_chain(stream.get_ref().1.peer_certificates());
+        if found < required {
+            let text = format!("the certificate of {address} identifies {found}, not {required}");
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
+        }
+        Ok(stream)
     };
     match connected.await {
         Err(error) if plaintext_fallback => {

@@ -21,7 +21,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -34,15 +34,13 @@ use crate::limits::TRANSFER_TIMEOUT;
 use crate::quota::{Quota, QuotaPermit, UserId};
 use crate::requests::Requester;
 use crate::response_body::hold_data_until_sent;
+use crate::streams::ConnectionStreams;
 use crate::tls::Role;
 
 /// The limit for a connection's cancellation counter, which each cancelled request increments and
 /// each completed request decrements. A client that exceeds it wastes server time and is
 /// disconnected.
 const CANCELLED_REQUESTS_MAX: usize = 4096;
-/// The maximum number of requests of one connection that wait in
-/// [`ConnectionInfo::delay_authentication`].
-const DELAYED_REQUESTS_MAX: usize = 32;
 
 /// The pool of connection slots of one port, or of several ports that share a limit.
 pub(crate) struct ConnectionSlots {
@@ -99,9 +97,9 @@ pub struct ConnectionInfo {
     pub role: Role,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// Whether the remote side presented a node certificate. `role` is not sufficient, because it
-    /// is `Node` for every connection if the server allows nodes to connect without TLS.
-    has_node_certificate: bool,
+    /// Whether the remote side presented the certificate of a broker or name server. `role` is not
+    /// sufficient, because it is `Broker` for every connection if servers may connect without TLS.
+    has_server_certificate: bool,
     id: u64,
     state: Arc<ConnectionState>,
     slots: Arc<ConnectionSlots>,
@@ -113,10 +111,6 @@ struct ConnectionState {
     is_protected: AtomicBool,
     /// The first user that authenticated on the connection.
     user: OnceLock<UserId>,
-    /// Held during the delay of an authentication attempt.
-    delay: tokio::sync::Mutex<()>,
-    /// The number of requests that hold or wait for `delay`.
-    delayed: AtomicUsize,
     /// The number of requests started. The difference from `ended` is the number in flight.
     started: AtomicUsize,
     ended: AtomicUsize,
@@ -125,6 +119,7 @@ struct ConnectionState {
     /// The time at which each response chunk that the client has not yet read became ready, oldest
     /// first.
     unread: Mutex<BTreeMap<u64, Instant>>,
+    streams: Arc<ConnectionStreams>,
 }
 
 impl ConnectionState {
@@ -191,7 +186,7 @@ impl ConnectionSlots {
             address,
             role: Role::Anonymous,
             is_encrypted: false,
-            has_node_certificate: false,
+            has_server_certificate: false,
             id,
             state: Arc::default(),
             slots: self.clone(),
@@ -210,13 +205,18 @@ impl ConnectionSlot {
     pub(crate) fn record_handshake(&mut self, role: Role, certified_role: Option<Role>) {
         self.connection_info.role = role;
         self.connection_info.is_encrypted = certified_role.is_some();
-        self.connection_info.has_node_certificate = certified_role == Some(Role::Node);
+        self.connection_info.has_server_certificate =
+            matches!(certified_role, Some(Role::Broker | Role::NameServer));
     }
 
     /// Returns an error if the connection must be closed: it was evicted, cancelled too many
     /// requests, or does not read its responses. Registers the task to be woken on eviction.
     pub(crate) fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        let ConnectionState { cancelled, unread, .. } = &*self.connection_info.state;
+        let ConnectionState { cancelled, unread, streams, .. } = &*self.connection_info.state;
+        if streams.is_over_budget.load(Ordering::Relaxed) {
+            let text = "the memory budget for streams is exhausted";
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, text));
+        }
         if cancelled.load(Ordering::Relaxed) > CANCELLED_REQUESTS_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
@@ -260,13 +260,13 @@ impl ConnectionInfo {
     pub const ADDRESS_HEADER: &'static str = "x-raftmq-client-address";
 
     /// Replaces the remote address of a forwarded `request` with the original client's address.
-    /// Ignores the header unless the connection presented a node certificate.
+    /// Ignores the header unless the connection presented the certificate of a server.
     pub(crate) fn apply_forwarded_address<T>(request: &mut hyper::Request<T>) {
         let claimed = request.headers().get(Self::ADDRESS_HEADER);
         if let Some(address) =
             claimed.and_then(|value| value.to_str().ok()?.parse::<SocketAddr>().ok())
             && let Some(connection_info) = request.extensions_mut().get_mut::<Self>()
-            && connection_info.has_node_certificate
+            && connection_info.has_server_certificate
         {
             connection_info.address = address;
         }
@@ -302,7 +302,7 @@ impl ConnectionInfo {
     /// Records that `user` has authenticated. The connection counts against the quotas of its first
     /// user, unless it belongs to a server that forwards the requests of many users.
     pub fn record_user(&self, user: UserId) {
-        if !self.has_node_certificate {
+        if !self.has_server_certificate {
             self.state.user.get_or_init(|| user);
         }
     }
@@ -312,31 +312,13 @@ impl ConnectionInfo {
         self.state.user.get().copied()
     }
 
+    pub(crate) fn streams(&self) -> &Arc<ConnectionStreams> {
+        &self.state.streams
+    }
+
     /// Returns the account to which the requests of this connection are charged.
     pub fn requester(&self) -> Requester {
         Requester { connection: Some(self.address), user: self.user() }
-    }
-
-    /// Delays an attempt to authenticate as `user` by `delay`, after all earlier attempts on this
-    /// connection. The delay is skipped once the user has authenticated here. Returns `false`
-    /// immediately if too many attempts are waiting.
-    pub async fn delay_authentication(&self, user: UserId, delay: Duration) -> bool {
-        struct Waiting<'a>(&'a AtomicUsize);
-        impl Drop for Waiting<'_> {
-            fn drop(&mut self) {
-                self.0.fetch_sub(1, Ordering::Relaxed);
-            }
-        }
-        let earlier = self.state.delayed.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waiting(&self.state.delayed);
-        if earlier >= DELAYED_REQUESTS_MAX {
-            return false;
-        }
-        let _turn = self.state.delay.lock().await;
-        if self.user() != Some(user) {
-            tokio::time::sleep(delay).await;
-        }
-        true
     }
 
     /// Records the start of a request. Hold the returned guard until the response is complete.

@@ -108,8 +108,8 @@ pub(crate) enum HandshakeError {
     TlsDisabled,
     #[error("the client connected without TLS, which this port requires")]
     TlsRequired,
-    #[error("the certificate does not belong to a broker or name server")]
-    NotANode,
+    #[error("the certificate identifies {0}, which may not connect to this port")]
+    WrongRole(Role),
     #[error("TLS handshake failed: {0}")]
     Tls(#[source] io::Error),
     #[error("{0}")]
@@ -119,7 +119,7 @@ pub(crate) enum HandshakeError {
 impl HandshakeError {
     /// Returns whether the error may be caused by misconfigured TLS or certificates.
     pub(crate) fn is_tls_error(&self) -> bool {
-        matches!(self, Self::TlsDisabled | Self::TlsRequired | Self::NotANode | Self::Tls(_))
+        matches!(self, Self::TlsDisabled | Self::TlsRequired | Self::WrongRole(_) | Self::Tls(_))
     }
 }
 
@@ -142,7 +142,7 @@ pub(crate) async fn handshake(
         return Err(HandshakeError::ClosedWithoutData);
     }
     let trusts_all = tls.as_ref().is_none_or(Certificates::trusts_all);
-    let granted_role = if trusts_all { Role::Node } else { Role::Anonymous };
+    let granted_role = if trusts_all { Role::Broker } else { Role::Anonymous };
     let negotiated =
         |transport, (protocol, prefix), role| Negotiated { transport, protocol, role, prefix };
     if protocol == Protocol::Http1 {
@@ -163,7 +163,7 @@ pub(crate) async fn handshake(
         let granted_role =
             granted_role.max(tls::role_from_chain(stream.get_ref().1.peer_certificates()));
         if required_role.is_some_and(|role| granted_role < role) {
-            return Err(HandshakeError::NotANode);
+            return Err(HandshakeError::WrongRole(granted_role));
         }
         let detected = detect_protocol(&mut stream).await?;
         return Ok(negotiated(Transport::Tls(Box::new(stream)), detected, granted_role));

@@ -18,6 +18,10 @@ use crate::accept::Listener;
 use crate::connection::Connection;
 use crate::handshake::Protocol;
 
+/// The maximum size in bytes of a connection's buffers, and thus of a request's head. It holds the
+/// longest possible URI, which has 64 KiB.
+const BUFFER_BYTES_MAX: usize = 96 << 10;
+
 /// Serves `router` until `stop` is cancelled, and then waits for in-flight requests to complete.
 /// Each request has a [`crate::ConnectionInfo`] extension.
 ///
@@ -47,6 +51,7 @@ async fn serve_connection(
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
+        .max_buf_size(BUFFER_BYTES_MAX)
         // The timeout also applies between two requests.
         .header_read_timeout(idle_timeout)
         .serve_connection(TokioIo::new(connection), TowerToHyperService::new(service));

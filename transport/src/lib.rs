@@ -42,12 +42,16 @@ mod metrics;
 mod quota;
 mod requests;
 mod response_body;
+mod streams;
 mod tls;
 
 pub use self::metrics::RejectionLogLimiter;
 pub use accept::{Incoming, Listener};
 pub use authority::{Authority, IssuedCertificate};
-pub use connect::{NODE_NAME, channel, crc_channel, is_loopback, stream};
+pub use connect::{
+    NODE_NAME, broker_channel, broker_crc_channel, broker_stream, channel, crc_channel,
+    is_loopback, stream,
+};
 pub use connection::Connection;
 pub use connection_slots::{ConnectionInfo, RequestGuard, track_response};
 pub use handshake::FRAMED_FIRST_BYTE;
@@ -60,7 +64,8 @@ pub use requests::{
     Requester, Tenant,
 };
 pub use response_body::{hold_data_until_sent, hold_until_sent};
+pub use streams::{StreamBudget, read_ahead};
 pub use tls::{
-    Certificates, Plaintext, Role, Tls, TlsError, earliest_certificate_expiry, init_operator_tls,
-    reload,
+    BROKER_NAME, Certificates, NAME_SERVER_NAME, Plaintext, Role, Tls, TlsError,
+    earliest_certificate_expiry, init_operator_tls, reload,
 };

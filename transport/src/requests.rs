@@ -12,8 +12,8 @@ use std::convert::Infallible;
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -30,6 +30,7 @@ use tower::Service;
 use crate::connection_slots::ConnectionInfo;
 use crate::limits::TRANSFER_TIMEOUT;
 use crate::quota::UserId;
+use crate::streams::{StreamBudget, read_ahead};
 
 /// The maximum size of a request that may use the reserve.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
@@ -115,6 +116,7 @@ pub enum Tenant {
 pub struct MemoryUsage {
     by_connection: BytesByOwner<Requester>,
     by_tenant: BytesByOwner<Tenant>,
+    peak_bytes: usize,
 }
 
 impl MemoryUsage {
@@ -122,6 +124,12 @@ impl MemoryUsage {
     pub fn update(&mut self, requester: Requester, before: usize, after: usize) {
         self.by_connection.update(&requester, before, after);
         self.by_tenant.update(&requester.tenant(), before, after);
+        self.peak_bytes = self.peak_bytes.max(self.by_tenant.bytes);
+    }
+
+    /// Returns the highest total in bytes since the previous call.
+    pub fn take_peak_bytes(&mut self) -> usize {
+        std::mem::replace(&mut self.peak_bytes, self.by_tenant.bytes)
     }
 
     /// Returns whether `requester` is within its fair share of `bytes_max`.
@@ -152,11 +160,17 @@ impl RequestBudget {
         self.usage.lock().by_connection.bytes
     }
 
+    /// Returns the highest value of [`Self::bytes`] since the previous call.
+    pub fn take_peak_bytes(&self) -> usize {
+        self.usage.lock().take_peak_bytes()
+    }
+
     /// Starts accounting for a request of `requester`.
     pub fn begin(self: &Arc<Self>, requester: impl Into<Requester>) -> RequestPermit {
         RequestPermit {
             budget: self.clone(),
             requester: requester.into(),
+            user: OnceLock::new(),
             bytes: AtomicUsize::new(0),
         }
     }
@@ -167,6 +181,8 @@ impl RequestBudget {
 pub struct RequestPermit {
     budget: Arc<RequestBudget>,
     requester: Requester,
+    /// The user that [`Self::charge_to`] has set, which replaces that of `requester`.
+    user: OnceLock<UserId>,
     bytes: AtomicUsize,
 }
 
@@ -183,21 +199,46 @@ impl RequestPermit {
         let RequestBudget { bytes_max, connection_bytes_max, reserve_bytes, usage } = &*self.budget;
         let mut usage = usage.lock();
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        usage.update(self.requester, before, before + bytes);
+        usage.update(self.requester(), before, before + bytes);
         let reserve = if before + bytes > SMALL_REQUEST_BYTES { 0 } else { *reserve_bytes };
-        usage.is_fair(self.requester, bytes_max + reserve)
-            && usage.by_connection.get(&self.requester) <= connection_bytes_max + reserve
+        usage.is_fair(self.requester(), bytes_max + reserve)
+            && usage.by_connection.get(&self.requester()) <= connection_bytes_max + reserve
     }
 
     /// Releases the bytes counted so far, for example after a message of a stream has been handled.
     pub fn clear(&self) {
         let mut usage = self.budget.usage.lock();
         let before = self.bytes.swap(0, Ordering::Relaxed);
-        usage.update(self.requester, before, 0);
+        usage.update(self.requester(), before, 0);
+    }
+
+    /// Charges the request to `user`, who has been authenticated since the request began.
+    pub fn charge_to(&self, user: UserId) {
+        if self.requester().user != Some(user) {
+            let mut usage = self.budget.usage.lock();
+            let bytes = self.bytes();
+            usage.update(self.requester(), bytes, 0);
+            self.user.get_or_init(|| user);
+            usage.update(self.requester(), 0, bytes);
+        }
+    }
+
+    fn requester(&self) -> Requester {
+        Requester { user: self.user.get().copied().or(self.requester.user), ..self.requester }
+    }
+
+    /// Returns the bytes counted so far.
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns an empty permit for the same budget and requester.
+    pub(crate) fn sibling(&self) -> Self {
+        self.budget.begin(self.requester())
     }
 
     fn is_empty(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) == 0
+        self.bytes() == 0
     }
 }
 
@@ -228,6 +269,8 @@ pub struct BudgetedService<S> {
     service: S,
     begin: Arc<BeginRequest>,
     reject: fn(AdmissionError) -> Status,
+    /// The budget for open streams, and the bytes that each stream of this service counts.
+    streams: Option<(Arc<StreamBudget>, usize)>,
 }
 
 impl<S> BudgetedService<S> {
@@ -238,7 +281,13 @@ impl<S> BudgetedService<S> {
         begin: impl Fn(Option<&ConnectionInfo>) -> RequestPermit + Send + Sync + 'static,
         reject: fn(AdmissionError) -> Status,
     ) -> Self {
-        Self { service, begin: Arc::new(begin), reject }
+        Self { service, begin: Arc::new(begin), reject, streams: None }
+    }
+
+    /// Also charges `bytes` to `budget` for each stream until its response has been sent. A stream
+    /// that exceeds the budget fails with `RESOURCE_EXHAUSTED`.
+    pub fn with_stream_budget(self, budget: Arc<StreamBudget>, bytes: usize) -> Self {
+        Self { streams: Some((budget, bytes)), ..self }
     }
 }
 
@@ -263,11 +312,24 @@ where
         // If a node forwarded the request, substitute the original client's address first, so that
         // limits, ACL policies and logs all see it.
         ConnectionInfo::apply_forwarded_address(&mut request);
-        let permit = Arc::new((self.begin)(request.extensions().get::<ConnectionInfo>()));
-        // `Telemetry` is the only client-facing RPC whose request is a stream.
+        let connection = request.extensions().get::<ConnectionInfo>();
+        let stream = self.streams.as_ref().zip(connection);
+        let stream = stream.map(|((budget, bytes), connection)| {
+            budget.open(connection, request.headers(), *bytes)
+        });
+        if matches!(stream, Some(None)) {
+            // This response has no body, so a client cannot make it wait for flow control.
+            let text = "the memory budget for open calls is exhausted; retry with backoff";
+            return Box::pin(std::future::ready(Ok(Status::resource_exhausted(text).into_http())));
+        }
+        let permit = Arc::new((self.begin)(connection));
+        // Only these two RPCs have a stream as their request. Only the first may be idle.
         let is_streaming = request.uri().path().ends_with("/Telemetry");
+        let is_read_lazily =
+            is_streaming || request.uri().path().ends_with("/ServerReflectionInfo");
         let reject = self.reject;
         let mut request = request.map(|body| {
+            let body = if is_read_lazily { read_ahead(body, &permit) } else { body };
             let permit = permit.clone();
             Body::new(BudgetedBody { body, permit, reject, is_streaming, timer: None })
         });
@@ -276,7 +338,10 @@ where
         Box::pin(async move {
             let response = response.await;
             drop(permit);
-            response
+            match stream.flatten() {
+                Some(stream) => response.map(|response| stream.hold_until_sent(response)),
+                None => response,
+            }
         })
     }
 }

@@ -10,6 +10,7 @@
 //! Every configuration selects the `ring` provider explicitly, so that no other crate can change
 //! the cryptography through feature unification or a process-wide default.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -71,17 +72,47 @@ pub enum Plaintext {
     Nobody,
 }
 
+/// The DNS name that marks the certificate of a broker.
+pub const BROKER_NAME: &str = "raftmq-broker";
+/// The DNS name that marks the certificate of a name server.
+pub const NAME_SERVER_NAME: &str = "raftmq-namesrv";
+
 /// The privilege level of a connection, derived from its client certificate. Roles are ordered from
 /// least to most privileged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// No certificate was presented.
+    /// No certificate was presented, or it claims to belong to both a broker and a name server.
     Anonymous,
-    /// The certificate was issued by the CA.
+    /// The certificate was issued by the CA and contains [`NAME_SERVER_NAME`]. It allows only
+    /// forwarding requests on behalf of a client's address.
+    NameServer,
+    /// The certificate was issued by the CA and contains the name of no server role.
     Operator,
-    /// The certificate was issued by the CA and contains [`NODE_NAME`]. Under
+    /// The certificate was issued by the CA and contains [`BROKER_NAME`]. Under
     /// [`Plaintext::Everybody`], every connection has this role.
-    Node,
+    Broker,
+}
+
+impl Role {
+    /// Returns the DNS name that marks the certificate of a server with this role.
+    pub(crate) fn dns_name(self) -> Option<&'static str> {
+        match self {
+            Role::Broker => Some(BROKER_NAME),
+            Role::NameServer => Some(NAME_SERVER_NAME),
+            Role::Anonymous | Role::Operator => None,
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Role::Anonymous => "an anonymous client",
+            Role::NameServer => "a name server",
+            Role::Operator => "an operator",
+            Role::Broker => "a broker",
+        })
+    }
 }
 
 /// A shared handle to a server's current certificates, which reflects reloads.
@@ -90,6 +121,8 @@ pub struct Certificates(Arc<Inner>);
 
 struct Inner {
     tls: Tls,
+    /// The role that this server's certificate must have if a CA is configured.
+    role: Role,
     plaintext: Plaintext,
     configs: RwLock<TlsConfigs>,
 }
@@ -114,16 +147,18 @@ struct MutualTls {
 
 impl Tls {
     /// Loads the certificates for [`crate::Listener::bind`], or returns `None` if TLS is off.
-    /// `names` are the subject names of a self-signed certificate.
+    /// `role` is the role of this server, and `names` are the subject names of a self-signed
+    /// certificate.
     ///
     /// Certificates from files are reloaded periodically, and this process also presents them to
     /// other servers. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// Returns a [`TlsError`] if a file cannot be read, or a certificate cannot be generated or
-    /// used.
+    /// Returns a [`TlsError`] if a file cannot be read, a certificate cannot be generated or used,
+    /// or a CA is configured and the certificate does not have `role`.
     pub fn load(
         &self,
+        role: Role,
         names: &[String],
         plaintext: Option<Plaintext>,
     ) -> Result<Option<Certificates>, TlsError> {
@@ -136,13 +171,14 @@ impl Tls {
                 TlsConfigs { files: Vec::new(), clients, mutual: None }
             }
             Tls::Files { certificate, key, ca } => {
-                TlsConfigs::new(certificate, key, ca, read_files(certificate, key, ca)?)?
+                TlsConfigs::new(role, certificate, key, ca, read_files(certificate, key, ca)?)?
             }
         };
         let default =
             if configs.mutual.is_some() { Plaintext::Clients } else { Plaintext::Everybody };
         let certificates = Certificates(Arc::new(Inner {
             tls: self.clone(),
+            role,
             plaintext: plaintext.unwrap_or(default),
             configs: RwLock::new(configs),
         }));
@@ -154,13 +190,14 @@ impl Tls {
         Ok(Some(certificates))
     }
 
-    /// Validates the current contents of the certificate files without applying them.
+    /// Validates the current contents of the certificate files for a server with `role`, without
+    /// applying them.
     ///
     /// # Errors
     /// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
-    pub fn check(&self) -> Result<(), TlsError> {
+    pub fn check(&self, role: Role) -> Result<(), TlsError> {
         let Tls::Files { certificate, key, ca } = self else { return Ok(()) };
-        TlsConfigs::new(certificate, key, ca, read_files(certificate, key, ca)?).map(drop)
+        TlsConfigs::new(role, certificate, key, ca, read_files(certificate, key, ca)?).map(drop)
     }
 }
 
@@ -209,7 +246,7 @@ impl Certificates {
             if has_expired(&files[0]) && !has_expired(&current.files[0]) {
                 return Err(TlsError::Expired(certificate.clone()));
             }
-            TlsConfigs::new(certificate, key, ca, files).map(Some)
+            TlsConfigs::new(self.0.role, certificate, key, ca, files).map(Some)
         });
         match reloaded {
             Ok(None) => (),
@@ -274,11 +311,18 @@ impl Certificates {
 /// Returns the role that the leaf certificate of a verified `chain` proves.
 pub(crate) fn role_from_chain(chain: Option<&[CertificateDer<'static>]>) -> Role {
     let Some(certificate) = chain.and_then(|chain| chain.first()) else { return Role::Anonymous };
-    let is_node = ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
-        let name = ServerName::try_from(NODE_NAME);
-        name.is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
-    });
-    if is_node { Role::Node } else { Role::Operator }
+    match [BROKER_NAME, NAME_SERVER_NAME].map(|name| has_name(certificate, name)) {
+        [true, false] => Role::Broker,
+        [false, true] => Role::NameServer,
+        [false, false] => Role::Operator,
+        [true, true] => Role::Anonymous,
+    }
+}
+
+fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
+    ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
+        ServerName::try_from(name).is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
+    })
 }
 
 /// An error from loading, generating or validating a certificate.
@@ -308,6 +352,30 @@ pub enum TlsError {
         path = .0.display()
     )]
     Untrusted(PathBuf),
+    /// The certificate has another role than the server that loaded it.
+    #[error(
+        "the certificate {path} identifies {found}, but this server is {required}: its certificate \
+         must have the name {name}, and the name of no other role; issue one with \
+         `raftmq init-security`",
+        path = .path.display(),
+        name = .required.dns_name().unwrap_or_default()
+    )]
+    WrongRole {
+        /// The path of the certificate.
+        path: PathBuf,
+        /// The role of the certificate.
+        found: Role,
+        /// The role of the server.
+        required: Role,
+    },
+    /// A host name of a new certificate would give it a second role.
+    #[error("the name {name} is reserved for the certificate of {role}; use another host name")]
+    ReservedName {
+        /// The host name.
+        name: String,
+        /// The role that the name marks.
+        role: Role,
+    },
     /// The reloaded certificate has expired, while the certificate in use is still valid.
     #[error("the certificate {} has expired", .0.display())]
     Expired(PathBuf),
@@ -368,6 +436,7 @@ fn root_certificates(path: &Path, file: &[u8]) -> Result<Arc<RootCertStore>, Tls
 
 impl TlsConfigs {
     fn new(
+        role: Role,
         certificate: &Path,
         key: &Path,
         ca: &Option<PathBuf>,
@@ -376,13 +445,14 @@ impl TlsConfigs {
         let (chain, key) = chain_and_key(certificate, key, &files)?;
         let clients = server_config(chain.clone(), &key, WebPkiClientVerifier::no_client_auth())?;
         let roots = ca.as_ref().map(|ca| root_certificates(ca, &files[2])).transpose()?;
-        let mutual = roots.map(|roots| MutualTls::new(certificate, chain, &key, roots));
+        let mutual = roots.map(|roots| MutualTls::new(role, certificate, chain, &key, roots));
         Ok(Self { files, clients, mutual: mutual.transpose()? })
     }
 }
 
 impl MutualTls {
     fn new(
+        role: Role,
         certificate: &Path,
         chain: Vec<CertificateDer<'static>>,
         key: &PrivateKeyDer<'static>,
@@ -394,6 +464,11 @@ impl MutualTls {
         };
         let optional_auth = verifier.clone().allow_unauthenticated().build().map_err(unusable)?;
         let required_auth = verifier.build().map_err(unusable)?;
+        let found = role_from_chain(Some(&chain));
+        if found != role {
+            let path = certificate.to_owned();
+            return Err(TlsError::WrongRole { path, found, required: role });
+        }
         if is_untrusted(&*required_auth, &chain) {
             return Err(TlsError::Untrusted(certificate.to_owned()));
         }
@@ -416,7 +491,7 @@ fn is_untrusted(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'stat
             BadSignature | InvalidPurpose | InvalidPurposeContext { .. } | UnknownIssuer
         ))
     );
-    is_rejected || role_from_chain(Some(chain)) != Role::Node
+    is_rejected || !has_name(&chain[0], NODE_NAME)
 }
 
 /// The TLS files with which an admin command connects to servers.
@@ -569,7 +644,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_self_signed_certificate_offers_http2() {
-        let certificates = Tls::SelfSigned.load(&names(), None).unwrap().unwrap();
+        let certificates = Tls::SelfSigned.load(Role::Broker, &names(), None).unwrap().unwrap();
         assert_eq!(certificates.server_config(None).alpn_protocols, [b"h2"]);
         assert!(certificates.trusts_all());
     }
@@ -605,12 +680,13 @@ mod tests {
         for (purposes, is_usable) in
             [(vec![ServerAuth, ClientAuth], true), (vec![ServerAuth], false)]
         {
-            let mut params = rcgen::CertificateParams::new(vec![NODE_NAME.to_owned()]).unwrap();
+            let names = [NODE_NAME, BROKER_NAME].map(str::to_owned);
+            let mut params = rcgen::CertificateParams::new(names).unwrap();
             params.extended_key_usages = purposes;
             let pair = rcgen::KeyPair::generate().unwrap();
             std::fs::write(&certificate, params.self_signed(&pair).unwrap().pem()).unwrap();
             std::fs::write(&key, pair.serialize_pem()).unwrap();
-            let checked = tls.check().map_err(|error| error.to_string());
+            let checked = tls.check(Role::Broker).map_err(|error| error.to_string());
             assert_eq!(checked.is_ok(), is_usable);
             let path = certificate.display().to_string();
             assert!(checked.err().is_none_or(|message| message.contains(&path)));
@@ -621,12 +697,12 @@ mod tests {
     async fn reload_applies_a_new_certificate_only_with_its_key() {
         let (authority, directory) = (Authority::new().unwrap(), tempfile::tempdir().unwrap());
         let (initial, longer_lived) =
-            (authority.issue_node(&names()).unwrap(), authority.root_certificate().unwrap());
+            (authority.issue_broker(&names()).unwrap(), authority.root_certificate().unwrap());
         let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
         std::fs::write(&certificate, initial.certificate).unwrap();
         std::fs::write(&key, initial.key).unwrap();
         let tls = Tls::Files { certificate: certificate.clone(), key: key.clone(), ca: None };
-        let certificates = tls.load(&[], None).unwrap().unwrap();
+        let certificates = tls.load(Role::Broker, &[], None).unwrap().unwrap();
         let expiry = || certificates.expiries()[0].1;
         let before = expiry();
         std::fs::write(&certificate, longer_lived.certificate).unwrap();
@@ -650,13 +726,15 @@ mod tests {
     fn role_and_expiry_are_parsed_from_a_certificate() {
         let authority = Authority::new().unwrap();
         let issued =
-            [authority.issue_node(&names()).unwrap(), authority.issue_operator("me").unwrap()];
+            [authority.issue_broker(&names()).unwrap(), authority.issue_operator("me").unwrap()];
         let chains = issued
             .map(|issued| parse_certificates(CHAIN, Path::new("x"), issued.certificate.as_bytes()));
         let [node, operator] = chains.map(Result::unwrap);
-        assert_eq!(role_from_chain(Some(&node)), Role::Node);
+        assert_eq!(role_from_chain(Some(&node)), Role::Broker);
         assert_eq!(role_from_chain(Some(&operator)), Role::Operator);
         assert_eq!(role_from_chain(None), Role::Anonymous);
+        let (both, _) = self_signed(&[BROKER_NAME, NAME_SERVER_NAME].map(str::to_owned)).unwrap();
+        assert_eq!(role_from_chain(Some(&[both])), Role::Anonymous);
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
         let days = (yasna::parse_der(&node[0], read_expiry).unwrap() - now) / 86_400;
         assert!((360..=370).contains(&days), "{days}");

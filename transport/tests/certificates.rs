@@ -47,7 +47,7 @@ impl Files {
     /// Replaces the server's certificate and key with new ones issued by `authority`.
     fn renew(&self, authority: &Authority) {
         let IssuedCertificate { certificate, key } =
-            authority.issue_node(&["localhost".to_owned()]).unwrap();
+            authority.issue_broker(&["localhost".to_owned()]).unwrap();
         std::fs::write(self.path("tls.crt"), certificate).unwrap();
         std::fs::write(self.path("tls.key"), key).unwrap();
     }
@@ -55,7 +55,7 @@ impl Files {
     fn load(&self, plaintext: Option<Plaintext>) -> Certificates {
         let (certificate, key) = (self.path("tls.crt"), self.path("tls.key"));
         let tls = Tls::Files { certificate, key, ca: Some(self.path("ca.crt")) };
-        tls.load(&[], plaintext).unwrap().unwrap()
+        tls.load(Role::Broker, &[], plaintext).unwrap().unwrap()
     }
 }
 
@@ -115,22 +115,24 @@ async fn connect_without_tls(port: SocketAddr) -> io::Result<u8> {
 async fn ports_admit_only_the_required_role() {
     let files = Files::new();
     let (certificates, ca) = (files.load(None), files.path("ca.crt"));
-    let node = files.authority.issue_node(&[]).unwrap();
+    let name_server = files.authority.issue_name_server(&[]).unwrap();
     let operator = files.authority.issue_operator("me").unwrap();
-    let untrusted = Authority::new().unwrap().issue_node(&[]).unwrap();
-    let [anonymous, operator_role, node_role] =
-        [Role::Anonymous, Role::Operator, Role::Node].map(|role| role as u8);
-    // The rows are the client, name server, admin and peer ports. Each has the role that the port
-    // requires, and the roles that it grants for no certificate, an operator certificate and a node
-    // certificate. An expected `None` means that the connection is rejected.
+    let broker = files.authority.issue_broker(&[]).unwrap();
+    let identities = [None, Some(&name_server), Some(&operator), Some(&broker)];
+    let untrusted = Authority::new().unwrap().issue_broker(&[]).unwrap();
+    let roles = [Role::Anonymous, Role::NameServer, Role::Operator, Role::Broker];
+    let granted @ [anonymous, _, operator_role, broker_role] = roles.map(|role| Some(role as u8));
+    // The rows are the remoting, gRPC, admin and peer ports. Each has the role that the port
+    // requires, and the roles that it grants to `identities`. An expected `None` means that the
+    // connection is rejected.
     for (port, expected) in [
-        (None, [Some(anonymous); 3]),
-        (Some(Role::Anonymous), [Some(anonymous), Some(operator_role), Some(node_role)]),
-        (Some(Role::Operator), [None, Some(operator_role), Some(node_role)]),
-        (Some(Role::Node), [None, None, Some(node_role)]),
+        (None, [anonymous; 4]),
+        (Some(Role::Anonymous), granted),
+        (Some(Role::Operator), [None, None, operator_role, broker_role]),
+        (Some(Role::Broker), [None, None, None, broker_role]),
     ] {
         let address = serve(&certificates, port).await;
-        for (identity, expected) in [None, Some(&operator), Some(&node)].into_iter().zip(expected) {
+        for (identity, expected) in identities.into_iter().zip(expected) {
             assert_eq!(connect(address, &ca, identity).await.ok(), expected, "{port:?}");
         }
         let is_for_clients = port.is_none_or(|port| port == Role::Anonymous);
@@ -139,16 +141,33 @@ async fn ports_admit_only_the_required_role() {
     }
 }
 
+#[test]
+fn server_rejects_a_certificate_of_another_role() {
+    let files = Files::new();
+    let (certificate, key) = (files.path("tls.crt"), files.path("tls.key"));
+    let tls = Tls::Files { certificate, key, ca: Some(files.path("ca.crt")) };
+    tls.check(Role::Broker).unwrap();
+    let error = tls.check(Role::NameServer).unwrap_err().to_string();
+    assert!(error.contains("identifies a broker, but this server is a name server"), "{error}");
+}
+
+#[test]
+fn host_name_cannot_add_a_second_role() {
+    let authority = Authority::new().unwrap();
+    assert!(authority.issue_name_server(&["RaftMQ-Broker".to_owned()]).is_err());
+    assert!(authority.issue_broker(&["raftmq-namesrv".to_owned()]).is_err());
+}
+
 #[tokio::test]
 async fn plaintext_policy_is_enforced_per_port() {
     let files = Files::new();
     for (plaintext, expected) in [
-        (Plaintext::Everybody, [Some(Role::Node as u8); 2]),
+        (Plaintext::Everybody, [Some(Role::Broker as u8); 2]),
         (Plaintext::Clients, [Some(Role::Anonymous as u8), None]),
         (Plaintext::Nobody, [None; 2]),
     ] {
         let certificates = files.load(Some(plaintext));
-        for (port, expected) in [None, Some(Role::Node)].into_iter().zip(expected) {
+        for (port, expected) in [None, Some(Role::Broker)].into_iter().zip(expected) {
             let address = serve(&certificates, port).await;
             assert_eq!(connect_without_tls(address).await.ok(), expected, "{plaintext:?}");
         }
@@ -165,7 +184,7 @@ async fn renewed_certificates_apply_without_a_restart() {
     std::fs::write(&next_ca, next.root_certificate().unwrap().certificate).unwrap();
 
     // A new key without its certificate is ignored.
-    std::fs::write(files.path("tls.key"), next.issue_node(&[]).unwrap().key).unwrap();
+    std::fs::write(files.path("tls.key"), next.issue_broker(&[]).unwrap().key).unwrap();
     certificates.reload();
     connect(port, &ca, None).await.unwrap();
 

@@ -167,7 +167,7 @@ async fn dropping_the_stream_closes_the_port() {
 /// Serves the health service. A connection becomes *protected* with its first request; when the
 /// port is at its connection limit, unprotected connections are evicted to admit new ones.
 async fn serve(tls: Tls, limits: Limits) -> SocketAddr {
-    let certificates = tls.load(&[], None).unwrap();
+    let certificates = tls.load(raftmq_transport::Role::Broker, &[], None).unwrap();
     let listener = Listener::bind("127.0.0.1:0", certificates).await.unwrap().limits(limits);
     let port = listener.local_addr().unwrap();
     let (_, health) = tonic_health::server::health_reporter();

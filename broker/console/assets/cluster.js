@@ -85,7 +85,7 @@ function createUser() {
     title: t('Create a user'),
     fields: {
       name: { label: t('Access key'), hint: t('Letters, digits and % | - _') },
-      key: { label: t('Secret key'), value: secretKey(), minlength: 6, hint: t('Save this key now. It will not be shown again.') },
+      key: { label: t('Secret key'), value: secretKey(), minlength: 12, hint: t('Save this key now. It will not be shown again.') },
       is_super: { label: t('Super user (all permissions)'), type: 'checkbox' },
     },
     typed: ({ name, key, is_super }) => command('user', 'create', name || 'NAME', '--secret-key', key, ...(is_super ? ['--super'] : [])),
@@ -98,7 +98,7 @@ function updateUser(user) {
     title: t('Edit the user'),
     about: user.name,
     fields: {
-      key: { label: t('New secret key (leave empty to keep the current key)'), minlength: 6, optional: true, autocomplete: 'off' },
+      key: { label: t('New secret key (leave empty to keep the current key)'), minlength: 12, optional: true, autocomplete: 'off' },
       is_super: { label: t('Super user (all permissions)'), type: 'checkbox', value: user.is_super },
     },
     typed: ({ key, is_super }) => command('user', 'update', user.name, ...option('--secret-key', key), '--super', is_super === 'on'),

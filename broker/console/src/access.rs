@@ -139,11 +139,7 @@ pub(super) async fn authenticate(
     let credentials = basic_credentials(headers);
     let signed = || SignedRequest::from_credentials(credentials.as_ref()?);
     let access = node.authenticate(request, connection, signed).await;
-    let access = access.map_err(|error| admin_api::auth_status(&error))?;
-    if let Some(connection) = connection {
-        connection.protect_connection();
-    }
-    Ok(access)
+    access.map_err(|error| admin_api::auth_status(&error))
 }
 
 /// Rejects a request whose `Host` header does not name this machine. It guards a loopback port

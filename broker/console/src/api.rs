@@ -34,10 +34,10 @@ use crate::error::{error_response, to_status};
 use crate::handlers::{ConsoleHandler, client_key};
 use crate::routes::{ROUTES, has_raw_body, method};
 use crate::{Console, access, openapi};
-use raftmq_core::admin::run_blocking;
+use raftmq_core::admin::MESSAGE_BYTES_MAX;
 use raftmq_core::admission::memory::{
-    MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, request_budget_exceeded,
-    response_budget_exceeded,
+    MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, parsed_json_bytes,
+    request_budget_exceeded, response_budget_exceeded,
 };
 use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
 
@@ -46,6 +46,12 @@ use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
 const JSON_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a protobuf-encoded request or response.
 const ENCODED_BYTES_MAX: usize = 8 << 20;
+/// The responses that carry messages. They have a higher limit, so that every message fits, and so
+/// that received messages are never dropped.
+const MESSAGE_RESPONSES: [&str; 3] =
+    ["PeekMessagesResponse", "FindMessagesResponse", "ReceiveResponse"];
+/// The size up to which a protobuf-encoded response is converted to JSON without a worker.
+const INLINE_BYTES_MAX: usize = 16 << 10;
 
 pub(super) fn router(console: Console) -> Router {
     let session = get(access::describe).post(access::sign_in).delete(access::sign_out);
@@ -154,7 +160,24 @@ impl Route {
         };
         let missing = raftmq_proto::header(response.metadata(), MISSING_HEADER).to_owned();
         let (output, response) = (self.method.output(), response.into_inner());
-        let json = run_blocking(node, move |_| to_json(output, response, &missing)).await?;
+        let has_messages = MESSAGE_RESPONSES.contains(&output.name());
+        let bytes_max = ENCODED_BYTES_MAX + if has_messages { MESSAGE_BYTES_MAX } else { 0 };
+        if response.len() > bytes_max {
+            let text = format!("response exceeds {bytes_max} bytes; request less data");
+            return Err(Status::resource_exhausted(text));
+        }
+        if response.len() <= INLINE_BYTES_MAX {
+            return Ok((to_json(output, response, &missing)?, response_permit));
+        }
+        response_permit.resize(json_capacity(&response));
+        let (permit, memory) = (response_permit.clone(), node.memory.clone());
+        let convert = move || {
+            // The conversion continues if the request is cancelled.
+            let _permits = (permit, memory.working_permit(response.len()));
+            to_json(output, response, &missing)
+        };
+        let json = node.workers.run(response_permit.requester(), convert).await;
+        let json = json.map_err(|error| to_status(&error))??;
         Ok((json, response_permit))
     }
 
@@ -175,6 +198,9 @@ impl Route {
                 return Err(to_status(&request_budget_exceeded()));
             }
             buffer.extend_from_slice(&chunk);
+        }
+        if !is_message && !permit.add(parsed_json_bytes(&buffer)) {
+            return Err(to_status(&request_budget_exceeded()));
         }
         Ok(buffer.freeze())
     }
@@ -279,20 +305,28 @@ fn set_field(
 /// that have not yet applied the change that the request made.
 fn to_json(output: MessageDescriptor, response: Bytes, missing: &str) -> Result<Vec<u8>, Status> {
     let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
+    let buffer = Vec::with_capacity(json_capacity(&response));
     let message = DynamicMessage::decode(output, response).map_err(|error| internal(&error))?;
     let options = SerializeOptions::new()
         .stringify_64_bit_integers(false)
         .use_proto_field_name(true)
         .skip_default_fields(false);
-    let mut json = serde_json::Serializer::new(Vec::new());
+    let mut json = serde_json::Serializer::new(buffer);
     message.serialize_with_options(&mut json, &options).map_err(|error| internal(&error))?;
-    let json = json.into_inner();
+    let mut json = json.into_inner();
+    json.shrink_to_fit();
     if missing.is_empty() {
         return Ok(json);
     }
     let mut json: Value = serde_json::from_slice(&json).map_err(|error| internal(&error))?;
     json["missing_broker_groups"] = missing.split(',').collect();
     Ok(json.to_string().into_bytes())
+}
+
+/// Returns the expected size in bytes of the JSON form of `response`. Base64 adds a third to each
+/// message body, and the rest is for field names.
+fn json_capacity(response: &[u8]) -> usize {
+    response.len() * 3 / 2
 }
 
 /// Calls a gRPC service in process.
@@ -310,12 +344,7 @@ where
 {
     let mut service = Grpc::new(service).max_decoding_message_size(usize::MAX);
     let Ok(()) = service.ready().await;
-    let response = service.unary(tonic::Request::new(message), path, PassthroughCodec).await?;
-    if response.get_ref().len() > ENCODED_BYTES_MAX {
-        let text = format!("response exceeds {ENCODED_BYTES_MAX} bytes; request less data");
-        return Err(Status::resource_exhausted(text));
-    }
-    Ok(response)
+    service.unary(tonic::Request::new(message), path, PassthroughCodec).await
 }
 
 /// A codec that passes encoded messages through unchanged.

@@ -28,7 +28,7 @@ from selenium.webdriver.support.ui import Select
 sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
 from launcher import broker_arguments, eventually, kill
 
-USER, SECRET = "admin", "open-sesame"
+USER, SECRET = "admin", "open-sesame-now"
 PATIENCE_S = 60
 # A host name other than localhost that the browser resolves to this machine.
 OTHER_NAME = "broker.test"

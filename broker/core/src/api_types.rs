@@ -8,10 +8,12 @@ use prost_types::Timestamp;
 use raftmq_filter::Filter;
 use raftmq_proto::limits::TIME_MS_MAX;
 use raftmq_proto::{raftmq as wire, v2};
+use raftmq_transport::Requester;
 
 use crate::consume::QueuedMessage;
 use crate::error::RequestError;
 use crate::log::Record;
+use crate::node::Node;
 use crate::request::compression;
 
 /// The property names that RocketMQ reserves for system use (`MessageConst.STRING_HASH_SET`).
@@ -78,7 +80,8 @@ pub fn timestamp(time_ms: u64) -> Timestamp {
     Timestamp { seconds: (time_ms / 1000) as i64, nanos }
 }
 
-/// Converts a log record to a client message without a queue position.
+/// Converts a log record to a client message without a queue position. This may decompress the body,
+/// so it must run in a [`compression::Conversion`], as must the functions that call it.
 pub fn to_client(message: Record) -> v2::Message {
     let mut message = message.into_message();
     let encoding = match message.body_encoding() {
@@ -165,16 +168,21 @@ pub fn queued(queued: QueuedMessage, topic: &v2::Resource) -> v2::Message {
     message
 }
 
-/// Parses a filter expression of the client API.
+/// Parses a filter expression of the client API. Without an expression, all messages match.
 ///
 /// # Errors
 /// Returns an error if the filter type is unknown or the expression is invalid.
-pub fn parse_filter(expression: &v2::FilterExpression) -> Result<Filter, RequestError> {
+pub async fn parse_filter(
+    node: &Node,
+    requester: Requester,
+    expression: Option<&v2::FilterExpression>,
+) -> Result<Filter, RequestError> {
+    let Some(expression) = expression else { return Ok(Filter::All) };
     let filter_type = match parse_enum::<v2::FilterType>("filter type", expression.r#type)? {
         v2::FilterType::Sql => wire::FilterType::Sql,
         v2::FilterType::Tag | v2::FilterType::Unspecified => wire::FilterType::Tag,
     };
-    Ok(Filter::parse(filter_type, &expression.expression)?)
+    node.workers.parse_filter(requester, filter_type, &expression.expression).await
 }
 
 /// Converts a protobuf enum value. `kind` describes the enum in the error message.

@@ -158,8 +158,15 @@ macro_rules! broker_settings {
 
         tier_cache_bytes("BYTES"): u64,
             "Size of the memory cache for messages read from tiered storage; 0 keeps only the last \
-             object and disables prefetching"
-            => tier_cache_bytes: u64 = 256 << 20;
+             object and disables prefetching [default: 256 MiB, or less if memory_limit_bytes is \
+             below 4 GiB]"
+            => tier_cache_bytes: Option<u64> = None;
+
+        // The binary detects the limit. Without one, as in tests, all budgets have their full size.
+        memory_limit_bytes("BYTES"): u64,
+            "Memory that this node may use; below 4 GiB, the node shrinks its budgets, caches and \
+             connection limits to fit [default: the cgroup limit, or else the physical memory]"
+            => memory_limit_bytes: Option<u64> = None;
 
         transaction_timeout_ms("MS"): u64,
             "Delay before the first transaction check is sent to the producer, unless the message \

@@ -15,9 +15,8 @@
 //! and sent between nodes as text.
 //!
 //! Filters are immutable, cheap to clone and safe to share between threads. Parsing and matching
-//! are synchronous and CPU-bound. Async callers should hold the permit from
-//! [`Filter::acquire_parse_permit`] while parsing, and evaluate SQL92 conditions on a blocking
-//! thread. The only process-wide state is that permit's semaphore and a bounded cache of the syntax
+//! are synchronous and CPU-bound. Async callers should parse long filters and evaluate SQL92
+//! conditions on a blocking thread. The only process-wide state is a bounded cache of the syntax
 //! trees of long conditions.
 
 mod sql;
@@ -28,7 +27,6 @@ use std::sync::Arc;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::FilterType;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::sql::MessageProperties;
@@ -36,9 +34,6 @@ use self::sql::MessageProperties;
 /// The maximum length in bytes of a short filter. Short filters are cheap, so they are exempt from
 /// the limits on concurrent parsing and on filter memory.
 pub const SHORT_BYTES_MAX: usize = 256;
-
-/// Allows only one long filter to be parsed at a time.
-static PARSE_PERMIT: Semaphore = Semaphore::const_new(1);
 
 /// An invalid filter expression. The message describes the problem.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -103,21 +98,6 @@ impl Tags {
 }
 
 impl Filter {
-    /// Waits for permission to parse `text`. The caller must hold the permit until parsing is done.
-    ///
-    /// Parsing a long filter takes about a millisecond, so long filters are parsed one at a time
-    /// and other requests run in between. A short filter needs no permit, and `None` is returned
-    /// immediately.
-    pub async fn acquire_parse_permit(text: &str) -> Option<SemaphorePermit<'static>> {
-        if text.len() <= SHORT_BYTES_MAX {
-            return None;
-        }
-        // Acquiring fails only if the semaphore is closed, which never happens.
-        let permit = PARSE_PERMIT.acquire().await.ok();
-        tokio::task::yield_now().await;
-        permit
-    }
-
     /// Parses a filter expression. An unspecified type is treated as a tag filter. An empty tag
     /// expression and `*` match every message.
     ///
@@ -322,15 +302,6 @@ mod tests {
         assert!(text.starts_with("filter expression, column 7: expected IS NULL"), "{text}");
         let error = parse(FilterType::Sql, "").unwrap_err();
         assert_eq!(error.to_string(), "filter expression, column 1: expected a condition");
-    }
-
-    #[tokio::test]
-    async fn a_short_filter_does_not_wait_for_long_ones() {
-        use futures::FutureExt;
-        let long = "a".repeat(SHORT_BYTES_MAX + 1);
-        let _permit = Filter::acquire_parse_permit(&long).await.unwrap();
-        assert_eq!(PARSE_PERMIT.available_permits(), 0);
-        assert!(Filter::acquire_parse_permit(&long[1..]).now_or_never().is_some());
     }
 
     #[test]

@@ -1,23 +1,30 @@
 //! The routes of the admin port.
 
-use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_transport::{AdmissionError, BudgetedService, ConnectionInfo};
 use tonic::Status;
 use tonic::service::Routes;
 
+use crate::STREAM_BYTES;
 use raftmq_core::admission::memory::request_budget_exceeded;
 use raftmq_core::node::Node;
-use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
+use raftmq_core::service::admin_api::{AdminGrpcServer, AdminOrigin, AdminService};
 
-/// Returns the routes of the admin port. As on the client port, requests count against the memory
-/// budget and must arrive within a timeout.
+/// Returns the routes of the admin port.
 pub fn routes(node: Node) -> Routes {
+    let server = AdminGrpcServer::new(AdminService::new(node.clone(), AdminOrigin::AdminPort));
+    Routes::new(budgeted(server, &node, STREAM_BYTES))
+}
+
+/// Wraps a service that reports errors as standard gRPC statuses. As in the client API, its requests
+/// count against the memory budget and must arrive within a timeout. Each open stream counts
+/// `stream_bytes`.
+pub fn budgeted<S>(service: S, node: &Node, stream_bytes: usize) -> BudgetedService<S> {
     let memory = node.memory.clone();
     let reserve = move |connection: Option<&ConnectionInfo>| {
         memory.request_permit(connection.map(ConnectionInfo::requester).unwrap_or_default())
     };
-    let server = AdminServer::new(AdminService::new(node, AdminOrigin::AdminPort));
-    Routes::new(BudgetedService::new(server, reserve, admission_error_status))
+    BudgetedService::new(service, reserve, admission_error_status)
+        .with_stream_budget(node.memory.streams.clone(), stream_bytes)
 }
 
 fn admission_error_status(error: AdmissionError) -> Status {
@@ -49,7 +56,7 @@ mod tests {
         let first = Ok::<_, Status>(Bytes::from_static(&[0, 0, 0, 1, 0, 10]));
         let chunks = tokio_stream::iter([first]).chain(tokio_stream::pending());
         let body = Body::from_stream(chunks);
-        let path = format!("/{}/CreateTopic", AdminServer::<AdminService>::NAME);
+        let path = format!("/{}/CreateTopic", AdminGrpcServer::NAME);
         let request = http::Request::post(path).body(body).unwrap();
         let mut response = routes(node.clone()).call(request);
         assert!(tokio::time::timeout(Duration::from_millis(20), &mut response).await.is_err());

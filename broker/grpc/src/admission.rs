@@ -5,7 +5,7 @@
 //! fields (see `raftmq_proto::limits`).
 
 use std::convert::Infallible;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -14,7 +14,8 @@ use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
 use raftmq_transport::{
-    AdmissionError, BudgetedService, ConnectionInfo, hold_until_sent, track_response,
+    AdmissionError, BudgetedService, ConnectionInfo, UserId, hold_until_sent, read_ahead,
+    track_response,
 };
 use tonic::Status;
 use tonic::body::Body;
@@ -23,7 +24,7 @@ use tonic::server::NamedService;
 
 use crate::codes;
 use crate::messaging::MessagingService;
-use raftmq_core::admission::memory::{ResponsePermit, request_budget_exceeded};
+use raftmq_core::admission::memory::{RequestPermit, ResponsePermit, request_budget_exceeded};
 use raftmq_core::node::Node;
 use raftmq_core::request::{RequestError, RequestName};
 
@@ -34,6 +35,9 @@ const SEND_BYTES_MAX: usize = 17 << 20;
 const LITE_BYTES_MAX: usize = 8 << 20;
 /// The maximum size of any other request in bytes.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// The memory of an open stream in bytes: its task, its handler and the initial codec buffers.
+pub const STREAM_BYTES: usize = 16 << 10;
 
 type Server = MessagingServiceServer<MessagingService>;
 
@@ -62,7 +66,9 @@ impl AdmissionLayer {
             lite: server.clone().max_decoding_message_size(LITE_BYTES_MAX),
             others: server.max_decoding_message_size(REQUEST_BYTES_MAX),
         };
+        let streams = layer.node.memory.streams.clone();
         BudgetedService::new(layer, reserve, admission_error_status)
+            .with_stream_budget(streams, STREAM_BYTES)
     }
 }
 
@@ -79,7 +85,7 @@ impl Service<http::Request<Body>> for AdmissionLayer {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let method = request.uri().path().rsplit('/').next();
         let is_streaming = matches!(method, Some("Telemetry" | "ReceiveMessage" | "PullMessage"));
         let mut server = match method {
@@ -89,15 +95,26 @@ impl Service<http::Request<Body>> for AdmissionLayer {
         };
         let node = self.node.clone();
         Box::pin(async move {
-            let (headers, connection) =
-                (request.headers(), request.extensions().get::<ConnectionInfo>());
+            let (mut head, mut body) = request.into_parts();
+            let (headers, connection) = (&head.headers, head.extensions.get::<ConnectionInfo>());
             // Authenticate before reading the body, so that requests without a valid signature are
             // cheap to reject.
             let signed = || SignedRequest::from_headers(headers);
-            let access = match node
-                .authenticate(RequestName::Method("gRPC call"), connection, signed)
-                .await
-            {
+            let access = {
+                let mut access =
+                    pin!(node.authenticate(RequestName::Method("gRPC call"), connection, signed));
+                match futures::poll!(&mut access) {
+                    Poll::Ready(access) => access,
+                    // Authentication is throttled, and the body keeps arriving in the meantime.
+                    Poll::Pending => {
+                        if let Some(permit) = head.extensions.get::<Arc<RequestPermit>>() {
+                            body = read_ahead(body, permit);
+                        }
+                        access.await
+                    }
+                }
+            };
+            let access = match access {
                 Ok(access) => access,
                 Err(error) => {
                     return Ok(raftmq_proto::move_error_to_body(error_status(&error).into_http()));
@@ -109,10 +126,13 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                 connection.protect_connection();
             }
             let call = connection.map(ConnectionInfo::begin_request);
-            if access.user.is_some() {
-                request.extensions_mut().insert(access);
+            if let Some(user) = &access.user {
+                if let Some(permit) = head.extensions.get::<Arc<RequestPermit>>() {
+                    permit.charge_to(UserId::new(user));
+                }
+                head.extensions.insert(access);
             }
-            server.call(request).await.map(|response| {
+            server.call(http::Request::from_parts(head, body)).await.map(|response| {
                 let response = raftmq_proto::move_error_to_body(response);
                 // Only responses that may be large carry a permit that charges them to the memory
                 // budget. The others take less memory than their requests.

@@ -7,7 +7,7 @@ use prost_types::Timestamp;
 use raftmq_proto::{raftmq as wire, v2};
 
 use crate::MessagingService;
-use crate::message::delivered;
+use crate::receive::{convert, parse_receive};
 use raftmq_core::api_types::resource;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::request::{RequestContext, RequestError};
@@ -58,11 +58,10 @@ pub async fn receive(
         long_polling_timeout: duration(request.wait_ms),
         ..Default::default()
     };
-    let receive = crate::receive::parse_receive(&service.node, &request, caller).await?;
+    let receive = parse_receive(&service.node, &request, caller).await?;
     let received = service.call(caller, &receive).await?;
-    let messages =
-        received.into_iter().map(|message| delivered(message, &topic, receive.invisible));
-    Ok(wire::ReceiveResponse { messages: messages.collect() })
+    let messages = convert(&service.node, caller, received, topic, receive.invisible).await?;
+    Ok(wire::ReceiveResponse { messages })
 }
 
 /// Builds the message that a gRPC client would send.

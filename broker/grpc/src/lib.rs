@@ -35,6 +35,6 @@ mod receive;
 mod subscribe_lite;
 mod telemetry;
 
-pub use self::admission::AdmissionLayer;
+pub use self::admission::{AdmissionLayer, STREAM_BYTES};
 pub use self::codes::code;
 pub use self::messaging::MessagingService;

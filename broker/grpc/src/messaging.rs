@@ -25,7 +25,7 @@ use raftmq_core::clients::ClientKind;
 use raftmq_core::consume;
 use raftmq_core::consume::{
     Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
-    Position, Pulled, QueryOffset,
+    Position, QueryOffset,
 };
 use raftmq_core::log::Record;
 use raftmq_core::node::{Node, route_topic};
@@ -184,7 +184,7 @@ impl MessagingService {
             node.authorize(&caller.access, Resources::topic(&topic))?;
             node.clients.record_published_topics(&caller.client_key, [topic.clone()]);
         }
-        compression::check(&messages, caller.deadline).await?;
+        compression::measure(node, caller, &topic, &mut messages).await?;
         let send = SendMessages::new(topic, messages, None);
         let stored = self.service.call(caller, &send).await?;
         let entry = |(message, stored): (&Record, Stored)| v2::SendResultEntry {
@@ -284,6 +284,13 @@ impl MessagingService {
         }
         Ok(v2::HeartbeatResponse { status: Some(codes::ok()) })
     }
+}
+
+/// Returns the memory of a message in addition to its encoded size. Its keys and properties count
+/// from the start, because the request may wait or be rejected before `Service` charges for them.
+fn overhead_bytes(message: &v2::Message) -> usize {
+    let keys = message.system_properties.as_ref().map_or(0, |system| system.keys.len());
+    MESSAGE_OVERHEAD_BYTES + (keys + message.user_properties.len()) * size_of::<String>()
 }
 
 fn unknown_client(caller: &RequestContext) -> RequestError {
@@ -416,7 +423,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     ) -> GrpcResult<v2::SendMessageResponse> {
         let reservation = RequestPermit::from_request(&request);
         self.handle_unary("send_message", request, async |caller, request| {
-            let bytes = request.messages.len() * MESSAGE_OVERHEAD_BYTES;
+            let bytes = request.messages.iter().map(overhead_bytes).sum();
             if reservation.as_ref().is_some_and(|reservation| !reservation.add(bytes)) {
                 return Err(request_budget_exceeded());
             }
@@ -446,12 +453,14 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 }
                 let messages = service.call(&caller, &receive).await?;
                 delivered = Some((receive.receipt_handles(&messages), caller.deadline));
-                Ok((messages, receive.invisible))
+                let queue = request.message_queue.as_ref();
+                let topic = queue.and_then(|queue| queue.topic.clone()).unwrap_or_default();
+                receive::convert(&service.node, &caller, messages, topic, receive.invisible).await
             };
             let received = received.await;
             drop(reservation);
             record_outcome(&service.node, "receive_message", started, received.as_ref().err());
-            let responses = receive::receive_responses(&request, received);
+            let responses = receive::receive_responses(received);
             // Once the stream is polled to its end, the connection has taken all messages. Confirm
             // that they were sent, so that the broker may keep extending their invisible time.
             let sent = std::iter::from_fn(move || {
@@ -542,13 +551,15 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let request = request.into_inner();
         let pulled = async {
             let caller = caller?;
-            let pull = receive::parse_pull(&request, &caller).await?;
-            self.service.pull(&caller, &pull).await
+            let node = &self.service.node;
+            let pull = receive::parse_pull(node, &request, &caller).await?;
+            let pulled = self.service.pull(&caller, &pull).await?;
+            let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
+            receive::convert_pulled(node, &caller, pulled, topic).await
         };
-        let pulled: Result<Pulled, RequestError> = pulled.await;
+        let pulled = pulled.await;
         record_outcome(&self.service.node, "pull_message", started, pulled.as_ref().err());
-        let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
-        let responses = receive::pull_responses(topic, pulled);
+        let responses = receive::pull_responses(pulled);
         Ok(permit.into_response(Box::pin(futures::stream::iter(responses.map(Ok)))))
     }
 

@@ -4,6 +4,7 @@
 use std::iter;
 use std::time::Duration;
 
+use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::pull_message_response::Content as PullContent;
 use raftmq_proto::v2::receive_message_response::Content;
@@ -14,10 +15,9 @@ use crate::{codes, message};
 use raftmq_core::api_types;
 use raftmq_core::api_types::parse_filter;
 use raftmq_core::consume::{Delivered, Pull, Pulled, RESPONSE_MARGIN, Receive};
-use raftmq_core::log::Record;
 use raftmq_core::node::Node;
+use raftmq_core::request::compression::{Conversion, Protocol};
 use raftmq_core::request::{RequestContext, RequestError};
-use raftmq_filter::Filter;
 use raftmq_state::RENEWAL_MS;
 use raftmq_state::command::message_group_hash;
 
@@ -45,10 +45,11 @@ pub(super) async fn parse_receive(
     } else {
         invisible_duration(request.invisible_duration, INVISIBLE_MIN)?
     };
+    let requester = caller.response_permit.requester();
     Ok(Receive {
         topic: qualified_name(caller, topic),
         group: qualified_name(caller, request.group.as_ref()),
-        filter: filter(request.filter_expression.as_ref()).await?,
+        filter: parse_filter(node, requester, request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: match request.long_polling_timeout.and_then(duration) {
             Some(requested) => polling_time(requested, caller)?,
@@ -67,17 +68,19 @@ pub(super) async fn parse_receive(
 }
 
 pub(super) async fn parse_pull(
+    node: &Node,
     request: &v2::PullMessageRequest,
     caller: &RequestContext,
 ) -> Result<Pull, RequestError> {
     let queue = request.message_queue.clone().unwrap_or_default();
     let wait = request.long_polling_timeout.and_then(duration);
+    let requester = caller.response_permit.requester();
     Ok(Pull {
         topic: qualified_name(caller, queue.topic.as_ref()),
         group: qualified_name(caller, request.group.as_ref()),
         queue_id: queue.id.into(),
         offset: request.offset,
-        filter: filter(request.filter_expression.as_ref()).await?,
+        filter: parse_filter(node, requester, request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: wait.unwrap_or_default().min(POLLING_MAX),
         commit: None,
@@ -94,12 +97,6 @@ pub(super) fn qualified_name(caller: &RequestContext, resource: Option<&v2::Reso
         explicit => explicit,
     };
     names::in_namespace(namespace, &resource.name)
-}
-
-async fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, RequestError> {
-    let Some(expression) = expression else { return Ok(Filter::All) };
-    let _permit = Filter::acquire_parse_permit(&expression.expression).await;
-    parse_filter(expression)
 }
 
 /// Validates an invisible duration. A missing duration counts as zero.
@@ -152,44 +149,63 @@ pub(super) fn deadline_margin(remaining: Duration, wait: Duration) -> Duration {
     remaining.saturating_sub(wait + RESPONSE_MARGIN) / 2
 }
 
-/// Returns the response stream of a receive. Messages are converted lazily, because decompressing
-/// all of them at once could take gigabytes.
-pub(super) fn receive_responses(
-    request: &v2::ReceiveMessageRequest,
-    received: Result<(Vec<Delivered>, Duration), RequestError>,
-) -> impl Iterator<Item = v2::ReceiveMessageResponse> + use<> {
-    let queue = request.message_queue.as_ref();
-    let topic = queue.and_then(|queue| queue.topic.clone()).unwrap_or_default();
-    let (status, messages, invisible) = match received {
-        Err(error) => (codes::status(&error), Vec::new(), Duration::ZERO),
-        Ok((messages, invisible)) if messages.is_empty() => {
-            let message = "no message arrived before the polling timeout".to_owned();
-            (v2::Status { code: Code::MessageNotFound.into(), message }, messages, invisible)
-        }
-        Ok((messages, invisible)) => (codes::ok(), messages, invisible),
+/// Converts received messages within the caller's memory budget.
+pub(super) async fn convert(
+    node: &Node,
+    caller: &RequestContext,
+    messages: Vec<Delivered>,
+    topic: v2::Resource,
+    invisible: Duration,
+) -> Result<Vec<v2::Message>, RequestError> {
+    let records = messages.iter().map(|delivered| &delivered.placed.message);
+    let conversion = Conversion::new(Protocol::Grpc, records);
+    let convert = move || {
+        let convert = |delivered| message::delivered(delivered, &topic, invisible);
+        messages.into_iter().map(convert).collect()
     };
-    let messages = Record::decode_lazily(messages, |delivered| &mut delivered.placed.message);
-    let messages = messages.map(move |delivered| {
-        Content::Message(message::delivered(delivered, &topic, invisible).into())
-    });
+    conversion.reserve_and_run(node, &caller.response_permit, convert).await
+}
+
+/// Converts pulled messages within the caller's memory budget, and returns them with the next offset.
+pub(super) async fn convert_pulled(
+    node: &Node,
+    caller: &RequestContext,
+    Pulled { messages, next_offset, .. }: Pulled,
+    topic: v2::Resource,
+) -> Result<(Vec<v2::Message>, QueueOffset), RequestError> {
+    let conversion = Conversion::new(Protocol::Grpc, messages.iter().map(|queued| &queued.message));
+    let convert = move || messages.into_iter().map(|one| api_types::queued(one, &topic)).collect();
+    Ok((conversion.reserve_and_run(node, &caller.response_permit, convert).await?, next_offset))
+}
+
+/// Returns the response stream of a receive: the status, the messages and the delivery time.
+pub(super) fn receive_responses(
+    received: Result<Vec<v2::Message>, RequestError>,
+) -> impl Iterator<Item = v2::ReceiveMessageResponse> {
+    let (status, messages) = match received {
+        Err(error) => (codes::status(&error), Vec::new()),
+        Ok(messages) if messages.is_empty() => {
+            let message = "no message arrived before the polling timeout".to_owned();
+            (v2::Status { code: Code::MessageNotFound.into(), message }, messages)
+        }
+        Ok(messages) => (codes::ok(), messages),
+    };
+    let messages = messages.into_iter().map(|message| Content::Message(message.into()));
     let time = Content::DeliveryTimestamp(std::time::SystemTime::now().into());
     let contents = iter::once(Content::Status(status)).chain(messages).chain(iter::once(time));
     contents.map(|content| v2::ReceiveMessageResponse { content: Some(content) })
 }
 
-/// Returns the response stream of a pull: the status, the lazily converted messages and the next
-/// offset. An empty pull also succeeds, because the offset may have advanced.
+/// Returns the response stream of a pull: the status, the messages and the next offset. An empty
+/// pull also succeeds, because the offset may have advanced.
 pub(super) fn pull_responses(
-    topic: v2::Resource,
-    pulled: Result<Pulled, RequestError>,
+    pulled: Result<(Vec<v2::Message>, QueueOffset), RequestError>,
 ) -> impl Iterator<Item = v2::PullMessageResponse> {
     let (status, messages, next_offset) = match pulled {
-        Ok(pulled) => (codes::ok(), pulled.messages, Some(pulled.next_offset.get() as i64)),
+        Ok((messages, next_offset)) => (codes::ok(), messages, Some(next_offset.get() as i64)),
         Err(error) => (codes::status(&error), Vec::new(), None),
     };
-    let messages = Record::decode_lazily(messages, |queued| &mut queued.message);
-    let messages =
-        messages.map(move |queued| PullContent::Message(api_types::queued(queued, &topic)));
+    let messages = messages.into_iter().map(PullContent::Message);
     let next_offset = next_offset.map(PullContent::NextOffset);
     let contents = iter::once(PullContent::Status(status)).chain(messages).chain(next_offset);
     contents.map(|content| v2::PullMessageResponse { content: Some(content) })

@@ -26,6 +26,7 @@ use raftmq_core::admission::memory::{RequestPermit, ResponsePermit};
 use raftmq_core::api_types;
 use raftmq_core::clients::notification::Notification;
 use raftmq_core::clients::{ClientKind, Member, Profile, QueuedNotification};
+use raftmq_core::request::compression::{Conversion, Protocol};
 use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 use raftmq_state as state;
@@ -67,6 +68,7 @@ pub(super) fn serve(
         service,
         caller,
         request_reservation,
+        buffer_reservation: None,
         response_permit: None,
         notifications,
         stream: None,
@@ -84,7 +86,7 @@ pub(super) fn serve(
                     Ok(command) => command,
                     Err(status) => return Some((Err(status), None)),
                 },
-                Some((notification, permit)) = notification_rx.recv() => match session.to_client(notification) {
+                Some((notification, permit)) = notification_rx.recv() => match session.to_client(notification, &permit).await {
                     Some(command) => {
                         session.response_permit = Some(permit);
                         return Some((Ok(command), Some((commands, notification_rx, session))));
@@ -131,6 +133,8 @@ struct Session {
     caller: RequestContext,
     /// The memory reservation for the received bytes of the next command.
     request_reservation: Option<Arc<RequestPermit>>,
+    /// The memory reservation for the stream's buffers, which keep the size of the largest command.
+    buffer_reservation: Option<RequestPermit>,
     /// The memory reservation for the last outgoing command, held until the connection accepts the
     /// command.
     response_permit: Option<Arc<ResponsePermit>>,
@@ -143,14 +147,20 @@ struct Session {
 impl Session {
     /// Converts a notification to a command. Returns `None` if it applies only to remoting clients,
     /// or if the client may no longer send to the transaction's topic.
-    fn to_client(&self, notification: Notification) -> Option<v2::TelemetryCommand> {
+    async fn to_client(
+        &self,
+        notification: Notification,
+        permit: &Arc<ResponsePermit>,
+    ) -> Option<v2::TelemetryCommand> {
         let command = match notification {
             Notification::CheckTransaction { transaction_id, message, .. } => {
                 let topic = Resources::topic(&message.topic);
                 if !self.service.node.is_authorized(&self.caller.access, topic) {
                     return None;
                 }
-                let mut message = api_types::to_client(*message);
+                let conversion = Conversion::new(Protocol::Grpc, [&*message]);
+                let convert = move || api_types::to_client(*message);
+                let mut message = conversion.run(&self.service.node, permit, convert).await.ok()?;
                 if let Some(topic) = &mut message.topic {
                     let namespace = &self.caller.namespace;
                     topic.name = names::without_namespace(namespace, &topic.name).to_owned();
@@ -190,7 +200,15 @@ impl Session {
         // Release the request's memory only now, so that it stays counted while the response waits
         // for its own memory reservation.
         if let Some(reservation) = &self.request_reservation {
+            let bytes = reservation.bytes();
             reservation.clear();
+            if bytes > self.buffer_reservation.as_ref().map_or(0, RequestPermit::bytes) {
+                let requester = self.caller.response_permit.requester();
+                match self.service.node.memory.reserve_decoded(requester, bytes) {
+                    Ok(reservation) => self.buffer_reservation = reservation,
+                    Err(error) => return Some(Err(Status::resource_exhausted(error.to_string()))),
+                }
+            }
         }
         Some(match settings? {
             Ok(settings) => Ok(v2::TelemetryCommand {

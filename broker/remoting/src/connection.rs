@@ -34,7 +34,9 @@ use crate::permissions::request_name;
 use crate::request::ClientRequest;
 use crate::session::{REQUEST_TIMEOUT, Session};
 use crate::{admin, codes, consume, members, pop, produce, route};
-use raftmq_core::admission::memory::{RequestPermit, ResponsePermit, response_budget_exceeded};
+use raftmq_core::admission::memory::{
+    RequestPermit, ResponsePermit, parsed_json_bytes, response_budget_exceeded,
+};
 use raftmq_core::clients::QueuedNotification;
 use raftmq_core::clients::sends::TrackedSend;
 use raftmq_core::config::Config;
@@ -93,12 +95,29 @@ const SMALL_RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// The number of bytes reserved for a response whose size is not known in advance.
 const RESPONSE_RESERVATION_BYTES: usize = 4 << 20;
 
+/// The bytes that a request other than a send counts for its task and its small response.
+const REQUEST_OVERHEAD_BYTES: usize = 2 << 10;
+
 /// A response with the memory reservation that it holds until it is written.
 struct PendingResponse {
     frame: Frame,
     permit: Arc<ResponsePermit>,
     /// The successful send that is complete once this response is written.
     send: Option<TrackedSend>,
+    /// The reservation of the request, which covers a response that is too small for `permit`.
+    request_permit: Option<RequestPermit>,
+}
+
+impl PendingResponse {
+    /// Holds the reservation of the request until this response is written, so that the small
+    /// responses that a client does not read count against a budget.
+    fn holding(self, request_permit: RequestPermit) -> Self {
+        if request_permit.bytes() > 2 * REQUEST_OVERHEAD_BYTES {
+            request_permit.clear();
+            request_permit.add(REQUEST_OVERHEAD_BYTES);
+        }
+        Self { request_permit: Some(request_permit), ..self }
+    }
 }
 
 /// The resources that a request holds until it completes: a concurrency permit of its connection
@@ -156,9 +175,10 @@ impl<'a> SendCoalescer<'a> {
             let Some(merged) = session.handle_merged(&requests, deadline).await else {
                 return session.spawn_each(requests, permits, deadline, &responses);
             };
-            for response in merged.into_iter().flatten() {
+            for (response, (_in_flight, memory)) in merged.into_iter().zip(permits) {
+                let Some(response) = response else { continue };
                 // The send fails only if the client has disconnected.
-                let _ = responses.send(response).await;
+                let _ = responses.send(response.holding(memory)).await;
             }
         });
     }
@@ -196,8 +216,9 @@ pub(super) async fn serve(
     let (notifications, notification_rx) = mpsc::channel(NOTIFICATIONS_MAX);
     let (responses, response_rx) = mpsc::channel(RESPONSES_MAX);
     let address = connection_info.address;
-    let session = Session::new(service, broker_index, [address, local_address], notifications);
-    let session = Arc::new(Session { connection_info: Some(connection_info.clone()), ..session });
+    let mut session = Session::new(service, broker_index, [address, local_address], notifications);
+    session.connection_info = Some(connection_info.clone());
+    let session = Arc::new(session);
     let mut closed_at = Instant::now();
     let reading = async {
         let ended = session.clone().read(&mut reader, &connection_info, responses, &stop).await;
@@ -301,7 +322,7 @@ async fn write_responses(
     responses: impl Iterator<Item = PendingResponse>,
 ) -> io::Result<Vec<TrackedSend>> {
     let mut sends = Vec::new();
-    for PendingResponse { frame, permit, send } in responses {
+    for PendingResponse { frame, permit, send, request_permit: _held } in responses {
         sends.extend(send);
         let start = buffer.len();
         frame.encode_head(buffer);
@@ -384,18 +405,22 @@ impl Session {
             let Some(frame) = frame else { return Ok(()) };
             if !frame.is_response() && request_name(frame.code).lookup_permission().is_some() {
                 // At its connection limit, the listener evicts only connections that are not
-                // protected. With access control, a client is protected only after it has
-                // identified itself in a signed request.
-                if !self.service.node.config.require_auth || self.is_identified() {
+                // protected. With access control, authentication protects a connection.
+                if !self.service.node.config.require_auth {
                     connection_info.protect_connection();
                 }
                 read_timeout = IDLE_TIMEOUT;
                 self.is_java.store(frame.language == "JAVA", Ordering::Relaxed);
             }
+            let overhead_bytes = if is_send(frame.code) {
+                produce::overhead_bytes(&frame)
+            } else {
+                REQUEST_OVERHEAD_BYTES
+            };
+            if !reservation.add(overhead_bytes) {
+                return Err(io::ErrorKind::OutOfMemory.into());
+            }
             if is_send(frame.code) {
-                if !reservation.add(produce::overhead_bytes(&frame)) {
-                    return Err(io::ErrorKind::OutOfMemory.into());
-                }
                 // The end of the connection may be read before the send's task has started.
                 self.is_sending.store(true, Ordering::Relaxed);
             }
@@ -435,7 +460,7 @@ impl Session {
         self: &Arc<Self>,
         request: Frame,
         ticket: Ticket,
-        permits: RequestPermits,
+        (in_flight, memory): RequestPermits,
         deadline: Instant,
         responses: &mpsc::Sender<PendingResponse>,
     ) {
@@ -443,9 +468,9 @@ impl Session {
         tokio::spawn(async move {
             if let Some(response) = session.handle(request, ticket, deadline).await {
                 // The send fails only if the client has disconnected.
-                let _ = responses.send(response).await;
+                let _ = responses.send(response.holding(memory)).await;
             }
-            drop(permits);
+            drop(in_flight);
         });
     }
 
@@ -476,8 +501,9 @@ impl Session {
                     break;
                 },
                 Some((notification, permit)) = notifications.recv() => {
-                    let Some(frame) = members::notification(self, notification) else { continue };
-                    batch.push(PendingResponse { frame, permit, send: None });
+                    let frame = Box::pin(members::notification(self, notification, &permit)).await;
+                    let Some(frame) = frame else { continue };
+                    batch.push(PendingResponse { frame, permit, send: None, request_permit: None });
                 }
             }
             // A task that was just woken runs before all others (tokio's LIFO slot). Yielding lets
@@ -604,6 +630,7 @@ impl Session {
             frame,
             permit,
             send: None,
+            request_permit: None,
         })
     }
 
@@ -614,7 +641,7 @@ impl Session {
         caller: &mut RequestContext,
         request: &Frame,
     ) -> Result<(), RemotingError> {
-        if let Some(message) = request.unsupported_namespace_error() {
+        if let Some(message) = request.header_error() {
             return Err(codes::bad_request(message));
         }
         if request.body.len() > SMALL_REQUEST_BYTES_MAX && !is_send(request.code) {
@@ -671,6 +698,9 @@ impl Session {
         caller: &RequestContext,
         request: &Frame,
     ) -> Result<Frame, RemotingError> {
+        let parsed_bytes = if is_send(request.code) { 0 } else { parsed_json_bytes(&request.body) };
+        let requester = caller.response_permit.requester();
+        let _parsed = self.service.node.memory.reserve_decoded(requester, parsed_bytes)?;
         let request = &ClientRequest { session: self, caller, frame: request };
         // Without boxing, the future of every send would be as large as the largest handler's future.
         Box::pin(dispatch_other(request)).await
@@ -874,6 +904,7 @@ mod tests {
             frame: frame.clone(),
             permit: memory.response_permit("c", ""),
             send: None,
+            request_permit: None,
         });
         // The small capacity causes partial writes.
         let ((mut client, mut server), mut buffer) = (tokio::io::duplex(999), Vec::new());
@@ -959,10 +990,9 @@ mod tests {
         };
         let (transaction_id, message) =
             ("one-2".to_owned(), Box::new(raftmq_core::log::Record::new(half)));
-        let check = members::notification(
-            &session(&node),
-            Notification::CheckTransaction { transaction_id, message, number: 3 },
-        );
+        let check = Notification::CheckTransaction { transaction_id, message, number: 3 };
+        let permit = node.memory.response_permit("c", "");
+        let check = members::notification(&session(&node), check, &permit).await;
         let half = Record::decode_all(check.unwrap().body).unwrap();
         assert_eq!(properties::parse(&half[0].properties)["__transactionId__"], "one-2");
         assert_eq!(properties::parse(&half[0].properties)["TRANSACTION_CHECK_TIMES"], "3");

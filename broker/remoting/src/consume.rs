@@ -10,7 +10,7 @@
 //! RocketMQ implements most of these in `PullMessageProcessor`, `ConsumerManageProcessor` and
 //! `AdminBrokerProcessor`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::limits::EXPRESSION_BYTES_MAX;
@@ -35,6 +35,8 @@ use raftmq_core::consume::{
     CommitOffset, GetOffset, LockConnection, LockQueues, Position, Pull, Pulled, QueryOffset,
     QueuedMessage, SendBack,
 };
+use raftmq_core::log::Record;
+use raftmq_core::request::compression::{self, Conversion, Protocol};
 use raftmq_core::request::{RequestContext, RequestError, Resources, Restriction};
 use raftmq_core::service::members::GetGroupFilter;
 use raftmq_filter::Filter;
@@ -58,13 +60,10 @@ pub(super) const LONG_POLL_MAX: Duration = Duration::from_secs(20);
 const LONG_POLL_GRACE: Duration = Duration::from_secs(3);
 /// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 256;
-/// The body size in bytes above which no more messages are added to a response.
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// The decoded size in bytes at which no more messages are added to the response to a query.
+const FOUND_BYTES_MAX: usize = 8 << 20;
 /// The approximate number of bytes by which a message is larger in a response than in the log.
 const RECORD_OVERHEAD_BYTES: usize = 128;
-/// The encoding time after which no more messages are added to a response. Some bodies must be
-/// recompressed, which blocks the runtime thread and so delays other requests.
-const ENCODING_TIME_MAX: Duration = Duration::from_millis(50);
 
 impl Session {
     /// Returns the index of the broker name `text` among this broker group's names. If `text` is
@@ -129,11 +128,11 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let pull = Pull {
         filter: match &subscription {
             Some(subscription) => {
-                parse_filter(subscription.is_sql, &subscription.expression).await?
+                parse_filter(request, subscription.is_sql, &subscription.expression).await?
             }
             None if flags & FLAG_SUBSCRIPTION != 0 => {
-                parse_filter(request.field("expressionType") == SQL, request.field("subscription"))
-                    .await?
+                let is_sql = request.field("expressionType") == SQL;
+                parse_filter(request, is_sql, request.field("subscription")).await?
             }
             // Messages in a retry topic have already passed the consumer's filter.
             None => Filter::All,
@@ -181,7 +180,9 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         pulled = request.session.service.pull(request.caller, &pull) => pulled,
     };
     match pulled {
-        Ok(pulled) => {
+        Ok(mut pulled) => {
+            let messages = std::mem::take(&mut pulled.messages);
+            pulled.messages = transcode(request, messages, |queued| &mut queued.message).await?;
             if let Some((before, progress)) = reader.zip(pulled.progress) {
                 request.session.readers.record_pull(key, &before, progress);
             }
@@ -288,30 +289,44 @@ async fn filter_from_leader(
 /// The expression type of SQL filters (`ExpressionType.SQL92` in RocketMQ).
 pub(super) const SQL: &str = "SQL92";
 
-pub(super) async fn parse_filter(is_sql: bool, expression: &str) -> Result<Filter, RemotingError> {
+pub(super) async fn parse_filter(
+    request: &ClientRequest<'_>,
+    is_sql: bool,
+    expression: &str,
+) -> Result<Filter, RequestError> {
+    check_filter_length(expression)?;
+    let filter_type = if is_sql { FilterType::Sql } else { FilterType::Tag };
+    let requester = request.caller.response_permit.requester();
+    request.node().workers.parse_filter(requester, filter_type, expression).await
+}
+
+fn check_filter_length(expression: &str) -> Result<(), RequestError> {
     if expression.len() > EXPRESSION_BYTES_MAX {
         let text = format!("the filter expression exceeds {EXPRESSION_BYTES_MAX} bytes");
-        return Err(RequestError::Filter(text).into());
+        return Err(RequestError::Filter(text));
     }
-    let filter_type = if is_sql { FilterType::Sql } else { FilterType::Tag };
-    let _permit = Filter::acquire_parse_permit(expression).await;
-    Ok(Filter::parse(filter_type, expression).map_err(RequestError::from)?)
+    Ok(())
+}
+
+/// Transcodes the gzip bodies of a response within the client's memory budget. `record` returns the
+/// message of an item.
+pub(super) async fn transcode<T: Send + 'static>(
+    request: &ClientRequest<'_>,
+    mut items: Vec<T>,
+    record: fn(&mut T) -> &mut Record,
+) -> Result<Vec<T>, RequestError> {
+    let records = items.iter_mut().map(|item| &*record(item));
+    let conversion = Conversion::new(Protocol::Remoting, records);
+    let convert = move || {
+        items.iter_mut().map(record).for_each(compression::transcode_gzip);
+        items
+    };
+    conversion.reserve_and_run(request.node(), &request.caller.response_permit, convert).await
 }
 
 fn pull_response(request: &ClientRequest<'_>, pull: &Pull, pulled: Pulled) -> Frame {
-    let Pulled { messages, mut next_offset, topic_id, min_offset, max_offset, .. } = pulled;
-    let bytes =
-        messages.iter().map(|queued| queued.message.bytes().len() + RECORD_OVERHEAD_BYTES).sum();
-    let (mut body, started) = (Vec::with_capacity(bytes), Instant::now());
-    for queued in &messages {
-        if body.len() > RESPONSE_BYTES_MAX
-            || !body.is_empty() && started.elapsed() > ENCODING_TIME_MAX
-        {
-            next_offset = queued.offset;
-            break;
-        }
-        to_record(request.session, &pull.topic, topic_id, queued).encode(&mut body);
-    }
+    let Pulled { messages, next_offset, topic_id, min_offset, max_offset, .. } = pulled;
+    let body = encode_all(request.session, &pull.topic, topic_id, &messages);
     let code = match messages.is_empty() {
         false => codes::SUCCESS,
         // Messages were scanned, but none matched the filter.
@@ -320,6 +335,20 @@ fn pull_response(request: &ClientRequest<'_>, pull: &Pull, pulled: Pulled) -> Fr
     };
     let frame = with_offsets(request.response(code), next_offset, min_offset, max_offset);
     frame.with_body(body)
+}
+
+fn encode_all(
+    session: &Session,
+    topic: &str,
+    topic_id: TopicId,
+    messages: &[QueuedMessage],
+) -> Vec<u8> {
+    let bytes = |queued: &QueuedMessage| queued.message.bytes().len() + RECORD_OVERHEAD_BYTES;
+    let mut body = Vec::with_capacity(messages.iter().map(bytes).sum());
+    for queued in messages {
+        to_record(session, topic, topic_id, queued).encode(&mut body);
+    }
+    body
 }
 
 /// Converts a queued message to a remoting record with its physical offset.
@@ -517,8 +546,8 @@ pub(super) async fn read_by_physical_offset(
         topic => vec![topic.to_owned()],
     };
     for topic in topics.into_iter().filter(|topic| request.may_access(topic)) {
-        let mut body = Vec::new();
-        encode_at(request.session, &topic, (position.queue_id, position.offset), &mut body).await;
+        let position = (position.queue_id, position.offset);
+        let body = encode_at(request, &topic, [position]).await?;
         if !body.is_empty() {
             return Ok(body);
         }
@@ -526,21 +555,34 @@ pub(super) async fn read_by_physical_offset(
     Err(bad_request("no message exists at this physical offset"))
 }
 
-/// Appends the message at a queue ID and offset to `body`. Does nothing if this node cannot read
-/// the message.
+/// Encodes the messages at the given queue IDs and offsets, up to `FOUND_BYTES_MAX`. Skips those that
+/// this node cannot read.
 pub(super) async fn encode_at(
-    session: &Session,
+    request: &ClientRequest<'_>,
     topic: &str,
-    (queue_id, offset): (QueueId, QueueOffset),
-    body: &mut Vec<u8>,
-) {
-    let node = &session.service.node;
-    let Ok(topic_id) = node.topic_id(topic) else { return };
-    let Some(entry) = node.index_entry(topic_id, queue_id, offset).await else { return };
-    if let Ok(record) = node.read_one(&entry).await {
-        let queued = QueuedMessage::new(record, queue_id, offset, &entry);
-        to_record(session, topic, topic_id, &queued).encode(body);
+    positions: impl IntoIterator<Item = (QueueId, QueueOffset)>,
+) -> Result<Vec<u8>, RequestError> {
+    let (node, permit) = (request.node(), &request.caller.response_permit);
+    let Ok(topic_id) = node.topic_id(topic) else { return Ok(Vec::new()) };
+    let (mut entries, mut bytes) = (Vec::new(), 0);
+    for (queue_id, offset) in positions {
+        let Some(entry) = node.index_entry(topic_id, queue_id, offset).await else { continue };
+        entries.push((queue_id, offset, entry));
+        bytes += entry.decoded_bytes();
+        if bytes >= FOUND_BYTES_MAX {
+            break;
+        }
     }
+    permit.resize(0);
+    permit.reserve(bytes).await;
+    let read = node.read_all(entries.iter().map(|(.., entry)| entry)).await;
+    let messages = entries.iter().zip(read).filter_map(|((queue_id, offset, entry), record)| {
+        Some(QueuedMessage::new(record.ok()?, *queue_id, *offset, entry))
+    });
+    let messages = messages.collect::<Vec<_>>();
+    let messages = transcode(request, messages, |queued| &mut queued.message).await?;
+    let _copy = node.memory.working_permit(bytes);
+    Ok(encode_all(request.session, topic, topic_id, &messages))
 }
 
 /// Records a pull or offset commit as a sign of life of the queue's lock holder, if the connection
@@ -617,13 +659,10 @@ mod tests {
 
     /// Pop requests use the same parser, and their filters are stored in the replicated state, so
     /// the length must be bounded.
-    #[tokio::test]
-    async fn filter_length_limit_matches_the_grpc_api() {
-        let is_accepted =
-            async |bytes: usize| parse_filter(false, &"a".repeat(bytes)).await.is_ok();
-        assert!(
-            is_accepted(EXPRESSION_BYTES_MAX).await && !is_accepted(EXPRESSION_BYTES_MAX + 1).await
-        );
+    #[test]
+    fn filter_length_limit_matches_the_grpc_api() {
+        let is_accepted = |bytes: usize| check_filter_length(&"a".repeat(bytes)).is_ok();
+        assert!(is_accepted(EXPRESSION_BYTES_MAX) && !is_accepted(EXPRESSION_BYTES_MAX + 1));
     }
 
     #[test]

@@ -3,15 +3,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use raftmq_core::admission::limits::MemoryLimits;
 use raftmq_core::admission::memory::RequestPermit;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::remoting::Frame;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
-
-/// The maximum size in bytes of the held sends of one connection, which is half of its request
-/// memory budget.
-pub(super) const CONNECTION_BYTES_MAX: usize = 32 << 20;
 
 /// The held sends of one connection.
 pub(super) struct HeldSends {
@@ -19,16 +16,20 @@ pub(super) struct HeldSends {
     pub(super) topics: Mutex<HashMap<String, mpsc::UnboundedSender<HeldSend>>>,
     /// One permit for each byte that the connection may still hold.
     pub(super) bytes: Arc<Semaphore>,
+    /// The initial number of permits in `bytes`.
+    pub(super) bytes_max: usize,
 }
 
-impl Default for HeldSends {
-    fn default() -> Self {
-        Self { topics: Mutex::default(), bytes: Arc::new(Semaphore::new(CONNECTION_BYTES_MAX)) }
+impl HeldSends {
+    /// Allows the connection a quarter of the bytes that the node may hold.
+    pub(super) fn new(limits: &MemoryLimits) -> Self {
+        let bytes_max = limits.held_send_bytes / 4;
+        Self { topics: Mutex::default(), bytes: Arc::new(Semaphore::new(bytes_max)), bytes_max }
     }
 }
 
 /// The memory reservations of a held send.
-pub(super) type Reservations = (RequestPermit, OwnedSemaphorePermit, SemaphorePermit<'static>);
+pub(super) type Reservations = (RequestPermit, OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// A send that waits until its rate limit admits it.
 pub(super) struct HeldSend {

@@ -84,6 +84,11 @@ pub async fn serve_shared_port(
     serve_all(service, ReceiverStream::new(connections), None, stop).await;
 }
 
+/// Returns whether the broker serves requests with this code.
+pub fn is_supported(code: i32) -> bool {
+    permissions::request_name(code).lookup_permission().is_some()
+}
+
 /// Parses a JSON request body.
 fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, RemotingError> {
     serde_json::from_slice(body)

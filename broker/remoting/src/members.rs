@@ -5,6 +5,7 @@
 //! `Broker2Client`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -22,11 +23,13 @@ use crate::physical_offset::PhysicalOffset;
 use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{admin, codes, message};
+use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::clients::notification::{ClientQuery, Notification};
 use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile, TopicFilter};
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message::PRODUCER_GROUP;
+use raftmq_core::request::compression::{self, Conversion, Protocol};
 use raftmq_core::request::{RequestContext, RequestError, Resources, has_control_chars};
 use raftmq_core::service::members::ListMembers;
 
@@ -393,7 +396,7 @@ pub(super) async fn register_pop_consumer(
 
 /// Handles `CHECK_CLIENT_CONFIG` (`CheckClientRequestBody`), with which a consumer validates its
 /// filter before it starts.
-pub(super) async fn check_config(request: &Frame) -> Result<Frame, RemotingError> {
+pub(super) async fn check_config(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct CheckClientBody {
@@ -401,7 +404,7 @@ pub(super) async fn check_config(request: &Frame) -> Result<Frame, RemotingError
     }
     let check: CheckClientBody = crate::parse_json(&request.body)?;
     if let Some(subscription) = check.subscription_data {
-        parse_filter(subscription.is_sql(), &subscription.sub_string).await?;
+        parse_filter(request, subscription.is_sql(), &subscription.sub_string).await?;
     }
     Ok(request.response(codes::SUCCESS))
 }
@@ -424,11 +427,24 @@ pub(super) async fn list(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
 
 /// Encodes a notification as a request to the client. Returns `None` if the protocol has no
 /// equivalent or the client is not authorized to see it.
-pub(super) fn notification(session: &Session, notification: Notification) -> Option<Frame> {
+pub(super) async fn notification(
+    session: &Session,
+    notification: Notification,
+    permit: &Arc<ResponsePermit>,
+) -> Option<Frame> {
     match notification {
-        Notification::CheckTransaction { transaction_id, message, number } => session
-            .authorize_check(&message.topic)
-            .then(|| check_transaction(session, &transaction_id, *message, number)),
+        Notification::CheckTransaction { transaction_id, mut message, number } => {
+            if !session.authorize_check(&message.topic) {
+                return None;
+            }
+            let conversion = Conversion::new(Protocol::Remoting, [&*message]);
+            let convert = move || {
+                compression::transcode_gzip(&mut message);
+                *message
+            };
+            let message = conversion.run(&session.service.node, permit, convert).await.ok()?;
+            Some(check_transaction(session, &transaction_id, message, number))
+        }
         Notification::MembersChanged(group) => {
             let request = Frame::request(codes::NOTIFY_CONSUMER_IDS_CHANGED);
             Some(request.with("consumerGroup", group).one_way())

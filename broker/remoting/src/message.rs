@@ -21,7 +21,6 @@ use raftmq_core::consume::{DELAY_LEVEL_SECS, QueuedMessage, delay_for_level};
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message;
 use raftmq_core::produce::message::{PRODUCER_GROUP, SHARDING_KEY, message_type};
-use raftmq_core::request::compression;
 use raftmq_state::command::content_hash;
 
 /// The system flag for a compressed body (`MessageSysFlag.COMPRESSED_FLAG`).
@@ -307,16 +306,11 @@ pub(super) struct ClientLocation<'a> {
     pub(super) cluster: &'a str,
 }
 
-/// Converts a queued message to the record that remoting consumers receive.
+/// Converts a queued message to the record that remoting consumers receive. The caller must have
+/// transcoded a gzip body, which they do not support (see [`crate::consume::transcode`]).
 pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -> record::Record {
     let message = &*queued.message;
-    let unchanged = || (message.body_encoding(), message.body.clone());
-    let (encoding, body) = match message.body_encoding() {
-        // Remoting clients do not support gzip. A body that fails to decompress is delivered
-        // unchanged.
-        Encoding::Gzip => compression::transcode_gzip(message).unwrap_or_else(|_| unchanged()),
-        _ => unchanged(),
-    };
+    let (encoding, body) = (message.body_encoding(), message.body.clone());
     let is_transactional = message.message_type() == wire::MessageType::Transaction;
     record::Record {
         queue_id: location.queue_id as i32,

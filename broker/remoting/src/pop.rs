@@ -23,7 +23,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::codes::{RemotingError, bad_request};
-use crate::consume::{LONG_POLL_MAX, SQL, long_poll_context, parse_filter, to_record};
+use crate::consume::{LONG_POLL_MAX, SQL, long_poll_context, parse_filter, to_record, transcode};
 use crate::request::ClientRequest;
 use crate::{codes, members, message};
 use raftmq_core::api_types::resource;
@@ -130,7 +130,8 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     let receive = Receive {
         topic: request.field("topic").to_owned(),
         group: request.field("consumerGroup").to_owned(),
-        filter: parse_filter(request.field("expType") == SQL, request.field("exp")).await?,
+        filter: parse_filter(request, request.field("expType") == SQL, request.field("exp"))
+            .await?,
         count: (request.unsigned_field("maxMsgNums").unwrap_or(1) as usize).clamp(1, MESSAGES_MAX),
         wait,
         invisible: Duration::from_millis(invisible_ms),
@@ -147,6 +148,7 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     }
     let caller = long_poll_context(request.caller, wait);
     let messages = request.session.service.call(&caller, &receive).await?;
+    let messages = transcode(request, messages, |delivered| &mut delivered.placed.message).await?;
     let bytes = |delivered: &Delivered| delivered.placed.message.bytes().len() + OVERHEAD_BYTES;
     let (now_ms, mut body) =
         (clock::now_ms(), Vec::with_capacity(messages.iter().map(bytes).sum()));

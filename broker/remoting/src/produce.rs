@@ -32,6 +32,7 @@ use raftmq_core::produce::{EndTransaction, Recall, SendMessages, Stored};
 use raftmq_core::request::{
     AuthContext, InvalidMessage, RequestContext, RequestError, Resources, compression,
 };
+use raftmq_core::service::validate_names;
 use raftmq_state::NO_OFFSET;
 
 /// The `commitOrRollback` value for a commit (`MessageSysFlag.TRANSACTION_COMMIT_TYPE`).
@@ -125,6 +126,10 @@ pub(super) async fn send(
     if sent.len() > SMALL_BATCH_MAX && !request.caller.response_permit.has_capacity() {
         return Err(response_budget_exceeded().into());
     }
+    if sent.len() > 1 {
+        // Each message of a batch gets a copy of the name, so reject an invalid one first.
+        validate_names(Resources::topic(header.field("topic", "b")))?;
+    }
     let topic = destination_topic(request.session, &header);
     let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);
     let user = request.caller.access.user.as_deref();
@@ -157,13 +162,13 @@ pub(super) async fn send(
         let messages = next_chunk(&mut messages);
         (!messages.is_empty()).then(|| SendMessages::new(topic.clone(), messages, queue_id))
     });
-    let first = sends.next().ok_or(RequestError::from(InvalidMessage::NoMessage))?;
-    validate(request.session, request.caller, &first).await?;
+    let mut first = sends.next().ok_or(RequestError::from(InvalidMessage::NoMessage))?;
+    validate(request.session, request.caller, &mut first).await?;
     let queues = u32::try_from(header.int_field("defaultTopicQueueNums", "d")).unwrap_or(0);
     request.session.service.create_from_template(request.caller, &topic, queues).await?;
     let mut stored = request.call(&first).await?;
-    for send in sends {
-        validate(request.session, request.caller, &send).await?;
+    for mut send in sends {
+        validate(request.session, request.caller, &mut send).await?;
         stored.extend(request.call(&send).await?);
     }
     Ok(send_response(request.session, request, first.messages.first(), queue, &stored))
@@ -233,8 +238,9 @@ pub(super) async fn send_merged(
     }
     let topic = SendHeader::new(requests.first()?).field("topic", "b").to_owned();
     let queue_ids: Vec<_> = queues.iter().map(|queue| queue.queue_id()).collect();
-    let send = SendMessages { topic, messages, queue_id: queue_ids.first().copied(), queue_ids };
-    validate(session, caller, &send).await.ok()?;
+    let queue_id = queue_ids.first().copied();
+    let mut send = SendMessages { topic, messages, queue_id, queue_ids };
+    validate(session, caller, &mut send).await.ok()?;
     match session.service.call(caller, &send).await {
         Ok(stored) => {
             let each = requests.iter().zip(&send.messages).zip(queues).zip(stored.chunks(1));
@@ -260,14 +266,14 @@ fn decode_batch(request: &Frame) -> Result<Vec<BatchMessage>, RemotingError> {
     messages.ok_or_else(|| bad_request("the body is not a valid batch of messages"))
 }
 
-/// Validates delays and compressed bodies, and authorizes each message's original topic.
+/// Validates delays, measures compressed bodies, and authorizes each message's original topic.
 ///
 /// A message sent to a retry topic names its original topic. If it becomes a dead letter, an
 /// operator can move it back to that topic, so the sender must have read permission for it.
 async fn validate(
     session: &Session,
     caller: &RequestContext,
-    send: &SendMessages,
+    send: &mut SendMessages,
 ) -> Result<(), RemotingError> {
     if let Some((name, value)) = send.messages.iter().find_map(|sent| message::invalid_delay(sent))
     {
@@ -279,7 +285,7 @@ async fn validate(
         let access = AuthContext { request, ..caller.access.clone() };
         session.service.node.authorize(&access, Resources::topic(&message.topic))?;
     }
-    Ok(compression::check(&send.messages, caller.deadline).await?)
+    Ok(compression::measure(&session.service.node, caller, &send.topic, &mut send.messages).await?)
 }
 
 /// Takes the next chunk of a batch, limited to the messages and keys that fit in one log entry.
@@ -481,7 +487,7 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
 /// connected only to the one that stored the request.
 pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
-    let reply = from_client(request.session, None, &header, header.message(), 0, false);
+    let mut reply = from_client(request.session, None, &header, header.message(), 0, false);
     // Replies are not stored, so they bypass `Service::call`, which checks other sends. A reply can
     // reach any client, so it needs the permission for the reply topic whichever topic it names.
     let reply_topic = format!("{}{}", request.node().config.cluster, names::REPLY_TOPIC_SUFFIX);
@@ -499,7 +505,8 @@ pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, Remoting
             return Err(RemotingError::new(codes::MESSAGE_ILLEGAL, text));
         }
     }
-    compression::check(std::slice::from_ref(&reply), request.caller.deadline).await?;
+    let replies = std::slice::from_mut(&mut reply);
+    compression::measure(request.node(), request.caller, &reply_topic, replies).await?;
     let client = reply.properties.get(REPLY_TO_CLIENT).cloned();
     let client = client.ok_or_else(|| bad_request("the reply has no REPLY_TO_CLIENT property"))?;
     let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::now_ms() };

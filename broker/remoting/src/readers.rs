@@ -6,16 +6,15 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
 use raftmq_core::consume::{Progress, Reader};
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::{QueueId, TopicId};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The maximum number of entries per connection.
 const CONNECTION_ENTRIES_MAX: usize = 16_384;
-/// The permits for the entries of all connections. An entry takes about 100 bytes.
-static ENTRIES: Semaphore = Semaphore::const_new(1_000_000);
 
 /// A consumer group's queue.
 #[derive(Clone, Copy, Hash)]
@@ -35,12 +34,19 @@ impl ReaderKey<'_> {
 }
 
 /// The readers of a connection, by the hash of their key. A collision affects only this connection.
-#[derive(Default)]
-pub(super) struct Readers(Mutex<HashMap<u64, (Reader, SemaphorePermit<'static>)>>);
+pub(super) struct Readers {
+    entries: Mutex<HashMap<u64, (Reader, OwnedSemaphorePermit)>>,
+    /// The permits for the entries of all connections.
+    permits: Arc<Semaphore>,
+}
 
 impl Readers {
+    pub(super) fn new(permits: Arc<Semaphore>) -> Self {
+        Self { entries: Mutex::default(), permits }
+    }
+
     pub(super) fn get(&self, key: ReaderKey<'_>) -> Reader {
-        let readers = self.0.lock();
+        let readers = self.entries.lock();
         let find = |key: ReaderKey<'_>| readers.get(&key.digest()).map(|(reader, _)| *reader);
         find(key).or_else(|| find(ReaderKey { group: "", ..key })).unwrap_or_default()
     }
@@ -57,11 +63,11 @@ impl Readers {
     }
 
     fn update(&self, key: ReaderKey<'_>, change: impl FnOnce(&mut Reader)) {
-        let (mut readers, key) = (self.0.lock(), key.digest());
+        let (mut readers, key) = (self.entries.lock(), key.digest());
         if let Some((reader, _)) = readers.get_mut(&key) {
             change(reader);
         } else if readers.len() < CONNECTION_ENTRIES_MAX
-            && let Ok(permit) = ENTRIES.try_acquire()
+            && let Ok(permit) = self.permits.clone().try_acquire_owned()
         {
             let mut reader = Reader::default();
             change(&mut reader);
@@ -76,7 +82,7 @@ mod tests {
 
     #[test]
     fn connection_tracks_a_limited_number_of_queues() {
-        let readers = Readers::default();
+        let readers = Readers::new(Arc::new(Semaphore::new(2 * CONNECTION_ENTRIES_MAX)));
         let last = CONNECTION_ENTRIES_MAX as u32;
         (0..=last).for_each(|id| readers.record_query("t", QueueId(id), TopicId(7)));
         let queried = |id| {

@@ -32,7 +32,8 @@
 //! | 36 | … | key hashes (8 each), message ID, record (an encoded `raftmq.v1.Message`) |
 //!
 //! The visibility has 0x10 added for [`IdRule::MustBeNew`], and 0x20 for [`IdRule::Reused`], whose
-//! send ID (8) precedes the key hashes.
+//! send ID (8) precedes the key hashes. It has 0x40 added if a nonzero
+//! [`NewMessage::expansion_bytes`] (4) directly precedes the key hashes.
 //!
 //! A timer is the schedule entry of a delayed or half message, and references the message's record.
 //! A relocate body holds the number of timers (4), then for each timer: due time (8), log index
@@ -78,6 +79,8 @@ const MESSAGE_HEADER_BYTES: usize = 36;
 /// The bits of a message's visibility byte that encode its [`IdRule`].
 const MUST_BE_NEW: u8 = 0x10;
 const REUSED: u8 = 0x20;
+/// The bit of a message's visibility byte that is set if the message has expansion bytes.
+const EXPANDS: u8 = 0x40;
 const RELOCATED_HEADER_BYTES: usize = 24;
 
 /// The maximum number of indexed keys per message. Further keys are stored but cannot be queried.
@@ -185,6 +188,9 @@ pub struct NewMessage {
     pub message_id: Bytes,
     /// The way in which the message is deduplicated by its ID.
     pub id_rule: IdRule,
+    /// The memory in bytes that the decoded message needs beyond its record; see
+    /// [`crate::IndexEntry::expansion_bytes`].
+    pub expansion_bytes: u32,
     /// The encoded message.
     pub record: Bytes,
     /// The byte offset of the record in the entry body. Only set by decoding.
@@ -466,7 +472,8 @@ fn encode_send(send: &Send) -> Bytes {
         .map(|message| {
             let has_send_id = matches!(message.id_rule, IdRule::Reused(_));
             let keys = (message.key_hashes.len() + usize::from(has_send_id)) * 8;
-            MESSAGE_HEADER_BYTES + keys + message.message_id.len() + message.record.len()
+            let header = MESSAGE_HEADER_BYTES + 4 * usize::from(message.expansion_bytes != 0);
+            header + keys + message.message_id.len() + message.record.len()
         })
         .sum();
     let mut bytes = BytesMut::with_capacity(8 + length);
@@ -487,6 +494,7 @@ fn encode_send(send: &Send) -> Bytes {
         };
         bytes.put_u64_le(time_ms);
         bytes.put_u16_le(message.message_id.len() as u16);
+        let visibility = visibility | if message.expansion_bytes == 0 { 0 } else { EXPANDS };
         bytes.put_u8(match message.id_rule {
             IdRule::Unique => visibility,
             IdRule::MustBeNew => visibility | MUST_BE_NEW,
@@ -496,6 +504,9 @@ fn encode_send(send: &Send) -> Bytes {
         bytes.put_u8(key_hashes.len() as u8);
         if let IdRule::Reused(send_id) = message.id_rule {
             bytes.put_u64_le(send_id);
+        }
+        if message.expansion_bytes != 0 {
+            bytes.put_u32_le(message.expansion_bytes);
         }
         key_hashes.iter().for_each(|hash| bytes.put_u64_le(*hash));
         bytes.put_slice(&message.message_id);
@@ -712,7 +723,7 @@ fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
         let time_ms = rest.get_u64_le();
         let id_length = rest.get_u16_le() as usize;
         let mode = rest.get_u8();
-        let visibility = match mode & !(MUST_BE_NEW | REUSED) {
+        let visibility = match mode & !(MUST_BE_NEW | REUSED | EXPANDS) {
             0 => Visibility::Immediate,
             1 => Visibility::Delayed(time_ms),
             2 => Visibility::OnCommit(time_ms),
@@ -731,6 +742,8 @@ fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
             _ if rest.len() < 8 => return Err(truncated()),
             _ => IdRule::Reused(rest.get_u64_le()),
         };
+        let expansion_bytes =
+            if mode & EXPANDS == 0 { 0 } else { rest.try_get_u32_le().map_err(|_| truncated())? };
         if rest.len() < key_count * 8 + id_length + record_length {
             return Err(truncated());
         }
@@ -746,6 +759,7 @@ fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
             visibility,
             message_id,
             id_rule,
+            expansion_bytes,
             record,
             record_offset,
         });
@@ -795,6 +809,7 @@ mod tests {
             visibility: Visibility::Delayed(7),
             message_id: Bytes::copy_from_slice(id.as_bytes()),
             id_rule: [IdRule::Unique, IdRule::MustBeNew, IdRule::Reused(9)][queue_id.index() % 3],
+            expansion_bytes: queue_id.get() << 20,
             record: Bytes::copy_from_slice(record),
             record_offset: 0,
         }

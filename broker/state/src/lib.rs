@@ -73,6 +73,7 @@ pub use self::lite::{
     EMPTY_LITE_TOPIC_TTL_MS, FIRST_LITE_QUEUE_ID, LITE_SUBSCRIPTIONS_DEFAULT, LiteTopic,
     LiteTopics, is_lite, lite_subscriptions_max, lite_topics_max,
 };
+pub use self::lookup_table::set_deduplication_bytes_max;
 use self::lookup_table::{Kind, LookupTable};
 use self::metadata::MetadataCatalog;
 pub use self::pop_reader::{Candidate, CursorSnapshot, DeliveryStatus, PopReader};

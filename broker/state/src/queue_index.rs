@@ -27,6 +27,7 @@ const HAS_MESSAGE_GROUP: u8 = 2;
 const HAS_ENQUEUED_INDEX: u8 = 4;
 const HAS_TAG: u8 = 8;
 const SAME_TAG: u8 = 16;
+const HAS_EXPANSION: u8 = 32;
 
 /// An element of a queue: the location of a message record in the log, and the hashes needed for
 /// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
@@ -38,6 +39,9 @@ pub struct IndexEntry {
     pub offset: u32,
     /// The length of the record in bytes.
     pub length: u32,
+    /// The memory in bytes that the message needs beyond its record once it is decoded and its body
+    /// is decompressed. It is 0 for a typical uncompressed message.
+    pub expansion_bytes: u32,
     /// The hash of the tag, or 0; see `raftmq_filter::tag_hash`.
     pub tag_hash: u64,
     /// The hash of the FIFO message group, or 0; see [`crate::command::message_group_hash`].
@@ -56,6 +60,11 @@ impl IndexEntry {
     /// Returns the index of the log entry that enqueued the message.
     pub fn enqueued_index(&self) -> LogIndex {
         self.requeued_index.unwrap_or(self.log_index)
+    }
+
+    /// Returns the size in bytes with which the message counts against the limits of a response.
+    pub fn decoded_bytes(&self) -> usize {
+        self.length as usize + self.expansion_bytes as usize
     }
 
     /// Returns the location of the message record in the log.
@@ -85,6 +94,7 @@ impl IndexEntry {
         let flags = bit(DEAD_LETTER, self.dead_letter)
             | bit(HAS_MESSAGE_GROUP, self.message_group_hash != 0)
             | bit(HAS_ENQUEUED_INDEX, self.requeued_index.is_some())
+            | bit(HAS_EXPANSION, self.expansion_bytes != 0)
             | bit(if is_same_tag { SAME_TAG } else { HAS_TAG }, self.tag_hash != 0);
         bytes.push(position | bit(SAME_LOG_ENTRY, is_same_log_entry) | bit(HAS_FLAGS, flags != 0));
         if flags != 0 {
@@ -96,6 +106,9 @@ impl IndexEntry {
         }
         put_varint(bytes, self.offset.into());
         put_varint(bytes, self.length.into());
+        if flags & HAS_EXPANSION != 0 {
+            put_varint(bytes, self.expansion_bytes.into());
+        }
         if flags & HAS_TAG != 0 {
             bytes.extend_from_slice(&self.tag_hash.to_be_bytes());
         }
@@ -122,6 +135,7 @@ impl IndexEntry {
             stored_ms,
             offset: take_varint(bytes) as u32,
             length: take_varint(bytes) as u32,
+            expansion_bytes: if flags & HAS_EXPANSION != 0 { take_varint(bytes) as u32 } else { 0 },
             tag_hash: match flags & (HAS_TAG | SAME_TAG) {
                 0 => 0,
                 SAME_TAG => self.tag_hash,
@@ -277,6 +291,7 @@ mod tests {
                     log_index: LogIndex(index),
                     offset,
                     length,
+                    expansion_bytes: if length % 2 == 0 { 0 } else { offset },
                     tag_hash,
                     message_group_hash: group,
                     stored_ms,

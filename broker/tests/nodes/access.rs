@@ -1,5 +1,7 @@
 //! Tests of authentication and authorization, and of how fast policy changes reach every node.
 
+mod isolation;
+
 use std::time::{Duration, Instant};
 
 use raftmq_broker::Config;
@@ -383,34 +385,11 @@ async fn a_user_cannot_terminate_the_client_of_another_user() {
     let mut foreign = signed_by("app", terminate.clone());
     credentials("other").sign(foreign.metadata_mut());
     for (request, expected) in
-        [(foreign, Code::Unauthorized), (signed_by("app", terminate), Code::Ok)]
+        [(foreign, Code::UnrecognizedClientType), (signed_by("app", terminate), Code::Ok)]
     {
         let response = client.notify_client_termination(request).await.unwrap();
         assert_eq!(code(&response.into_inner().status), expected);
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_follower_releases_a_client_id_that_another_user_owns_at_the_leader() {
-    let cluster = start().await;
-    let is_accepted = async |node: usize, name: &str| {
-        let client_type = v2::ClientType::Producer.into();
-        let mut request = signed_by("app", v2::HeartbeatRequest { group: None, client_type });
-        credentials(name).sign(request.metadata_mut());
-        let response = cluster.client(node).await.heartbeat(request).await.unwrap();
-        code(&response.into_inner().status) == Code::Ok
-    };
-    let query = signed_by("admin", wire::ClusterStatusRequest {});
-    let status = cluster.admin(0).await.cluster_status(query).await.unwrap().into_inner();
-    let mut nodes = status.members.into_iter().filter_map(|member| member.status);
-    let leader = nodes.find(|node| node.role == "leader").unwrap().node_id as usize - 1;
-    let follower = (leader + 1) % 3;
-    wait_for(async || is_accepted(leader, "app").await).await;
-    wait_for(async || is_accepted(follower, "other").await).await;
-    let claimed_at = Instant::now();
-    wait_for(async || is_accepted(follower, "app").await).await;
-    // After 25 s without a heartbeat, the ID would be released anyway.
-    assert!(claimed_at.elapsed() < Duration::from_secs(20));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -135,10 +135,10 @@ async fn without_auth_only_local_callers_can_write_or_read_messages() {
         http(cluster, 0, request, headers, body).await.0
     };
     let dns_rebinding = "Host: attacker.example\r\n";
-    assert_eq!(status(&cluster, "POST /v1/topics", dns_rebinding).await, 403);
-    let HttpResponse(_, _, rejected) =
-        http(&cluster, 0, "POST /v1/topics", dns_rebinding, "").await;
-    assert!(rejected.to_string().contains("open it as localhost"), "{rejected}");
+    for request in ["POST /v1/topics", "GET /v1/topics", "GET /", "GET /metrics"] {
+        let HttpResponse(status, _, rejected) = http(&cluster, 0, request, dns_rebinding, "").await;
+        assert!(status == 403 && rejected.to_string().contains("localhost"), "{rejected}");
+    }
     for proxy in ["Forwarded: for=192.0.2.7", "X-Forwarded-For: 192.0.2.7"] {
         let forwarded = format!("Host: localhost:8084\r\n{proxy}\r\n");
         assert_eq!(status(&cluster, "POST /v1/topics", &forwarded).await, 403, "{proxy}");
@@ -175,6 +175,11 @@ async fn session_cookies_and_basic_auth_both_authenticate() {
     assert_eq!(http(&cluster, 0, "GET /v1/topics", "", "").await.0, 401);
     let basic = basic.replace("Basic", "basic");
     assert_eq!(http(&cluster, 0, "GET /v1/topics", &basic, "").await.0, 200);
+    let mut signature = tonic::metadata::MetadataMap::new();
+    keys.sign(&mut signature);
+    let header = |name| format!("{name}: {}\r\n", raftmq_proto::header(&signature, name));
+    let signed = header("authorization") + &header("x-mq-date-time");
+    assert_eq!(http(&cluster, 0, "GET /v1/topics", &signed, "").await.0, 401);
     let log_in = async |secret: &str| {
         let body = json!({ "access_key": "admin", "secret_key": secret }).to_string();
         http(&cluster, 0, "POST /v1/session", "", &body).await
@@ -190,6 +195,14 @@ async fn session_cookies_and_basic_auth_both_authenticate() {
     let HttpResponse(status, _, session) = http(&cluster, 0, "GET /v1/session", &cookie, "").await;
     assert_eq!((status, &session["user"]), (200, &json!("admin")), "{session}");
     assert_eq!(http(&cluster, 0, "GET /v1/topics", &cookie, "").await.0, 200);
+    let other = json!({ "name": "other", "secret": { "key": "secret-of-other" } }).to_string();
+    assert_eq!(http(&cluster, 0, "POST /v1/users", &basic, &other).await.0, 200);
+    let other = json!({ "access_key": "other", "secret_key": "secret-of-other" }).to_string();
+    for _ in 0..1001 {
+        assert_eq!(http(&cluster, 0, "POST /v1/session", "", &other).await.0, 204);
+    }
+    let status = http(&cluster, 0, "GET /v1/topics", &cookie, "").await.0;
+    assert_eq!(status, 200, "the logins of another user must not end the session");
     http(&cluster, 0, "DELETE /v1/session", &cookie, "").await;
     assert_eq!(http(&cluster, 0, "GET /v1/topics", &cookie, "").await.0, 401);
 }

@@ -33,6 +33,7 @@ fn new_message(id: &str, keys: &[&str], release: Visibility) -> NewMessage {
         message_id: id.to_owned().into(),
         record: "record".into(),
         record_offset: 0,
+        expansion_bytes: 0,
         id_rule: Default::default(),
     }
 }

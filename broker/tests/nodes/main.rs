@@ -11,6 +11,7 @@ mod access;
 mod admin;
 #[path = "../cluster/mod.rs"]
 mod cluster;
+mod compressed;
 mod console;
 mod corruption;
 mod find;

@@ -26,7 +26,7 @@ fn enable_tiering(config: &mut Config, store: &Path) {
     config.retention_interval = Duration::from_millis(200);
     config.tier_to = Some(store.to_str().unwrap().to_owned());
     config.tier_after = Duration::ZERO;
-    config.tier_cache_bytes = 0;
+    config.tier_cache_bytes = Some(0);
 }
 
 async fn send(cluster: &Cluster, topic: &str, count: usize) {

@@ -432,7 +432,7 @@ async fn settings_that_would_have_no_effect_are_rejected_by_name() {
         (set_perm(6).with("topicSysFlag", 1), "topicSysFlag 1"),
         (set_perm(6).with("attributes", "+reserve.time=5"), "+reserve.time=5"),
         (
-            user.with_body(json!({ "password": "12345678", "userType": "Root" }).to_string()),
+            user.with_body(json!({ "password": "123456789012", "userType": "Root" }).to_string()),
             "userType",
         ),
     ] {

@@ -21,6 +21,7 @@ type command struct {
 	NameServer   string            `json:"name_server"`
 	AccessKey    string            `json:"access_key"`
 	SecretKey    string            `json:"secret_key"`
+	TLS          *bool             `json:"tls"`
 	Group        string            `json:"group"`
 	Topic        string            `json:"topic"`
 	Transactions bool              `json:"transactions"`
@@ -126,6 +127,10 @@ func write(line object) {
 }
 
 func config(command command) *rmq.Config {
+	if command.TLS != nil {
+		// The client has only this process-wide switch.
+		rmq.EnableSsl = *command.TLS
+	}
 	return &rmq.Config{
 		Endpoint:      command.NameServer,
 		ConsumerGroup: command.Group,

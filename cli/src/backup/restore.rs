@@ -184,7 +184,9 @@ impl RestorePlan {
                 break;
             }
         }
-        Failure::failed(format!("{cause}\n{}", MissingView::from(report).text().trim_end()))
+        let mut lines = cause.lines();
+        Failure::failed(lines.next().unwrap_or_default())
+            .details(lines.chain(MissingView::from(report).text().lines()))
     }
 
     /// Rejects a restore point before the first log entry.

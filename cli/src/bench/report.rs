@@ -94,7 +94,7 @@ impl Throughput {
             self.messages, self.errors, self.cpu_s
         );
         for (cause, count) in &self.errors_by_cause {
-            text.push_str(&format!("  {count} requests failed: {cause}\n"));
+            text.push_str(&output::lines([format!("  {count} requests failed: {cause}")]));
         }
         if self.not_started > 0 {
             text.push_str(&format!(

@@ -57,24 +57,14 @@ impl BodyView {
         }
     }
 
-    /// Returns the start of the body for display on a terminal, with continuation lines indented.
+    /// Returns the start of the body for text output.
     pub fn excerpt(&self) -> String {
         const CHARACTERS_MAX: usize = 400;
         let text = match self {
             BodyView::Body(text) => text,
             BodyView::BodyHex(digits) => &format!("(binary) {digits}"),
         };
-        // Replace control characters, so that a body cannot inject terminal escape sequences.
-        let shown = text
-            .chars()
-            .take(CHARACTERS_MAX)
-            .map(|character| match character {
-                '\n' => '\n',
-                control if control.is_control() => '\u{fffd}',
-                plain => plain,
-            })
-            .collect::<String>()
-            .replace('\n', "\n  ");
+        let shown: String = text.chars().take(CHARACTERS_MAX).collect();
         match text.chars().count() {
             all if all > CHARACTERS_MAX => format!("{shown}… ({all} characters)"),
             _ => shown,
@@ -96,8 +86,7 @@ mod tests {
     }
 
     #[test]
-    pub fn excerpts_are_truncated_and_sanitized() {
-        assert_eq!(BodyView::Body("a\u{1b}[2Jb\nc".into()).excerpt(), "a\u{fffd}[2Jb\n  c");
+    fn excerpts_are_truncated() {
         assert!(BodyView::Body("x".repeat(1000)).excerpt().ends_with("… (1000 characters)"));
     }
 }

@@ -8,7 +8,7 @@ use raftmq_broker::{Broker, FatalError};
 use crate::config::{BrokerSettings, ConfigArgs, EnvArgIds, RuntimeSettings, broker_to_file};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
-use crate::{output, recorder, stop};
+use crate::{memory, output, recorder, stop};
 
 const AFTER_HELP: &str = "\
 For a three-node broker group, give each machine a different node_id, client_advertise and data_dir:
@@ -46,6 +46,7 @@ pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
     let mut stop = std::pin::pin!(stop::requested()?);
     config.descriptors = raise_limit(1);
     config.settings = Some(Arc::new(RuntimeSettings::new(keys, &variables, from, &config)));
+    config.memory_limit_bytes = config.memory_limit_bytes.or_else(memory::detect_limit);
     let name = config.broker_name();
     // A killed process logs no shutdown, so only this line shows where a restart begins.
     tracing::info!(version = env!("CARGO_PKG_VERSION"), broker = %name, "starting the broker");

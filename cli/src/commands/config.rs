@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::AdminCommand;
 use crate::exit::{Exit, Failure};
+use crate::output;
 use crate::output::Table;
 
 pub const AFTER_HELP: &str = "\
@@ -167,7 +168,10 @@ fn list_text(nodes: &[NodeView]) -> String {
         .column("FROM", |(setting, _)| setting.source)
         .column("AFTER A RESTART", |(setting, _)| setting.after_restart.as_deref().unwrap_or(""));
     let problems = nodes.iter().filter_map(|node| node.problem.as_deref());
-    std::iter::once(table.to_string().as_str()).chain(problems).collect::<Vec<_>>().join("\n")
+    match output::lines(problems) {
+        problems if problems.is_empty() => table.to_string(),
+        problems => format!("{table}\n{problems}"),
+    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use raftmq_namesrv::NameServer;
 use crate::config::RuntimeSettings;
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
-use crate::{output, recorder, stop};
+use crate::{memory, output, recorder, stop};
 
 const HOST: &str = "127.0.0.1";
 
@@ -74,9 +74,11 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         ..raftmq_namesrv::Config::default()
     };
     let name_server = NameServer::start(config, metrics.clone()).await?;
+    let memory_limit_bytes = memory::detect_limit().map(|bytes| bytes / args.nodes);
     let start = |node_id| {
         let mut config = Config { descriptors, ..node_config(&args, node_id) };
         config.settings = Some(Arc::new(RuntimeSettings::for_dev(&config)));
+        config.memory_limit_bytes = memory_limit_bytes;
         let metrics = metrics.clone();
         async move {
             Broker::start(config, metrics).await.map_err(|error| {

@@ -10,6 +10,7 @@ use super::{AdminArgs, EndpointArgs};
 use crate::diagnose::health::SkippedCheck;
 use crate::diagnose::{Collector, Finding, health};
 use crate::exit::Failure;
+use crate::output;
 use crate::output::OutputArgs;
 
 const AFTER_HELP: &str = "\
@@ -80,13 +81,13 @@ pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
 fn text(report: &Report) -> String {
     let mut text = String::new();
     for FindingView { wrong, fix } in &report.findings {
-        text.push_str(&format!("{wrong}\n  {fix}\n"));
+        text.push_str(&output::lines([wrong, &format!("  {fix}")]));
     }
     if text.is_empty() {
         text.push_str("found nothing wrong\n");
     }
     for restriction in &report.restrictions {
-        text.push_str(&format!("note: {restriction}\n"));
+        text.push_str(&output::lines([format!("note: {restriction}")]));
     }
     let Report { endpoint_count, address_count, node_count, unchecked, .. } = report;
     text.push_str(&format!(
@@ -94,7 +95,7 @@ fn text(report: &Report) -> String {
          nodes\n"
     ));
     for SkippedCheck { what, how } in unchecked {
-        text.push_str(&format!("not checked: {what}\n  {how}\n"));
+        text.push_str(&output::lines([format!("not checked: {what}"), format!("  {how}")]));
     }
     text
 }

@@ -20,7 +20,11 @@ use crate::output::OutputArgs;
 const AFTER_HELP: &str = "\
 Examples:
   raftmq init-security broker-1 broker-2 broker-3 namesrv-1
-  raftmq init-security broker-1,10.0.0.1,mq.example.com    one server with three names
+  raftmq init-security broker-1,10.0.0.1,mq.example.com    one broker with three names
+  raftmq init-security broker-1 --name-server ns-1
+
+Brokers, name servers and operators get certificates with different privileges. A server is a name
+server if it follows --name-server, or if its first name starts with namesrv.
 
 Certificates are valid for one year. To renew them, run the same command again; the CA and the first
 user are kept. Servers reload changed files within a minute, or immediately after SIGHUP.
@@ -32,6 +36,8 @@ Commands connect with TLS when these variables are set:
 /// File stems reserved for the CA and the operator. Server files are named after their host.
 const CA: &str = "ca";
 const OPERATOR: &str = "operator";
+/// The start of a host name that denotes a name server without `--name-server`.
+const NAME_SERVER_PREFIX: &str = "namesrv";
 
 /// Generate a CA, certificates for all servers and operators, and the first user.
 #[derive(Args)]
@@ -39,8 +45,11 @@ const OPERATOR: &str = "operator";
 pub struct InitSecurityArgs {
     /// One argument per broker or name server: its host name, then any other names or addresses
     /// that clients use for it, separated by commas
-    #[arg(required = true, value_name = "HOST,…")]
+    #[arg(required_unless_present = "name_servers", value_name = "HOST,…")]
     servers: Vec<String>,
+    /// A name server whose host name does not start with namesrv; can be repeated
+    #[arg(long = "name-server", value_name = "HOST,…")]
+    name_servers: Vec<String>,
     /// Directory to write the files to
     #[arg(long, default_value = "./security", value_name = "DIR")]
     directory: PathBuf,
@@ -51,16 +60,19 @@ pub struct InitSecurityArgs {
 #[derive(Serialize)]
 struct GeneratedFiles {
     directory: PathBuf,
-    /// The servers' host names, which are also the stems of their files.
-    servers: Vec<String>,
+    /// The brokers' host names, which are also the stems of their files.
+    brokers: Vec<String>,
+    /// The same for the name servers.
+    name_servers: Vec<String>,
 }
 
 pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
-    let InitSecurityArgs { servers, directory, output } = args;
+    let InitSecurityArgs { servers, name_servers, directory, output } = args;
     fs::create_dir_all(&directory)?;
     let authority = load_or_create_ca(&directory)?;
-    let mut written = GeneratedFiles { directory, servers: Vec::new() };
-    for server in servers {
+    let mut written = GeneratedFiles { directory, brokers: Vec::new(), name_servers: Vec::new() };
+    let servers = servers.iter().map(|server| (server, server.starts_with(NAME_SERVER_PREFIX)));
+    for (server, is_name_server) in servers.chain(name_servers.iter().map(|name| (name, true))) {
         let names: Vec<_> = server.split(',').map(|name| name.trim().to_owned()).collect();
         let name = names[0].clone();
         if name.is_empty() || name.contains('/') {
@@ -73,8 +85,18 @@ pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
                 format!("the file name {name}.crt is reserved; list another name of {name} first");
             return Err(Failure::usage(text).hint(format!("for example {name}.example.com,{name}")));
         }
-        write_pair(&written.directory, &name, &authority.issue_node(&names)?)?;
-        written.servers.push(name);
+        if written.brokers.contains(&name) || written.name_servers.contains(&name) {
+            let text = format!("two servers would share the file {name}.crt");
+            return Err(Failure::usage(text)
+                .hint(format!("list a unique name first, for example namesrv-1,{name}")));
+        }
+        let (issued, list) = if is_name_server {
+            (authority.issue_name_server(&names)?, &mut written.name_servers)
+        } else {
+            (authority.issue_broker(&names)?, &mut written.brokers)
+        };
+        write_pair(&written.directory, &name, &issued)?;
+        list.push(name);
     }
     write_pair(&written.directory, OPERATOR, &authority.issue_operator(OPERATOR)?)?;
     let first_user = written.directory.join("first-user");
@@ -127,14 +149,19 @@ fn write_secret(path: &Path, text: &str) -> io::Result<()> {
 }
 
 fn text(written: &GeneratedFiles) -> String {
-    let (directory, name) = (written.directory.display(), &written.servers[0]);
+    let directory = written.directory.display();
+    let name = written.brokers.first().map_or("broker-1", String::as_str);
+    let [brokers, name_servers] = [&written.brokers, &written.name_servers]
+        .map(|names| if names.is_empty() { "none".to_owned() } else { names.join(", ") });
     let path = |file: &str| written.directory.join(file).display().to_string();
     let [ca, certificate, key, first_user] =
         ["ca.crt", "operator.crt", "operator.key", "first-user"]
             .map(|file| names::shell_quote(&path(file)).into_owned());
     format!(
         "\
-{directory} now contains a CA, certificates for {servers} and for operators, and the first user.
+{directory} now contains a CA, the first user, and certificates for operators and these servers:
+  brokers: {brokers}
+  name servers: {name_servers}
 Keep ca.key secret: it can issue certificates that all servers accept.
 
 Give each broker its certificate and key, ca.crt and first-user, and add these settings:
@@ -143,7 +170,8 @@ Give each broker its certificate and key, ca.crt and first-user, and add these s
   tls_ca = \"ca.crt\"
   require_auth = true
   first_user = \"@first-user\"
-Name servers need only the first three. To secure a running cluster, follow docs/security.md.
+Name servers need only the first three, with their own certificate and key.
+To secure a running cluster, follow docs/security.md.
 
 Operators:
   export RAFTMQ_TLS_CA={ca}
@@ -161,7 +189,6 @@ Clients, with the secret key that the last command prints:
   C#       .SetCredentialsProvider(new StaticSessionCredentialsProvider(\"shop\", \"KEY\"))
 Python and Node.js find the CA with GRPC_DEFAULT_SSL_ROOTS_FILE_PATH=ca.crt, Rust with SSL_CERT_FILE=ca.crt.
 ",
-        servers = written.servers.join(", "),
     )
 }
 
@@ -172,8 +199,8 @@ mod tests {
 
     #[test]
     fn printed_paths_are_shell_quoted() {
-        let servers = vec!["broker-1".to_owned()];
-        let written = text(&GeneratedFiles { directory: "my files".into(), servers });
+        let (brokers, name_servers) = (vec!["broker-1".to_owned()], Vec::new());
+        let written = text(&GeneratedFiles { directory: "my files".into(), brokers, name_servers });
         assert!(written.contains("RAFTMQ_TLS_CA='my files/ca.crt'\n"), "{written}");
         assert!(written.contains("$(cut -d: -f2 'my files/first-user')\n"), "{written}");
     }
@@ -186,6 +213,7 @@ mod tests {
         let init = || {
             run(InitSecurityArgs {
                 servers: vec!["broker-1,10.0.0.1".to_owned()],
+                name_servers: Vec::new(),
                 directory: dir.path().to_owned(),
                 output: OutputArgs { output: Format::Text },
             })
@@ -224,6 +252,7 @@ mod tests {
         let init = |server: &str| {
             run(InitSecurityArgs {
                 servers: vec![server.to_owned()],
+                name_servers: Vec::new(),
                 directory: dir.path().to_owned(),
                 output: OutputArgs { output: Format::Text },
             })
@@ -233,12 +262,37 @@ mod tests {
     }
 
     #[test]
+    fn each_server_gets_the_certificate_of_its_role() {
+        use raftmq_transport::{Role, Tls};
+        let dir = tempfile::tempdir().unwrap();
+        let init = |name_server: &str| {
+            run(InitSecurityArgs {
+                servers: vec!["a".to_owned(), "namesrv-1".to_owned()],
+                name_servers: vec![name_server.to_owned()],
+                directory: dir.path().to_owned(),
+                output: OutputArgs { output: Format::Text },
+            })
+        };
+        assert!(init("a").is_err());
+        init("b").unwrap();
+        for (name, role) in
+            [("a", Role::Broker), ("namesrv-1", Role::NameServer), ("b", Role::NameServer)]
+        {
+            let [certificate, key] =
+                ["crt", "key"].map(|extension| dir.path().join(format!("{name}.{extension}")));
+            let ca = Some(dir.path().join("ca.crt"));
+            Tls::Files { certificate, key, ca }.check(role).unwrap();
+        }
+    }
+
+    #[test]
     fn empty_files_are_regenerated() {
         let dir = tempfile::tempdir().unwrap();
         let names = ["ca.key", "ca.crt", "first-user"];
         names.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
         run(InitSecurityArgs {
             servers: vec!["broker-1".to_owned()],
+            name_servers: Vec::new(),
             directory: dir.path().to_owned(),
             output: OutputArgs { output: Format::Text },
         })

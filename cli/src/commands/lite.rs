@@ -152,7 +152,7 @@ fn text(page: &PageView) -> String {
     let more = if page.next_name.is_empty() {
         String::new()
     } else {
-        format!("\ncontinue with --from {}", names::shell_quote(&page.next_name))
+        format!("\ncontinue with --from {}", output::escape(&names::shell_quote(&page.next_name)))
     };
     format!(
         "{table}\n{} of {} lite topics of topic {}{more}",

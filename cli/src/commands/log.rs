@@ -177,14 +177,14 @@ fn fail_if_corrupt(corruptions: &[CorruptionView]) -> Result<(), Failure> {
     if corruptions.is_empty() {
         return Ok(());
     }
-    let lines = corruptions.iter().map(|corruption| match corruption.corrupt_bytes {
+    let mut lines = corruptions.iter().map(|corruption| match corruption.corrupt_bytes {
         0 => format!("{}: {}", corruption.file, corruption.what),
         bytes => format!(
             "{} has {bytes} corrupt bytes from offset {}: {}",
             corruption.file, corruption.offset, corruption.what
         ),
     });
-    Err(Failure::failed(lines.collect::<Vec<_>>().join("\n")))
+    Err(Failure::failed(lines.next().unwrap_or_default()).details(lines))
 }
 
 /// Formats an entry, preceded by the header (for the first entry) or the separator.

@@ -8,6 +8,7 @@ use raftmq_client::remoting::Cluster;
 
 use crate::copy::migrate::{Migration, PendingMessages, Report};
 use crate::exit::Failure;
+use crate::output;
 use crate::output::OutputArgs;
 use crate::stop;
 
@@ -96,7 +97,9 @@ fn text(report: &Report<'_>) -> String {
     let Report { topic, copied, left, groups, trouble } = report;
     let left = left.map_or("?".to_owned(), |left| left.to_string());
     let trouble = trouble.as_ref().map_or(String::new(), |text| format!("; {text}"));
-    format!("{topic}: {copied} copied, {left} left, offsets of {groups} groups{trouble}")
+    let line =
+        format!("{topic}: {copied} copied, {left} left, offsets of {groups} groups{trouble}");
+    output::lines([line])
 }
 
 fn pending_text(pending: &PendingMessages) -> String {

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use crate::copy::mirror::{Mirror, Report};
 use crate::exit::Failure;
+use crate::output;
 use crate::output::OutputArgs;
 use crate::{parse, stop};
 
@@ -85,7 +86,7 @@ fn report_exclusions(mirror: &Mirror, output: OutputArgs) -> Result<(), Failure>
     let topics = mirror.excluded_topics();
     output.report(&json!({ "not_copied": NOT_COPIED, "topics_left_out": topics }), |_| {
         let names = if topics.is_empty() { "none".to_owned() } else { topics.join(", ") };
-        format!("not copied: {NOT_COPIED}; topics left out: {names}")
+        output::lines([format!("not copied: {NOT_COPIED}; topics left out: {names}")])
     })
 }
 
@@ -96,7 +97,7 @@ async fn report(mirror: &Mirror, output: OutputArgs) -> Result<(), Failure> {
     }
     let groups = mirror.group_count();
     output.report(&json!({ "groups": groups, "trouble": error_text }), |_| {
-        format!("offsets of {groups} groups{}", error_suffix(&error_text))
+        output::lines([format!("offsets of {groups} groups{}", error_suffix(&error_text))])
     })
 }
 
@@ -113,7 +114,7 @@ fn text(report: &Report<'_>) -> String {
         }
         text
     });
-    format!("{topic}: {there}; back: {back}{}", error_suffix(trouble))
+    output::lines([format!("{topic}: {there}; back: {back}{}", error_suffix(trouble))])
 }
 
 fn error_suffix(error: &Option<String>) -> String {

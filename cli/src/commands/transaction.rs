@@ -80,7 +80,7 @@ async fn resolve(
     let request =
         ResolveTransactionRequest { topic, transaction_id, resolution: resolution.into() };
     admin.apply_to_all(request, AdminClient::resolve_transaction).await?;
-    output.print(&view, |_| text.clone())
+    output.print(&view, |_| output::lines([text]))
 }
 
 /// Merges the responses of all broker groups and keeps the `count` oldest transactions.

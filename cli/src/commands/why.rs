@@ -5,6 +5,7 @@ use clap::{Args, Subcommand};
 use super::{AdminArgs, DEFAULT_ENDPOINT, EndpointArgs};
 use crate::diagnose::{Collector, Finding, lag, liveness, not_writable, slow};
 use crate::exit::Failure;
+use crate::output;
 use crate::output::OutputArgs;
 
 const AFTER_HELP: &str = "\
@@ -67,6 +68,6 @@ pub async fn run(args: WhyArgs) -> Result<(), Failure> {
 }
 
 fn text(Finding { problem, fix, evidence }: &Finding) -> String {
-    let figures: String = evidence.iter().map(|line| format!("  {line}\n")).collect();
-    format!("{problem}\nnext: {fix}\n\nfigures:\n{figures}")
+    let figures = output::lines(evidence.iter().map(|line| format!("  {line}")));
+    output::lines([problem.as_str(), &format!("next: {fix}"), "", "figures:"]) + &figures
 }

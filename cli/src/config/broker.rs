@@ -441,27 +441,29 @@ mod tests {
     #[test]
     fn the_first_user_comes_from_a_file_and_is_never_printed() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        writeln!(file, "admin:secret:key").unwrap();
+        writeln!(file, "admin:secret:long-key").unwrap();
         let from_file = format!("--first-user=@{}", file.path().display());
-        for flag in [from_file.as_str(), "--first-user=admin:secret:key"] {
+        for flag in [from_file.as_str(), "--first-user=admin:secret:long-key"] {
             let settings = parse(&[flag]).settings;
-            assert!(!format!("{settings:?}").contains("secret:key"));
+            assert!(!format!("{settings:?}").contains("secret:long-key"));
             let config = settings.into_config().unwrap();
-            assert_eq!(config.first_user.as_ref().unwrap().secret_key, "secret:key");
+            assert_eq!(config.first_user.as_ref().unwrap().secret_key, "secret:long-key");
             let printed = to_file(&config).unwrap();
-            assert!(!format!("{printed}{config:?}").contains("secret:key"), "{printed}");
+            assert!(!format!("{printed}{config:?}").contains("secret:long-key"), "{printed}");
         }
-        for invalid in ["admin", "admin:", "admin:short", "a b:secret", "@/no/such/file"] {
+        for invalid in
+            ["admin", "admin:", "admin:11-byte-key", "a b:long-secret-key", "@/no/such/file"]
+        {
             assert!(config(&[&format!("--first-user={invalid}")]).is_err(), "{invalid}");
         }
         // The first line is invalid TOML (no quotes). The second uses the flag's hyphenated name.
-        for line in ["first_user = x:secret:key", "first-user = 'x:secret:key'"] {
+        for line in ["first_user = x:secret:long-key", "first-user = 'x:secret:long-key'"] {
             std::fs::write(file.path(), format!("node_id = 1\n{line}")).unwrap();
             let config_args =
                 ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
             let error = BrokerSettings::default().with_file(&config_args).unwrap_err().to_string();
             assert!(error.contains("is invalid at line 2: "), "{error}");
-            assert!(!error.contains("secret:key"), "{error}");
+            assert!(!error.contains("secret:long-key"), "{error}");
         }
     }
 

@@ -129,7 +129,7 @@ impl RuntimeSettings {
             )
         });
         let config = settings?.into_config().map_err(|failure| failure.to_string())?;
-        config.tls.check().map_err(|error| error.to_string())?;
+        config.tls.check(raftmq_transport::Role::Broker).map_err(|error| error.to_string())?;
         Ok(fields(&BrokerSettings::from_config(&config)))
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use raftmq_chaos_tests::eventually_blocking;
@@ -16,6 +17,8 @@ use raftmq_chaos_tests::launch::{listen_args, unique_host};
 use raftmq_chaos_tests::process::Process;
 use raftmq_client::{OutgoingMessage, Producer, ProducerOptions};
 use raftmq_proto::Codec;
+use raftmq_proto::raftmq::ChangeSettingRequest;
+use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes::{
     GET_BROKER_CLUSTER_INFO, SEND_MESSAGE, SERVICE_NOT_AVAILABLE, SUCCESS,
@@ -408,7 +411,7 @@ fn dev_auto_creates_resources_and_limits_can_be_updated() {
 fn config_show_reports_sources_and_values_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (file, data_dir) = (dir.path().join("broker.toml"), dir.path().join("data"));
-    std::fs::write(&file, "retention_ms = 1000\nfirst_user = 'admin:secret-key'").unwrap();
+    std::fs::write(&file, "retention_ms = 1000\nfirst_user = 'admin:long-secret-key'").unwrap();
     let (file_text, data_dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
     let host = unique_host().to_string();
     let mut broker = command(&["broker", "--config", file_text, "--data-dir", data_dir]);
@@ -432,17 +435,17 @@ fn config_show_reports_sources_and_values_after_restart() {
     assert_eq!(setting(&shown, "delay_max_ms"), expected(["5000", "variable"], None));
     assert_eq!(setting(&shown, "flush"), expected(["async", "flag"], None));
     assert_eq!(setting(&shown, "group"), expected(["broker-a", "default"], None));
-    std::fs::write(&file, "retention_ms = 2000\nfirst_user = 'admin:secret-key'").unwrap();
+    std::fs::write(&file, "retention_ms = 2000\nfirst_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
     assert_eq!(setting(&shown, "retention_ms"), expected(["1000", "file"], Some("2000")));
-    assert!(!shown.to_string().contains("secret-key"), "{shown}");
-    std::fs::write(&file, "frist_user = 'admin:secret-key'").unwrap();
+    assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
+    std::fs::write(&file, "frist_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
     assert!(shown[0]["problem"].as_str().unwrap().contains("would fail to restart"), "{shown}");
     let (admin, client) = (format!("{host}:{}", PORT + 2), format!("{host}:{PORT}"));
     let doctor = raftmq(&["doctor", "--admin", &admin, "--endpoint", &client]);
     assert!(doctor.out().contains("broker-a-1 would fail to restart"), "{}", doctor.out());
-    assert!(!shown.to_string().contains("secret-key"), "{shown}");
+    assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
 
     let changed = config("set log_level debug").json();
     let initial = Some("openraft=warn,audit=info,info");
@@ -918,6 +921,23 @@ fn broker_serves_and_stops_while_stderr_is_blocked() {
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
+
+    // Each attempted change writes an audit line, and the audit queue holds 10,000 of them.
+    let dropped_lines = || cluster.nodes[0].counter("raftmq_dropped_log_lines_total");
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let endpoint = Endpoint::from_shared(format!("http://{}", cluster.nodes[0].admin()));
+        let admin =
+            AdminClient::new(endpoint.unwrap().timeout(cluster::TEST_TIMEOUT).connect_lazy());
+        let changes = futures::stream::iter(0..10_500).for_each_concurrent(16, async |_| {
+            let change = ChangeSettingRequest { node_id: 1, ..Default::default() };
+            let error = admin.clone().change_setting(change).await.unwrap_err();
+            assert_eq!(error.code(), tonic::Code::InvalidArgument, "{error}");
+        });
+        changes.await;
+    });
+    let dropped_audit_lines = cluster::eventually("the audit queue overflows", || {
+        Some(dropped_lines()).filter(|count| *count > 0)
+    });
     cluster.ok("config set log_level trace");
 
     let client = cluster.nodes[0].client();
@@ -926,10 +946,8 @@ fn broker_serves_and_stops_while_stderr_is_blocked() {
     );
     cluster::eventually("the log queue overflows", || {
         assert_eq!(retry(|| raftmq(&words(&bench))).json()["errors"], 0);
-        let metrics = cluster.nodes[0].http_get("/metrics");
-        let dropped = "raftmq_dropped_log_lines_total ";
-        let dropped = metrics.lines().find_map(|line| line.strip_prefix(dropped));
-        (dropped? != "0").then_some(())
+        // The margin excludes the audit lines that were dropped after the first count.
+        (dropped_lines() > dropped_audit_lines + 1000).then_some(())
     });
     cluster.nodes[0].signal("TERM");
     assert_eq!(cluster.nodes[0].wait_for_exit(), Some(0));

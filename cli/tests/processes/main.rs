@@ -11,5 +11,6 @@ mod diagnosis;
 mod fake;
 mod groups;
 mod members;
+mod permissions;
 mod recover;
 mod security;

@@ -6,20 +6,24 @@ use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
 
 use raftmq_chaos_tests::launch;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::name_server_server::{NameServer, NameServerServer};
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::signature::Credentials;
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
-use raftmq_transport::ConnectionInfo;
+use raftmq_transport::{ConnectionInfo, Listener, Role, Tls};
 use serde_json::Value;
-use tonic::transport::Endpoint;
+use tonic::transport::{Endpoint, Server};
+use tonic::{Request, Response, Status};
 
 use crate::cluster::{Cluster, OutputExt, PORT, command, eventually};
 
-/// Creates or renews the certificate `node`, which all nodes share in these tests.
+/// Creates or renews the certificates `node`, which all brokers share in these tests, and
+/// `namesrv`.
 fn init_security(directory: &str) {
-    let output = command(&["init-security", "node", "--directory", directory])
+    let output = command(&["init-security", "node", "namesrv", "--directory", directory])
         // The command must work even if the CA file named in the environment does not exist.
         .env("RAFTMQ_TLS_CA", "/nonexistent")
         .output()
@@ -73,34 +77,181 @@ fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
 }
 
 #[test]
+fn name_server_certificate_grants_no_broker_or_operator_access() {
+    let mut cluster = Cluster::new(1);
+    let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
+    init_security(&directory);
+    let files = |name: &str| {
+        vec![
+            ("RAFTMQ_TLS_CA", format!("{directory}/ca.crt")),
+            ("RAFTMQ_TLS_CERTIFICATE", format!("{directory}/{name}.crt")),
+            ("RAFTMQ_TLS_KEY", format!("{directory}/{name}.key")),
+        ]
+    };
+    let mut name_servers = Cluster::new(1);
+    let name_server = |name: &str, host| {
+        let mut start = command(&[]);
+        start.args(launch::name_server_args(host, PORT)).envs(files(name));
+        start
+    };
+    let host = name_servers.nodes[0].host.clone();
+    let error = name_server("node", &host).output().unwrap().err();
+    assert!(error.contains("identifies a broker, but this server is a name server"), "{error}");
+    name_servers.nodes[0].spawn(name_server("namesrv", &host));
+
+    cluster.name_server = name_servers.nodes[0].client();
+    cluster.options = vec![
+        format!("--tls-certificate={directory}/node.crt"),
+        format!("--tls-key={directory}/node.key"),
+        format!("--tls-ca={directory}/ca.crt"),
+    ];
+    cluster.cli_env = files("operator");
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    let run = |args: &[&str]| command(args).envs(files("operator")).output().unwrap();
+    eventually("a send through the name server succeeds", || {
+        let sent = run(&["message", "send", "t", "x", "--endpoint", &cluster.name_server]);
+        sent.status.success().then_some(())
+    });
+
+    // Admin requests can contain secret keys, so they are not sent to a name server.
+    let error = run(&["user", "create", "u", "--admin", &cluster.name_server]).err();
+    assert!(error.contains("identifies a name server, not a broker"), "{error}");
+
+    cluster.cli_env = files("namesrv");
+    assert!(!cluster.cli("user create back-door --super").status.success());
+    let peer = cluster.nodes[0].peer();
+    command(&["topic", "list", "--admin", &peer]).envs(files("namesrv")).output().unwrap();
+    for port in ["\"admin\"", "\"peers\""] {
+        eventually(&format!("the port {port} rejects the certificate"), || {
+            let log = cluster.nodes[0].log();
+            let mut lines = log.lines().filter(|line| line.contains(port));
+            lines.any(|line| line.contains("identifies a name server, which may not")).then_some(())
+        });
+    }
+}
+
+/// A compromised name server, which lists its own address as the leader of another broker group.
+struct FalseGroupLister(String);
+
+#[tonic::async_trait]
+impl NameServer for FalseGroupLister {
+    async fn register(
+        &self,
+        _: Request<wire::RegisterRequest>,
+    ) -> Result<Response<wire::RegisterResponse>, Status> {
+        Ok(Response::new(wire::RegisterResponse::default()))
+    }
+
+    async fn list_routes(
+        &self,
+        _: Request<wire::ListRoutesRequest>,
+    ) -> Result<Response<wire::ListRoutesResponse>, Status> {
+        Ok(Response::new(wire::ListRoutesResponse::default()))
+    }
+
+    async fn list_cluster(
+        &self,
+        _: Request<wire::ListClusterRequest>,
+    ) -> Result<Response<wire::ListClusterResponse>, Status> {
+        let group = wire::BrokerGroup {
+            name: "broker-z".to_owned(),
+            group_id: 1,
+            leader_peer_address: self.0.clone(),
+            definitions: Some(wire::DefinitionsVersion { hash: 1, newest_ms: 1 }),
+            ..Default::default()
+        };
+        Ok(Response::new(wire::ListClusterResponse { groups: vec![group], ..Default::default() }))
+    }
+}
+
+#[test]
+fn broker_does_not_sync_users_with_a_name_server_that_poses_as_a_broker_group() {
+    let mut cluster = Cluster::new(1);
+    let directory = cluster.dir.path().join("security");
+    init_security(directory.to_str().unwrap());
+    let (certificate, key) = (directory.join("namesrv.crt"), directory.join("namesrv.key"));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    cluster.name_server = runtime.block_on(async {
+        let tls = Tls::Files { certificate, key, ca: None }.load(Role::NameServer, &[], None);
+        let listener = Listener::bind("127.0.0.1:0", tls.unwrap()).await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let service = NameServerServer::new(FalseGroupLister(address.clone()));
+        tokio::spawn(Server::builder().serve_with_incoming(service, listener.into_incoming()));
+        address
+    });
+    cluster.options = [("certificate", "node.crt"), ("key", "node.key"), ("ca", "ca.crt")]
+        .map(|(option, file)| format!("--tls-{option}={}", directory.join(file).display()))
+        .into();
+    cluster.run(0);
+    eventually("the metadata sync rejects the certificate", || {
+        cluster.nodes[0].log().contains("identifies a name server, not a broker").then_some(())
+    });
+}
+
+#[test]
+fn commands_escape_control_characters_in_messages_and_errors() {
+    const HOSTILE: &str = "a\u{1b}[2J\u{7f}\u{9b}\u{202e}\r\nforged";
+    let cluster = Cluster::start(1);
+    let send = Frame::request(codes::SEND_MESSAGE_V2)
+        .with("b", "t")
+        .with("e", "0")
+        .with(
+            "i",
+            ["TAGS", "KEYS", "color"].map(|key| format!("{key}\u{1}{HOSTILE}\u{2}")).concat(),
+        )
+        .with_body(HOSTILE);
+    let mut connection = TcpStream::connect(cluster.nodes[0].client()).unwrap();
+    connection.write_all(&send.encode()).unwrap();
+    connection.read_exact(&mut [0]).unwrap();
+
+    let missing_file = format!("/{HOSTILE}");
+    let error = command(&["broker", "--config", &missing_file]).output().unwrap().err();
+    let admin = cluster.nodes[0].admin();
+    let [text, json] = ["text", "json"].map(|format| {
+        let peek = ["message", "peek", "t", "--admin", &admin, "--output", format];
+        command(&peek).output().unwrap().out()
+    });
+    assert_eq!(serde_json::from_str::<Value>(&json).unwrap()[0]["body"], HOSTILE);
+    for text in [error, text, json] {
+        assert!(text.contains(r"a\u001b[2J\u007f\u009b\u202e\r\nforged"), "{text:?}");
+        assert!(!text.contains(['\u{1b}', '\u{7f}', '\u{9b}', '\u{202e}', '\r']), "{text:?}");
+        assert!(!text.contains("\nforged"), "{text:?}");
+    }
+}
+
+#[test]
 fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
     let mut cluster = Cluster::new(1);
     let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
     init_security(&directory);
-    let tls = [
-        format!("--tls-certificate={directory}/node.crt"),
-        format!("--tls-key={directory}/node.key"),
-        format!("--tls-ca={directory}/ca.crt"),
-        // No port requires TLS, yet the broker must trust a forwarded client address only on a
-        // connection that presents a node certificate.
-        "--plaintext=everybody".to_owned(),
-    ];
+    let tls = |name: &str| {
+        [
+            format!("--tls-certificate={directory}/{name}.crt"),
+            format!("--tls-key={directory}/{name}.key"),
+            format!("--tls-ca={directory}/ca.crt"),
+            // No port requires TLS, yet the broker must trust a forwarded client address only on a
+            // connection that presents the certificate of a server.
+            "--plaintext=everybody".to_owned(),
+        ]
+    };
     let mut name_servers = Cluster::new(1);
     let name_server_node = &mut name_servers.nodes[0];
     let name_server = name_server_node.client();
     let mut start = command(&[]);
-    start.args(launch::name_server_args(&name_server_node.host, PORT)).args(&tls);
+    start.args(launch::name_server_args(&name_server_node.host, PORT)).args(tls("namesrv"));
     name_server_node.spawn(start);
     cluster.name_server.clone_from(&name_server);
     cluster.options =
         ["--require-auth=true", "--first-user=admin:key-of-admin"].map(str::to_owned).into();
-    cluster.options.extend(tls);
+    cluster.options.extend(tls("node"));
     cluster.cli_env = vec![("RAFTMQ_FIRST_USER", "admin:key-of-admin".to_owned())];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     let [allowed, other] = [(); 2].map(|()| IpAddr::V4(launch::unique_host()));
     cluster.ok("topic create t");
-    cluster.ok("user create shop --secret-key key-of-shop");
+    cluster.ok("user create shop --secret-key long-key-of-shop");
     cluster.ok(&format!(
         "policy create shop --resources Topic:t --actions Pub --source-ips {allowed}"
     ));
@@ -133,11 +284,11 @@ async fn send(server: &str, from: IpAddr, claimed: IpAddr) -> Option<Code> {
         body: "x".into(),
         ..Default::default()
     };
-    let mut request = tonic::Request::new(v2::SendMessageRequest { messages: vec![message] });
+    let mut request = Request::new(v2::SendMessageRequest { messages: vec![message] });
     let headers = request.metadata_mut();
     headers.insert("x-mq-client-id", "shop@1".parse().unwrap());
     headers.insert(ConnectionInfo::ADDRESS_HEADER, format!("{claimed}:1").parse().unwrap());
-    "shop:key-of-shop".parse::<Credentials>().unwrap().sign(headers);
+    "shop:long-key-of-shop".parse::<Credentials>().unwrap().sign(headers);
     let response = MessagingServiceClient::new(channel).send_message(request).await.ok()?;
     Some(response.into_inner().status?.code())
 }

@@ -6,6 +6,14 @@ broker:
   resources:
     requests: {cpu: "2", memory: 4Gi}
     limits: {memory: 4Gi}
+security:
+  # Clients must use TLS, because a captured request can be replayed. Probes and scrapes need none.
+  plaintext: nobody
+networkPolicy:
+  # Metrics reveal the name and traffic of each topic. Adjust this to select your Prometheus.
+  metrics:
+    - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
+      podSelector: {matchLabels: {app.kubernetes.io/name: prometheus}}
 monitoring:
   podMonitor: true
   rules: true

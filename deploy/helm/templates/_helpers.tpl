@@ -42,6 +42,10 @@ metadata:
   annotations: {{ merge (dict) $external.annotations ($is_node_port | ternary dict $dns) | toJson }}
 spec:
   type: {{ $is_node_port | ternary "NodePort" "LoadBalancer" }}
+  {{- if not $is_node_port }}
+  # Preserves the client's address. Node ports cannot, because every machine must forward them.
+  externalTrafficPolicy: Local
+  {{- end }}
   {{- if contains "pod-name" .selector }}
   # A per-node Service keeps routing while its pod terminates and clients move to other nodes.
   publishNotReadyAddresses: true

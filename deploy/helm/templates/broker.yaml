@@ -85,7 +85,7 @@ spec:
     matchLabels: {{ $labels }}
 ---
 # Without certificates (README.md), the peer and admin ports grant full access, so only RaftMQ's
-# pods may connect to them. Run admin commands inside a pod:
+# pods may connect to them, except for the name servers. Run admin commands inside a broker pod:
 #   kubectl exec {{ $name }}-1 -- raftmq cluster status
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -120,6 +120,7 @@ spec:
       from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: {{ $release }}}
+            matchExpressions: [{key: app.kubernetes.io/component, operator: NotIn, values: [namesrv]}]
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -1,24 +1,31 @@
 {{- if and .Values.security.tls .Values.security.issuer }}
-# All servers share this certificate, and authenticate each other by the name raftmq-node.
+{{- $namesrv := printf "%s-namesrv" .Release.Name }}
+{{- $namespace := .Release.Namespace }}
+{{- $domain := .Values.external.domain }}
+{{- $is_address := regexMatch "^[0-9.]+$" $domain }}
+{{- $broker_names := list "raftmq-broker" (printf "*.%s.svc" $namespace) }}
+{{- $namesrv_names := list "raftmq-namesrv" }}
+{{- range list $namesrv (printf "%s-a" $namesrv) (printf "%s-b" $namesrv) }}
+{{- $namesrv_names = concat $namesrv_names (list . (printf "%s.%s.svc" . $namespace)) }}
+{{- end }}
+{{- if and $domain (not $is_address) }}
+{{- $broker_names = concat $broker_names (list $domain (printf "*.%s" $domain)) }}
+{{- $namesrv_names = concat $namesrv_names (list $domain (printf "%s.%s" $namesrv $domain)) }}
+{{- end }}
+{{- range $owner, $names := dict .Release.Name $broker_names $namesrv $namesrv_names }}
+---
+# Every server has the name raftmq-node. The name raftmq-broker or raftmq-namesrv sets its role.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ .Release.Name }}-certificate
+  name: {{ $owner }}-certificate
 spec:
-  secretName: {{ .Release.Name }}-certificate
-  issuerRef: {{ toJson .Values.security.issuer }}
+  secretName: {{ $owner }}-certificate
+  issuerRef: {{ toJson $.Values.security.issuer }}
   usages: [server auth, client auth]
-  dnsNames:
-    - raftmq-node
-    - "*.{{ .Release.Namespace }}.svc"
-    - {{ .Release.Name }}-namesrv
-    - localhost
-  {{- with .Values.external.domain }}
-  {{- if regexMatch "^[0-9.]+$" . }}
-  ipAddresses: [{{ . }}]
-  {{- else }}
-    - {{ . }}
-    - "*.{{ . }}"
+  dnsNames: {{ concat (list "raftmq-node" "localhost") $names | uniq | toJson }}
+  {{- if $is_address }}
+  ipAddresses: [{{ $domain }}]
   {{- end }}
-  {{- end }}
+{{- end }}
 {{- end }}

@@ -141,11 +141,12 @@ spec:
           projected:
             sources:
               {{- $issued := and .Values.security.tls .Values.security.issuer }}
+              {{- if $issued }}
+              - secret: {name: {{ $name }}-certificate}
+              {{- else }}
               - secret:
                   name: {{ $release }}-security
-                  optional: {{ not (and .Values.security.tls (not $issued)) }}
-                  # Omits first-user, because a name server does not need the admin's secret key.
-                  items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
-              {{- if $issued }}
-              - secret: {name: {{ $release }}-certificate}
+                  optional: {{ not .Values.security.tls }}
+                  # Omits the brokers' key and the first user, which grant access to all data.
+                  items: [{key: ca.crt, path: ca.crt}, {key: namesrv.crt, path: tls.crt}, {key: namesrv.key, path: tls.key}]
               {{- end }}

@@ -284,13 +284,15 @@ pub mod task {
 pub mod net {
     use std::io;
 
-    /// Returns a gRPC channel that connects on first use.
-    pub use raftmq_transport::channel as connect_lazy;
-    /// Returns a lazily connected, CRC-protected gRPC channel for forwarding admin requests.
-    pub use raftmq_transport::crc_channel as connect_checked;
+    /// Returns a gRPC channel to a broker that connects on first use.
+    pub use raftmq_transport::broker_channel as connect_lazy;
+    /// Returns a lazily connected, CRC-protected gRPC channel to a broker.
+    pub use raftmq_transport::broker_crc_channel as connect_checked;
+    /// Opens a connection to a broker for the framed protocol.
+    pub use raftmq_transport::broker_stream as connect_stream;
+    /// Returns a lazily connected, CRC-protected gRPC channel to a name server.
+    pub use raftmq_transport::crc_channel as connect_name_server;
     pub use raftmq_transport::earliest_certificate_expiry;
-    /// Opens a connection for the framed protocol.
-    pub use raftmq_transport::stream as connect_stream;
     pub use std::net::TcpListener as Listener;
     pub use tokio::net::TcpStream as Stream;
     pub use tonic::transport::{Channel, Endpoint};

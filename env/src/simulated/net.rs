@@ -492,6 +492,8 @@ impl hyper::rt::Executor<Pin<Box<dyn Future<Output = ()> + Send>>> for Handle {
 /// Returns the same channel as `connect_lazy`. The production version adds checksums, but the
 /// simulated network never corrupts data.
 pub use self::connect_lazy as connect_checked;
+/// Returns the same channel as `connect_lazy`, because the simulation has no certificates.
+pub use self::connect_lazy as connect_name_server;
 
 struct Connector(Process);
 

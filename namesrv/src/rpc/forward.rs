@@ -1,19 +1,21 @@
 //! Forwards client requests to brokers.
 //!
-//! The number of in-flight requests is bounded, and no single IP address can use all of them. No
-//! connection or state is kept between requests. `super::messaging` selects the brokers.
+//! The number of in-flight requests is bounded, and no single user or IP address can use all of
+//! them. No connection or state is kept between requests. `super::messaging` selects the
+//! brokers.
 
 use std::error::Error as _;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
+use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::{Code, Status};
-use raftmq_transport::{BytesByOwner, ConnectionInfo};
+use raftmq_transport::{BytesByOwner, ConnectionInfo, Requester, Tenant, UserId};
 use tokio_stream::{Stream, StreamExt};
 use tonic::codegen::BoxStream;
 use tonic::metadata::{KeyRef, MetadataMap};
@@ -52,17 +54,17 @@ pub(crate) struct Forwarder {
     streams: Arc<FairLimiter>,
 }
 
-/// A concurrency limit that is shared fairly among IP addresses.
+/// A concurrency limit that is shared fairly among tenants.
 struct FairLimiter {
     max: usize,
-    /// The permits held by each address. Each permit is counted as one byte.
-    in_use: Mutex<BytesByOwner<Option<IpAddr>>>,
+    /// The permits held by each tenant. Each permit is counted as one byte.
+    in_use: Mutex<BytesByOwner<Tenant>>,
 }
 
 /// A permit for one in-flight request, released on drop.
 struct Permit {
     limiter: Arc<FairLimiter>,
-    address: Option<IpAddr>,
+    tenant: Tenant,
 }
 
 impl FairLimiter {
@@ -70,20 +72,28 @@ impl FairLimiter {
         Arc::new(Self { max, in_use: Mutex::default() })
     }
 
-    /// Acquires a permit. Returns `None` if no permit is free or `address` has used up its share.
-    fn try_acquire(self: &Arc<Self>, address: Option<IpAddr>) -> Option<Permit> {
+    /// Acquires a permit. Returns `None` if no permit is free or `tenant` has used up its share.
+    fn try_acquire(self: &Arc<Self>, tenant: Tenant) -> Option<Permit> {
         let mut in_use = self.in_use.lock();
-        if in_use.get(&address) >= HELD_TO_FREE_RATIO_MAX * (self.max - in_use.bytes) {
+        if in_use.get(&tenant) >= HELD_TO_FREE_RATIO_MAX * (self.max - in_use.bytes) {
             return None;
         }
-        in_use.update(&address, 0, 1);
-        Some(Permit { limiter: self.clone(), address })
+        in_use.update(&tenant, 0, 1);
+        Some(Permit { limiter: self.clone(), tenant })
     }
+}
+
+/// Returns the user that a request names, or else its IP address. The name server cannot verify the
+/// user, but a broker with access control rejects a false claim at once, which frees the permit.
+fn tenant<T>(request: &Request<T>) -> Tenant {
+    let connection = request.extensions().get::<ConnectionInfo>().map(|caller| caller.address);
+    let signed = SignedRequest::from_headers(request.metadata().as_ref());
+    Requester { connection, user: signed.map(|signed| UserId::new(signed.access_key)) }.tenant()
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.limiter.in_use.lock().update(&self.address, 1, 0);
+        self.limiter.in_use.lock().update(&self.tenant, 1, 0);
     }
 }
 
@@ -112,11 +122,9 @@ impl Forwarder {
         F: Fn(MessagingServiceClient<Channel>, Request<Req>) -> Fut,
         Fut: Future<Output = Result<Response<Res>, tonic::Status>>,
     {
-        let address =
-            request.extensions().get::<ConnectionInfo>().map(|caller| caller.address.ip());
-        let Some(_permit) = self.requests.try_acquire(address) else {
+        let Some(_permit) = self.requests.try_acquire(tenant(&request)) else {
             let text = format!(
-                "too many forwarded requests (limit {REQUESTS_MAX} in total, lower per IP address)"
+                "too many forwarded requests (limit {REQUESTS_MAX} in total, lower per user or IP address)"
             );
             return Err((Code::TooManyRequests, text));
         };
@@ -143,10 +151,10 @@ impl Forwarder {
         Fut: Future<Output = Result<Response<Streaming<Res>>, tonic::Status>>,
     {
         let connection = request.extensions().get::<ConnectionInfo>().map(|caller| caller.address);
-        let Some(permit) = self.streams.try_acquire(connection.map(|address| address.ip())) else {
+        let Some(permit) = self.streams.try_acquire(tenant(&request)) else {
             let text = format!(
                 "too many forwarded receive, pull and telemetry streams (limit {STREAMS_MAX} in \
-                 total, lower per IP address)"
+                 total, lower per user or IP address)"
             );
             return Err((Code::TooManyRequests, text));
         };
@@ -221,7 +229,7 @@ fn client(address: &str) -> Option<MessagingServiceClient<Channel>> {
         .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    let channel = raftmq_transport::channel(&endpoint);
+    let channel = raftmq_transport::broker_channel(&endpoint);
     Some(MessagingServiceClient::new(channel).max_decoding_message_size(ITEM_BYTES_MAX))
 }
 
@@ -298,7 +306,8 @@ mod tests {
     #[test]
     fn one_address_cannot_take_all_permits() {
         let limiter = FairLimiter::new(100);
-        let acquire = |host: u8| limiter.try_acquire(Some(IpAddr::from([10, 0, 0, host])));
+        let acquire =
+            |host: u8| limiter.try_acquire(Tenant::Address(Some([10, 0, 0, host].into())));
         let greedy = std::iter::from_fn(|| acquire(1)).collect::<Vec<_>>();
         let others: Vec<_> = (2..50).filter_map(acquire).collect();
         assert_eq!((greedy.len(), others.len()), (80, 20));

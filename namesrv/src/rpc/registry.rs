@@ -8,7 +8,7 @@ use raftmq_proto::raftmq::{
     ListClusterRequest, ListClusterResponse, ListRoutesRequest, ListRoutesResponse, ListedRoute,
     RegisterRequest, RegisterResponse,
 };
-use raftmq_transport::{ConnectionInfo, NODE_NAME, RejectionLogLimiter, Role};
+use raftmq_transport::{BROKER_NAME, ConnectionInfo, RejectionLogLimiter, Role};
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
 
@@ -27,17 +27,17 @@ impl Registry {
         Self { table, rejection_log: RejectionLogLimiter::default() }
     }
 
-    /// Rejects a request whose connection is not authenticated as a broker (`Role::Node`).
+    /// Rejects a request whose connection is not authenticated as a broker (`Role::Broker`).
     fn require_broker<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = request.extensions().get::<ConnectionInfo>();
-        let Some(peer) = caller.filter(|caller| caller.role < Role::Node) else { return Ok(()) };
+        let Some(peer) = caller.filter(|caller| caller.role < Role::Broker) else { return Ok(()) };
         metrics::unauthenticated_registration();
         if self.rejection_log.should_log() {
             warn!(from = %peer.address, "rejected a registration without a broker certificate");
         }
         Err(Status::unauthenticated(format!(
-            "a broker must present a certificate for {NODE_NAME} issued by the CA that this name \
-             server trusts (tls_ca)"
+            "a broker must present a certificate for {BROKER_NAME} issued by the CA that this \
+             name server trusts (tls_ca)"
         )))
     }
 }

@@ -46,6 +46,13 @@ const HEADER_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of header fields. Requests have about twenty, and each lookup is a linear
 /// scan.
 const FIELDS_MAX: usize = 256;
+/// The maximum size in bytes of a request's language, and of the name or value of a header field.
+/// The longest valid value is a recall handle, which contains a message ID.
+const FIELD_BYTES_MAX: usize = 4 << 10;
+/// The fields that hold properties, a message key, a filter expression or a list. Their handlers
+/// apply their own limits, so only [`HEADER_BYTES_MAX`] restricts them here.
+const LONG_FIELDS: [&str; 8] =
+    ["properties", "i", "key", "subscription", "exp", "expression", "topicList", "value"];
 
 /// The buffer capacity in bytes that is enough for the header of a typical send or its response.
 const TYPICAL_HEADER_BYTES: usize = 512;
@@ -177,12 +184,33 @@ impl Frame {
         self.field(name) == "true"
     }
 
+    /// Returns an error message if the header of a request has an oversized field or an unsupported
+    /// namespace. A server must call this before it uses any field. Unlike an error of
+    /// [`Self::decode`], this one can be reported in a response.
+    pub fn header_error(&self) -> Option<String> {
+        self.field_length_error().or_else(|| self.unsupported_namespace_error())
+    }
+
+    fn field_length_error(&self) -> Option<String> {
+        if self.fields.bytes().max(self.language.len()) <= FIELD_BYTES_MAX {
+            return None;
+        }
+        let limited = self.fields.iter().filter(|(name, _)| !LONG_FIELDS.contains(name));
+        let (name, bytes) = limited
+            .chain([("language", self.language.as_str())])
+            .map(|(name, value)| (name, name.len().max(value.len())))
+            .find(|(_, bytes)| *bytes > FIELD_BYTES_MAX)?;
+        Some(format!(
+            "the header field {name:.64} has {bytes} bytes; at most {FIELD_BYTES_MAX} are allowed"
+        ))
+    }
+
     /// Returns an error message if the request has a separate namespace field
     /// (`RpcRequestHeader.ns` in RocketMQ), which newer Java clients can send.
     ///
     /// The field is unsupported, and ignoring it would address the topics and groups of another
     /// namespace.
-    pub fn unsupported_namespace_error(&self) -> Option<String> {
+    fn unsupported_namespace_error(&self) -> Option<String> {
         let namespace = Some(self.field("ns")).filter(|namespace| !namespace.is_empty())?;
         Some(format!(
             "setNamespaceV2(\"{namespace}\") is not supported: use setNamespace, which adds the \

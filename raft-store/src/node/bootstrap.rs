@@ -354,9 +354,13 @@ impl Member {
 
     /// Returns whether this node is the leader or had recent contact with one.
     pub(super) fn has_leader_contact(&self) -> bool {
+        self.server_metrics().state == ServerState::Leader || self.receives_heartbeats()
+    }
+
+    /// Returns whether another node has sent this node a heartbeat as its leader in the last 3 s.
+    pub fn receives_heartbeats(&self) -> bool {
         let is_recent = |contact: Instant| contact.elapsed() < LEADER_CONTACT_TIMEOUT;
-        self.server_metrics().state == ServerState::Leader
-            || self.last_leader_contact.lock().is_some_and(is_recent)
+        self.last_leader_contact.lock().is_some_and(is_recent)
     }
 
     /// Returns why this node is not ready, or an empty string if it is. While it is not ready, it

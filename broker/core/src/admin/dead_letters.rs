@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_transport::Requester;
 use tonic::Status;
 
 use super::{
@@ -202,7 +203,8 @@ async fn scan_page(
         }
     };
     let count = validate_limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
-    let filter = request.filter.as_ref().map_or(Ok(Filter::All), api_types::parse_filter);
+    // All operators share the node's own turn at the workers.
+    let filter = api_types::parse_filter(node, Requester::default(), request.filter.as_ref()).await;
     let filter = filter.map_err(invalid_argument)?;
     let (from, topic) = (QueueOffset(request.from_offset).max(queue.min), request.topic.clone());
     let to = request.to_offset.map_or(QueueOffset::MAX, QueueOffset).min(queue.max).max(from);

@@ -7,7 +7,9 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
@@ -17,14 +19,16 @@ use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use tonic::Status;
 
 use super::{
-    check_lost, check_response_size, find_topic, lite, read_if_present, run_blocking,
+    check_lost, check_response_size, find_topic, lite, read_if_present, run_blocking, unavailable,
     validate_limit,
 };
+use crate::admission::memory::ResponsePermit;
 use crate::api_types;
 use crate::consume::QueuedMessage;
 use crate::log::Record;
 use crate::log::history::QueuePosition;
 use crate::node::Node;
+use crate::request::compression::{Conversion, Protocol};
 use raftmq_state as state;
 use raftmq_state::command::key_hash;
 use raftmq_state::key_index::DedupEntry;
@@ -38,6 +42,7 @@ const KEY_SCAN_MAX: usize = 10_000;
 pub async fn find(
     node: &Node,
     request: wire::FindMessagesRequest,
+    permit: Arc<ResponsePermit>,
 ) -> Result<wire::FindMessagesResponse, Status> {
     let queue_id = request.queue_id.map(QueueId);
     let (record, queues) = {
@@ -56,11 +61,37 @@ pub async fn find(
     let by = request
         .by
         .ok_or_else(|| Status::invalid_argument("specify a message ID, key or time range"))?;
-    run_blocking(node, move |node| {
-        let bytes = Cell::new(0);
-        Search { node, topic: &record, queues: &queues, count, queue_id, bytes }.run(&by)
-    })
-    .await
+    let (omit_bodies, read_permit) = (request.omit_bodies, permit.clone());
+    let search = move |node: &Node| {
+        // The search continues if the request is cancelled.
+        let _permit = read_permit;
+        let (topic, queues, bytes) = (&*record, &queues[..], Cell::new(0));
+        Search { node, topic, queues, count, queue_id, omit_bodies, bytes }.run(&by)
+    };
+    let (found, cut) = run_blocking(node, search).await?;
+    let records = found.iter().flat_map(|found| &found.message).map(|queued| &queued.message);
+    let conversion = Conversion::new(Protocol::Grpc, records);
+    let topic = request.topic;
+    let convert = move || found.into_iter().map(|found| found.into_wire(&topic)).collect();
+    let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
+    Ok(wire::FindMessagesResponse { messages, cut })
+}
+
+/// A search result whose message has not been converted for the client yet.
+struct Found {
+    details: wire::FoundMessage,
+    /// The message, unless it is gone. Its position is valid only if `details` has one.
+    message: Option<QueuedMessage>,
+}
+
+impl Found {
+    fn into_wire(self, topic: &str) -> wire::FoundMessage {
+        let message = self.message.map(|queued| match self.details.queue_id {
+            Some(_) => api_types::queued(queued, &api_types::resource(topic)),
+            None => api_types::pending(queued.message, topic, queued.stored_ms),
+        });
+        wire::FoundMessage { message, ..self.details }
+    }
 }
 
 struct Search<'a> {
@@ -70,18 +101,19 @@ struct Search<'a> {
     queues: &'a [(QueueId, Queue)],
     count: usize,
     queue_id: Option<QueueId>,
-    /// The total size of the messages read so far.
+    omit_bodies: bool,
+    /// The total decoded size of the messages read so far.
     bytes: Cell<usize>,
 }
 
 impl Search<'_> {
-    fn run(&self, by: &By) -> Result<wire::FindMessagesResponse, Status> {
-        let (messages, truncated) = match by {
+    /// Returns the results, and whether the search was truncated.
+    fn run(&self, by: &By) -> Result<(Vec<Found>, bool), Status> {
+        Ok(match by {
             By::MessageId(id) => (self.by_id(id)?, false),
             By::Key(key) => self.by_key(key)?,
             By::Stored(range) => (self.by_time(range)?, false),
-        };
-        Ok(wire::FindMessagesResponse { messages, cut: truncated })
+        })
     }
 
     fn includes_queue(&self, queue_id: QueueId) -> bool {
@@ -94,7 +126,7 @@ impl Search<'_> {
         state::index_entry(self.node.raft.store(), self.topic.id(), queue_id, offset)
     }
 
-    fn by_id(&self, message_id: &str) -> Result<Vec<wire::FoundMessage>, Status> {
+    fn by_id(&self, message_id: &str) -> Result<Vec<Found>, Status> {
         let store = self.node.raft.store();
         let id = message_id.as_bytes();
         let mut found = Vec::new();
@@ -124,15 +156,16 @@ impl Search<'_> {
         &self,
         message_id: &[u8],
         dedup_entry: &DedupEntry,
-    ) -> Result<wire::FoundMessage, Status> {
+    ) -> Result<Found, Status> {
         let store = self.node.raft.store();
         let mut found = wire::FoundMessage { since_ms: dedup_entry.time_ms, ..Default::default() };
+        let mut message = None;
         if let Some(timer) = &dedup_entry.timer {
             match state::timer(store, timer) {
                 Some((_, entry)) => {
                     found.set_whereabouts(Whereabouts::Delayed);
                     found.next_ms = timer.due_ms;
-                    self.attach_pending(&mut found, &entry)?;
+                    message = self.read_pending(&entry)?;
                 }
                 None if key_index::is_recalled(store, timer) => {
                     found.set_whereabouts(Whereabouts::Recalled);
@@ -146,7 +179,7 @@ impl Search<'_> {
             let timer = half.timer.and_then(|timer| state::timer(store, &timer));
             // The timer is missing if the transaction has just ended.
             if let Some((_, entry)) = timer {
-                self.attach_pending(&mut found, &entry)?;
+                message = self.read_pending(&entry)?;
             }
         } else {
             let ended = key_index::transaction_outcome(store, self.topic.id(), message_id);
@@ -157,7 +190,7 @@ impl Search<'_> {
             });
             found.since_ms = ended.map_or(found.since_ms, |ended| ended.ended_ms);
         }
-        Ok(found)
+        Ok(Found { details: found, message })
     }
 
     /// Returns the latest message for `key` in a compacted topic. Holds the state lock so that a
@@ -169,7 +202,7 @@ impl Search<'_> {
         Some((queue_id, offset, self.index_entry(queue_id, offset)?))
     }
 
-    fn by_key(&self, key: &str) -> Result<(Vec<wire::FoundMessage>, bool), Status> {
+    fn by_key(&self, key: &str) -> Result<(Vec<Found>, bool), Status> {
         if self.topic.compacted {
             let newest =
                 self.latest_for_key(key).filter(|(queue_id, ..)| self.includes_queue(*queue_id));
@@ -215,7 +248,7 @@ impl Search<'_> {
         failure.map_or(Ok((found, truncated)), Err)
     }
 
-    fn by_time(&self, range: &wire::TimeRange) -> Result<Vec<wire::FoundMessage>, Status> {
+    fn by_time(&self, range: &wire::TimeRange) -> Result<Vec<Found>, Status> {
         let store = self.node.raft.store();
         let from = |&(queue_id, queue): &(QueueId, Queue)| {
             let min = state::offset_at(store, self.topic.id(), queue_id, queue, range.from_ms);
@@ -279,38 +312,38 @@ impl Search<'_> {
         queue_id: QueueId,
         offset: QueueOffset,
         entry: &IndexEntry,
-    ) -> Result<Option<wire::FoundMessage>, Status> {
+    ) -> Result<Option<Found>, Status> {
         let Some(message) = self.read(entry)? else { return Ok(None) };
-        let queued = QueuedMessage::new(message, queue_id, offset, entry);
-        let message = api_types::queued(queued, &api_types::resource(&self.topic.name));
+        let message = Some(QueuedMessage::new(message, queue_id, offset, entry));
         let copies = copies(self.node, (self.topic.id(), queue_id, offset), entry);
-        Ok(Some(wire::FoundMessage {
+        let details = wire::FoundMessage {
             whereabouts: Whereabouts::InQueue.into(),
-            message: Some(message),
             queue_id: Some(queue_id.get()),
             offset: Some(offset.get()),
             since_ms: entry.stored_ms,
             groups: self.group_states(queue_id, offset, entry.message_group_hash),
             copies: copies.iter().map(|copy| self.position(copy)).collect(),
             ..Default::default()
-        }))
+        };
+        Ok(Some(Found { details, message }))
     }
 
-    /// Attaches a delayed or half message to `found`, unless the message was deleted or lost.
-    fn attach_pending(
-        &self,
-        found: &mut wire::FoundMessage,
-        entry: &IndexEntry,
-    ) -> Result<(), Status> {
-        let message = self.read(entry)?;
-        let (topic, stored_ms) = (self.topic.name.as_str(), entry.stored_ms);
-        found.message = message.map(|message| api_types::pending(message, topic, stored_ms));
-        Ok(())
+    /// Reads a delayed or half message, unless it was deleted or lost.
+    fn read_pending(&self, entry: &IndexEntry) -> Result<Option<QueuedMessage>, Status> {
+        let unqueued = |message| QueuedMessage::new(message, QueueId(0), QueueOffset(0), entry);
+        Ok(self.read(entry)?.map(unqueued))
     }
 
     fn read(&self, entry: &IndexEntry) -> Result<Option<Record>, Status> {
-        let Some(message) = read_if_present(self.node, entry)? else { return Ok(None) };
-        self.bytes.update(|bytes| bytes + entry.length as usize);
+        let Some(mut message) = read_if_present(self.node, entry)? else { return Ok(None) };
+        if self.omit_bodies {
+            message.update(|message| {
+                (message.body, message.uncompressed_bytes) = (Bytes::new(), 0);
+                message.set_body_encoding(wire::Encoding::Identity);
+            });
+        }
+        let decoded_bytes = message.bytes().len() + message.expansion_bytes() as usize;
+        self.bytes.update(|bytes| bytes + decoded_bytes);
         check_response_size(self.bytes.get())?;
         Ok(Some(message))
     }
@@ -363,20 +396,19 @@ impl Search<'_> {
     }
 }
 
-fn deleted_message(queue_id: QueueId, offset: QueueOffset, since_ms: u64) -> wire::FoundMessage {
-    wire::FoundMessage {
+fn deleted_message(queue_id: QueueId, offset: QueueOffset, since_ms: u64) -> Found {
+    let details = wire::FoundMessage {
         whereabouts: Whereabouts::Gone.into(),
         queue_id: Some(queue_id.get()),
         offset: Some(offset.get()),
         since_ms,
         ..Default::default()
-    }
+    };
+    Found { details, message: None }
 }
 
-fn has_key(found: &wire::FoundMessage, key: &str) -> bool {
-    let message = found.message.as_ref();
-    let properties = message.and_then(|message| message.system_properties.as_ref());
-    properties.is_some_and(|properties| properties.keys.iter().any(|candidate| candidate == key))
+fn has_key(found: &Found, key: &str) -> bool {
+    found.message.iter().flat_map(|queued| &queued.message.keys).any(|candidate| candidate == key)
 }
 
 /// Returns the other index entries that point to the same record as `entry`, such as dead letters

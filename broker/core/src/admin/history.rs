@@ -17,6 +17,7 @@ use tonic::Status;
 use super::{data_loss, find, find_topic, run_blocking};
 use crate::log::history::{History, Names, QueuePosition};
 use crate::node::Node;
+use crate::peers::PEER_MESSAGE_BYTES_MAX;
 use raftmq_state as state;
 use raftmq_state::command::{Command, SEND, Visibility};
 use raftmq_state::{IndexEntry, command};
@@ -46,7 +47,8 @@ pub async fn history(
     };
     let read = move |node: &Node| {
         // Hold the permit until the scan ends, even if the request is cancelled.
-        let _permit = permit;
+        // A chunk holds at least one log entry, which can be as large as a forwarded request.
+        let _permits = (permit, node.memory.working_permit(PEER_MESSAGE_BYTES_MAX));
         read(node, topic_id, names, &request)
     };
     run_blocking(node, read).await

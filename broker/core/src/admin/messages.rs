@@ -1,18 +1,21 @@
 //! Reads messages from queues without consuming them.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::{
-    check_lost, check_response_size, find_topic, lite, read_if_present, run_blocking,
+    check_lost, check_response_size, find_topic, lite, read_if_present, run_blocking, unavailable,
     validate_limit,
 };
+use crate::admission::memory::ResponsePermit;
 use crate::api_types;
 use crate::consume::QueuedMessage;
 use crate::node::Node;
+use crate::request::compression::{Conversion, Protocol};
 use raftmq_state as state;
 use raftmq_state::{IndexEntry, Queue};
 
@@ -21,6 +24,7 @@ const PEEK_MAX: u32 = 100;
 pub async fn peek(
     node: &Node,
     request: wire::PeekMessagesRequest,
+    permit: Arc<ResponsePermit>,
 ) -> Result<wire::PeekMessagesResponse, Status> {
     let (topic_id, queues) = {
         let state = node.state.read();
@@ -28,7 +32,17 @@ pub async fn peek(
         let queue_id = request.queue_id.map(QueueId);
         (topic.id(), lite::select_queues(topic, &request.lite_topic, queue_id)?)
     };
-    run_blocking(node, move |node| read(node, topic_id, &queues, &request)).await
+    let (topic, read_permit) = (api_types::resource(&request.topic), permit.clone());
+    let read = move |node: &Node| {
+        // The read continues if the request is cancelled.
+        let _permit = read_permit;
+        read(node, topic_id, &queues, &request)
+    };
+    let messages = run_blocking(node, read).await?;
+    let conversion = Conversion::new(Protocol::Grpc, messages.iter().map(|queued| &queued.message));
+    let convert = move || messages.into_iter().map(|one| api_types::queued(one, &topic)).collect();
+    let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
+    Ok(wire::PeekMessagesResponse { messages })
 }
 
 fn read(
@@ -36,7 +50,7 @@ fn read(
     topic_id: TopicId,
     queues: &[(QueueId, Queue)],
     request: &wire::PeekMessagesRequest,
-) -> Result<wire::PeekMessagesResponse, Status> {
+) -> Result<Vec<QueuedMessage>, Status> {
     let count = validate_limit("count", request.count, 1, PEEK_MAX)? as usize;
     let (mut messages, mut bytes, mut lost) = (Vec::new(), 0, 0);
     for (queue_id, queue) in queues.iter().copied() {
@@ -57,11 +71,10 @@ fn read(
                     check_lost(lost)?;
                     continue;
                 };
-                bytes += entry.length as usize;
+                bytes += entry.decoded_bytes();
                 check_response_size(bytes)?;
                 remaining -= 1;
-                let queued = QueuedMessage::new(message, queue_id, offset, &entry);
-                messages.push(api_types::queued(queued, &api_types::resource(&request.topic)));
+                messages.push(QueuedMessage::new(message, queue_id, offset, &entry));
             }
             // Unreadable messages were skipped, so a peek from an offset continues until it has
             // enough. A peek at the end of the queue makes only one pass.
@@ -70,7 +83,7 @@ fn read(
             }
         }
     }
-    Ok(wire::PeekMessagesResponse { messages })
+    Ok(messages)
 }
 
 /// Selects the first or the last index entries of an offset range.

@@ -37,8 +37,8 @@ use crate::tasks::metadata_sync::new_id;
 use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply, IndexEntry, State, Topic};
 
-/// The maximum total size of the messages in one response.
-const MESSAGE_BYTES_MAX: usize = 60 << 20;
+/// The maximum total decoded size in bytes of the messages in one response. Any single message fits.
+pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 /// The maximum number of lost messages (whose log entries no longer exist) that one request skips.
 /// Each may cost a disk access.
 const LOST_MAX: usize = 100_000;
@@ -118,7 +118,9 @@ fn check_response_size(bytes: usize) -> Result<(), Status> {
     if bytes <= MESSAGE_BYTES_MAX {
         return Ok(());
     }
-    let text = format!("response exceeds {MESSAGE_BYTES_MAX} bytes; request fewer messages");
+    let text = format!(
+        "response exceeds {MESSAGE_BYTES_MAX} bytes after decompression; request fewer messages"
+    );
     Err(Status::resource_exhausted(text))
 }
 
@@ -147,6 +149,10 @@ pub fn validate_limit(name: &str, value: u32, default: u32, max: u32) -> Result<
 
 fn invalid_argument(error: impl std::error::Error) -> Status {
     Status::invalid_argument(error.to_string())
+}
+
+fn unavailable(error: impl std::error::Error) -> Status {
+    Status::unavailable(error.to_string())
 }
 
 fn data_loss(error: impl std::error::Error) -> Status {

@@ -16,29 +16,19 @@ use std::time::Duration;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ClientKey;
 pub use raftmq_transport::RequestPermit;
-use raftmq_transport::{BytesByOwner, MemoryUsage, RequestBudget, Requester, UserId};
+use raftmq_transport::{BytesByOwner, MemoryUsage, RequestBudget, Requester, StreamBudget, UserId};
+use tokio::sync::Semaphore;
 
+use super::limits::MemoryLimits;
 use crate::error::{Limit, RequestError};
 
-/// The budget for all requests that are being received, queued or handled.
-const REQUEST_BYTES_MAX: usize = 256 << 20;
 /// The request budget of one connection.
 const CONNECTION_REQUEST_BYTES_MAX: usize = 64 << 20;
-/// An additional reserve for small requests, beyond the node and connection budgets.
-const SMALL_REQUEST_BYTES_MAX: usize = 64 << 20;
 /// The memory overhead of a message that is being stored, in addition to its encoded size.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 1 << 10;
 /// The decoded size up to which a request is not charged, because the fixed cost of any request is
 /// higher.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
-/// The budget for all responses that are not fully sent. It is checked before a response is
-/// charged, so each admitted response can overshoot it by its own size.
-const RESPONSE_BYTES_MAX: usize = 256 << 20;
-/// The response budget of one client.
-const CLIENT_RESPONSE_BYTES_MAX: usize = 32 << 20;
-/// A follower receives the first chunk of a large response from the leader, and requests the rest
-/// only while its client is within budget. This limits the first chunks that wait in that way.
-const WAITING_BYTES_MAX: usize = 32 << 20;
 /// The size up to which a response is not charged: its request costs more, and a connection has few
 /// requests in flight.
 const SMALL_RESPONSE_BYTES: usize = 1 << 10;
@@ -49,10 +39,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The request and response memory budgets of a node.
 #[derive(Debug)]
 pub struct MemoryBudget {
+    /// The sizes of this and the node's other budgets.
+    pub limits: MemoryLimits,
+    /// The budget for open gRPC streams.
+    pub streams: Arc<StreamBudget>,
+    /// One permit for each byte of remoting sends that may still be held at a rate limit.
+    pub held_send_bytes: Arc<Semaphore>,
+    /// One permit for each further queue whose remoting consumer may be tracked.
+    pub tracked_queues: Arc<Semaphore>,
     requests: Arc<RequestBudget>,
     responses: Mutex<ResponseUsage>,
     /// The budget for the first chunks of forwarded responses that wait for capacity.
     waiting: Arc<RequestBudget>,
+    /// The account of [`Self::working_permit`].
+    working: Arc<RequestBudget>,
 }
 
 /// The bytes currently charged for responses.
@@ -65,17 +65,36 @@ struct ResponseUsage {
 
 impl Default for MemoryBudget {
     fn default() -> Self {
-        let requests = RequestBudget::new(
-            REQUEST_BYTES_MAX,
-            CONNECTION_REQUEST_BYTES_MAX,
-            SMALL_REQUEST_BYTES_MAX,
-        );
-        let waiting = RequestBudget::new(WAITING_BYTES_MAX, WAITING_BYTES_MAX, 0);
-        Self { requests, responses: Mutex::default(), waiting }
+        Self::new(MemoryLimits::default())
     }
 }
 
 impl MemoryBudget {
+    /// Creates empty budgets of the sizes in `limits`.
+    pub fn new(limits: MemoryLimits) -> Self {
+        let MemoryLimits { request_bytes, small_request_bytes, waiting_response_bytes, .. } =
+            limits;
+        let connection_bytes = CONNECTION_REQUEST_BYTES_MAX;
+        Self {
+            limits,
+            streams: StreamBudget::new(limits.stream_bytes),
+            held_send_bytes: Arc::new(Semaphore::new(limits.held_send_bytes)),
+            tracked_queues: Arc::new(Semaphore::new(limits.tracked_queues)),
+            requests: RequestBudget::new(request_bytes, connection_bytes, small_request_bytes),
+            responses: Mutex::default(),
+            working: RequestBudget::new(0, 0, 0),
+            waiting: RequestBudget::new(waiting_response_bytes, waiting_response_bytes, 0),
+        }
+    }
+
+    /// Returns the sum of the highest values of [`Self::request_bytes`], [`Self::response_bytes`]
+    /// and the working memory since the previous call.
+    pub fn take_peak_bytes(&self) -> usize {
+        self.requests.take_peak_bytes()
+            + self.working.take_peak_bytes()
+            + self.responses.lock().all.take_peak_bytes()
+    }
+
     /// Returns the bytes that requests in progress count against the budget, across all clients.
     pub fn request_bytes(&self) -> usize {
         self.requests.bytes()
@@ -84,6 +103,15 @@ impl MemoryBudget {
     /// Returns the bytes that unsent responses count against the budget, across all clients.
     pub fn response_bytes(&self) -> usize {
         self.responses.lock().by_client.bytes
+    }
+
+    /// Records `bytes` of working memory, such as a decoder's window or a temporary copy of a
+    /// response, until the permit is dropped. The number of threads bounds this memory. It counts
+    /// against no budget, because one decoder could exceed a small budget and so stop all clients.
+    pub fn working_permit(&self, bytes: usize) -> RequestPermit {
+        let permit = self.working.begin(None);
+        permit.add(bytes);
+        permit
     }
 
     /// Starts accounting for a request of `requester`.
@@ -161,8 +189,9 @@ impl ResponsePermit {
     }
 
     fn has_capacity_in(&self, ResponseUsage { by_client, all }: &ResponseUsage) -> bool {
-        by_client.get(&self.client_key) < CLIENT_RESPONSE_BYTES_MAX
-            && all.is_fair(self.requester, RESPONSE_BYTES_MAX - 1)
+        let limits = &self.memory.limits;
+        by_client.get(&self.client_key) < limits.client_response_bytes
+            && all.is_fair(self.requester, limits.response_bytes - 1)
     }
 
     /// Waits until [`Self::has_capacity`] holds, then charges `bytes`.
@@ -173,7 +202,7 @@ impl ResponsePermit {
     }
 
     /// Waits for capacity and charges `bytes` for a response from the leader, of which the caller
-    /// already holds `received_bytes`. Returns `false` immediately if `WAITING_BYTES_MAX` does not
+    /// already holds `received_bytes`. Returns `false` immediately if the waiting budget does not
     /// allow it to hold them during the wait; the caller must then abandon the response.
     pub(crate) async fn reserve_forwarded(&self, bytes: usize, received_bytes: usize) -> bool {
         if self.try_reserve(bytes) {
@@ -243,6 +272,18 @@ impl Drop for ResponsePermit {
     }
 }
 
+/// Estimates the bytes that `json` occupies after parsing, in addition to its text. A short value
+/// takes many times the size of its text, and an object also allocates a tree node.
+pub fn parsed_json_bytes(json: &[u8]) -> usize {
+    let bytes = json.iter().map(|byte| match byte {
+        b'{' => 256,
+        b'[' => 64,
+        b',' => 32,
+        _ => 0,
+    });
+    bytes.sum()
+}
+
 /// Returns the error for a request that exceeds the request budget.
 pub fn request_budget_exceeded() -> RequestError {
     RequestError::over_limit(Limit::RequestBytes)
@@ -281,7 +322,7 @@ mod tests {
         let memory = Arc::new(MemoryBudget::default());
         let exhaust = |client_id: &str, address: &str| {
             let permit = memory.response_permit(client_id, address);
-            permit.resize(CLIENT_RESPONSE_BYTES_MAX);
+            permit.resize(memory.limits.client_response_bytes);
             permit
         };
         let has_capacity = |client_id: &str, address: &str| {

@@ -1,7 +1,7 @@
 //! Storage for the client registry, with secondary indexes by consumer group, topic and producer
 //! group.
 //!
-//! Invariant: the registry holds at most [`CLIENTS_MAX`] clients and [`PROFILE_BYTES_MAX`] bytes,
+//! Invariant: the registry holds at most [`CLIENTS_MAX`] clients and its budget of bytes,
 //! and a tenant (a user, or else a host) may not use more bytes than it leaves free. To make
 //! room for a new client, the least recently seen clients are evicted as long as they are dead. If
 //! that is not enough, the new client is rejected.
@@ -24,9 +24,6 @@ use super::sources::{HEARTBEAT_TTL, HeartbeatSource, HeartbeatSources};
 
 /// The maximum number of registered clients. An entry takes a few hundred bytes.
 const CLIENTS_MAX: usize = 100_000;
-/// The memory budget for all clients, mostly for their profiles: the groups and subscriptions that
-/// they report.
-pub(super) const PROFILE_BYTES_MAX: usize = 256 << 20;
 /// The fixed number of bytes charged per client. It makes a tenant with many small clients reach its
 /// memory limit before it can fill the registry to `CLIENTS_MAX`.
 const CLIENT_OVERHEAD_BYTES: usize = 2 << 10;
@@ -114,6 +111,8 @@ pub(super) struct ClientIndex {
     pub(super) by_id: LruCache<String, Client>,
     /// The memory usage per [`tenant`].
     pub(super) profile_bytes: BytesByOwner<String>,
+    /// The memory budget for all clients.
+    pub(super) bytes_max: usize,
     /// The remoting members of each consumer group that use client-side rebalancing.
     pub(super) rebalancing_by_group: IdIndex,
     /// The remoting members of each consumer group that use pop.
@@ -153,8 +152,13 @@ fn client_bytes(id: &str, Client { profile, published_topics, .. }: &Client) -> 
 
 /// Returns whether the tenant of `client` may use `more` additional bytes. Its current usage counts
 /// twice, so that it leaves as much free for other tenants.
-pub(super) fn has_capacity(usage: &BytesByOwner<String>, client: &Profile, more: usize) -> bool {
-    usage.bytes + usage.get(&tenant(client)) + more <= PROFILE_BYTES_MAX
+pub(super) fn has_capacity(
+    usage: &BytesByOwner<String>,
+    bytes_max: usize,
+    client: &Profile,
+    more: usize,
+) -> bool {
+    usage.bytes + usage.get(&tenant(client)) + more <= bytes_max
 }
 
 /// A secondary index from a key, such as a topic or group name, to client IDs.
@@ -177,8 +181,9 @@ impl<K: Eq + Hash> IdIndex<K> {
 }
 
 impl ClientIndex {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(bytes_max: usize) -> Self {
         Self {
+            bytes_max,
             by_id: LruCache::unbounded(),
             profile_bytes: BytesByOwner::default(),
             rebalancing_by_group: IdIndex::default(),
@@ -309,7 +314,8 @@ impl ClientIndex {
     /// Returns whether it fits.
     pub(super) fn evict_to_fit(&mut self, id: &str, client: &Client) -> bool {
         let (profile, bytes) = (&client.profile, client_bytes(id, client));
-        while self.by_id.len() >= CLIENTS_MAX || !has_capacity(&self.profile_bytes, profile, bytes)
+        while self.by_id.len() >= CLIENTS_MAX
+            || !has_capacity(&self.profile_bytes, self.bytes_max, profile, bytes)
         {
             let oldest = self.by_id.peek_lru().filter(|(_, client)| !client.is_alive());
             let Some(oldest) = oldest.map(|(id, _)| id.clone()) else { return false };

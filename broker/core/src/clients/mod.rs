@@ -97,7 +97,7 @@ impl ClientListProgress {
 impl ClientRegistry {
     pub(crate) fn new(memory: Arc<MemoryBudget>) -> Self {
         Self {
-            index: Mutex::new(ClientIndex::new()),
+            index: Mutex::new(ClientIndex::new(memory.limits.client_bytes)),
             memory,
             started: Instant::now(),
             next_id: AtomicU64::new(0),
@@ -273,12 +273,12 @@ impl ClientRegistry {
     /// do not list.
     pub fn record_published_topics(&self, id: &str, topics: impl IntoIterator<Item = String>) {
         let mut index = self.index.lock();
-        let ClientIndex { by_id, by_topic, profile_bytes, .. } = &mut *index;
+        let ClientIndex { by_id, by_topic, profile_bytes, bytes_max, .. } = &mut *index;
         let Some(client) = by_id.get_mut(id) else { return };
         for topic in topics {
             let bytes = index_entry_bytes(id, &topic);
             let fits = client.published_topics.len() < TOPICS_MAX
-                && has_capacity(profile_bytes, &client.profile, bytes);
+                && has_capacity(profile_bytes, *bytes_max, &client.profile, bytes);
             if fits && !client.published_topics.contains(&topic) {
                 profile_bytes.update(&tenant(&client.profile), 0, bytes);
                 by_topic.insert(topic.clone(), id);
@@ -494,7 +494,6 @@ fn add_host(hosts: &mut BTreeSet<String>, address: &str) {
 mod tests {
     use tokio::sync::mpsc;
 
-    use super::index::PROFILE_BYTES_MAX;
     use super::*;
     use crate::clients::notification::{Notification, Recipient};
 
@@ -618,8 +617,9 @@ mod tests {
         clients.register("here", remoting_profile(1), None).unwrap();
         let (stream, _receiver) = mpsc::channel(1);
         clients.stream_opened("here", stream);
-        assert!(clients.register("large", remoting_profile(PROFILE_BYTES_MAX), None).is_err());
-        assert!(clients.register("here", remoting_profile(PROFILE_BYTES_MAX), None).is_err());
+        let bytes_max = clients.memory.limits.client_bytes;
+        assert!(clients.register("large", remoting_profile(bytes_max), None).is_err());
+        assert!(clients.register("here", remoting_profile(bytes_max), None).is_err());
         assert_eq!(
             clients.rebalancing_members("g"),
             ["here"],
@@ -634,7 +634,7 @@ mod tests {
         let connect = |id: &str, address: &str| {
             let address = address.to_owned();
             let mut profile = Profile { address, ..test_profile(ClientKind::Classic, &["g"]) };
-            profile.producer_groups.insert("x".repeat(PROFILE_BYTES_MAX * 2 / 15));
+            profile.producer_groups.insert("x".repeat(clients.memory.limits.client_bytes * 2 / 15));
             let is_accepted = clients.register(id, profile, None).is_ok();
             clients.stream_opened(id, stream.clone());
             is_accepted

@@ -84,9 +84,11 @@ pub struct ClientQueryResponse {
 
 impl Notification {
     /// Returns the approximate memory usage of the notification while it is queued.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         match self {
-            Self::CheckTransaction { message, .. } => message.bytes().len(),
+            Self::CheckTransaction { message, .. } => {
+                message.bytes().len() + message.expansion_bytes() as usize
+            }
             Self::LiteTopicTaken(name) | Self::MembersChanged(name) => name.len(),
             Self::OffsetsReset { group, topic, offsets } => {
                 group.len() + topic.len() + size_of_val(offsets.as_slice())

@@ -2,6 +2,7 @@
 //! heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
@@ -84,6 +85,11 @@ pub(crate) fn key_hash(user: &wire::UserRecord) -> u64 {
 }
 
 impl Profile {
+    /// Returns the client's IP address, if it is known.
+    pub(crate) fn ip(&self) -> Option<IpAddr> {
+        self.address.parse::<SocketAddr>().ok().map(|address| address.ip())
+    }
+
     /// Returns the profile with the given user and hash of its secret key.
     pub fn owned_by(self, user: Option<&str>, key_hash: u64) -> Self {
         Self { user: user.map(str::to_owned), key_hash, ..self }

@@ -38,9 +38,9 @@ const NAMES_MAX: usize = CHANGES_MAX / 2;
 /// The size in bytes of added names above which a request is rejected, like a send, if a disk is
 /// nearly full. The remaining space is kept for small commands such as acknowledgements.
 const NAMES_BYTES_MAX: usize = 64 << 10;
-/// The maximum number of subscriptions across all clients. Each takes memory on every node, and a
-/// client can invent any number of client ids.
-const SUBSCRIPTIONS_MAX: usize = 1_000_000;
+/// The memory in bytes of a name in a request, in addition to its text: the copies in sets and
+/// commands.
+const NAME_OVERHEAD_BYTES: usize = 192;
 /// The maximum number of departed clients whose subscriptions one sweep removes.
 const DEPARTED_CLIENTS_MAX: usize = 256;
 /// The time that a new leader waits before it removes subscriptions, because it does not yet know
@@ -146,6 +146,10 @@ impl BrokerRequest for SubscribeLite {
     const NAME: &'static str = "subscribe-lite";
     type Response = ();
 
+    fn decoded_bytes(&self) -> usize {
+        (self.added.len() + self.removed.len()) * NAME_OVERHEAD_BYTES
+    }
+
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
     }
@@ -157,6 +161,10 @@ impl BrokerRequest for SubscribeLite {
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
         let change = diff_subscriptions(node, self, &caller.client_key)?;
+        // A complete set also removes subscriptions that the request does not name.
+        let unnamed = change.removed.len().saturating_sub(self.removed.len());
+        let requester = caller.response_permit.requester();
+        let _memory = node.memory.reserve_decoded(requester, unnamed * NAME_OVERHEAD_BYTES)?;
         let bytes: usize = change.added.iter().map(String::len).sum();
         let _reservation =
             (bytes > NAMES_BYTES_MAX).then(|| node.disk_budget.reserve(&[bytes])).transpose()?;
@@ -238,8 +246,9 @@ fn diff_subscriptions(
         return Err(ApplyError::TooManyLiteSubscriptions { count, quota }.into());
     }
     let total = node.state.read().consumer_states.lite_subscription_count;
-    if count > before && total + count - before > SUBSCRIPTIONS_MAX {
-        return Err(RequestError::over_limit(Limit::LiteSubscriptions { max: SUBSCRIPTIONS_MAX }));
+    let max = node.memory.limits.lite_subscriptions;
+    if count > before && total + count - before > max {
+        return Err(RequestError::over_limit(Limit::LiteSubscriptions { max }));
     }
     check_topic_quota(node, ids.topic, new_count)?;
     Ok(wire::SubscribeLite {
@@ -467,7 +476,8 @@ mod tests {
         }
         assert!(commands(0..601).is_none(), "the per-client quota is exceeded");
         assert!(commands(600..1001).is_none(), "the per-topic quota is exceeded");
-        node.state.write().consumer_states.lite_subscription_count = SUBSCRIPTIONS_MAX - 10;
+        node.state.write().consumer_states.lite_subscription_count =
+            node.memory.limits.lite_subscriptions - 10;
         assert!(commands(0..10).is_some());
         assert!(commands(0..11).is_none(), "the global subscription limit is exceeded");
         raft.shutdown().await;

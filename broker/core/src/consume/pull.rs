@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const BLOCKED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of index entries that one read scans.
 const SCANNED_MAX: usize = 2048;
-/// The size in bytes at which no more messages are added to a response.
+/// The decoded size in bytes at which no more messages are added to a response.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The timeout for a read on a follower.
 const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_millis(200);
@@ -238,7 +238,8 @@ impl BrokerRequest for Pull {
             }
             if may_skip {
                 let awaited = awaited_filters(node, &self.group, &self.topic);
-                other_filters.update(&self.filter, live, awaited).await;
+                let requester = caller.response_permit.requester();
+                other_filters.update(node, requester, &self.filter, live, awaited).await;
             }
             let others = other_filters.as_slice();
             let rate_max = {
@@ -391,7 +392,7 @@ impl Batch {
         self.scanned += 1;
         self.next_offset = offset + 1;
         if std::iter::once(filter).chain(others).any(|filter| filter.may_match(entry.tag_hash)) {
-            self.bytes += entry.length as usize;
+            self.bytes += entry.decoded_bytes();
             self.entries.push((offset, entry));
         }
     }

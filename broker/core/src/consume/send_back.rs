@@ -62,7 +62,7 @@ impl BrokerRequest for SendBack {
         Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
         let topic_id = node.topic_id(&self.topic)?;
         let (group_id, attempts_max, reset_at) = {
             let state = node.state.read();
@@ -80,6 +80,9 @@ impl BrokerRequest for SendBack {
         // If retention has deleted the message, fail. The client then sends its own copy to the
         // retry topic.
         let entry = entry.ok_or(RequestError::Unreadable(self.offset))?;
+        // The request is tiny, but holds both the message and the copy that it stores.
+        let requester = caller.response_permit.requester();
+        let _memory = node.memory.reserve_decoded(requester, entry.decoded_bytes())?;
         let read = node.read_one(&entry).await;
         let message = read.map_err(|_| RequestError::Unreadable(self.offset))?.into_message();
         // Ignore the retry count outside retry topics: a dead letter that was redriven (moved back
@@ -105,6 +108,7 @@ impl BrokerRequest for SendBack {
         let (queue_id, offset) = (self.queue_id, self.offset);
         let message_id = format!("{topic_id}-{queue_id}-{offset}-{reset_at}").into();
         let record = Record::new(wire::Message { retries, ..message });
+        let _copy_memory = node.memory.reserve_decoded(requester, record.bytes().len())?;
         let _reservation = node.disk_budget.reserve(&[record.bytes().len()])?;
         let command = Command::Send(command::Send {
             topic_id: target_topic_id,
@@ -116,6 +120,7 @@ impl BrokerRequest for SendBack {
                 visibility,
                 message_id,
                 id_rule: command::IdRule::Unique,
+                expansion_bytes: record.expansion_bytes(),
                 record: record.bytes().clone(),
                 record_offset: 0,
             }],

@@ -14,6 +14,7 @@ use raftmq_filter::{Filter, SHORT_BYTES_MAX};
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::Command;
+use raftmq_transport::Requester;
 
 use super::find_consumer;
 use crate::clients::{FILTERS_MAX, TopicFilter};
@@ -65,6 +66,8 @@ impl OtherFilters {
     /// Replaces the filters with those of the `live` and `awaited` members, other than `own`.
     pub(super) async fn update(
         &mut self,
+        node: &Node,
+        requester: Requester,
         own: &Filter,
         live: Vec<wire::Subscription>,
         awaited: Vec<wire::Subscription>,
@@ -78,9 +81,9 @@ impl OtherFilters {
         }
         let mut parsed = Vec::new();
         for subscription in &subscriptions {
-            let _permit = Filter::acquire_parse_permit(&subscription.expression).await;
+            let (filter_type, expression) = (subscription.filter_type(), &subscription.expression);
             // A member whose filter is invalid receives nothing.
-            let filter = Filter::from_subscription(subscription);
+            let filter = node.workers.parse_filter(requester, filter_type, expression).await.ok();
             let is_new = |filter: &Filter| filter != own && !parsed.contains(filter);
             if let Some(filter) = filter.filter(is_new) {
                 parsed.push(filter);

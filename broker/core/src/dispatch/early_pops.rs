@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::queues::INFLIGHT_MAX;
+use super::selection::RESPONSE_BYTES_MAX;
 use crate::admission::memory::ResponsePermit;
 use crate::error::Restriction;
 use crate::log::proposer::{self, Extension, ProposeResult};
@@ -52,6 +53,8 @@ pub(crate) struct EarlyRequest {
     /// The request's filter, which must not be a SQL92 condition.
     pub(crate) filter: Filter,
     pub(crate) count: usize,
+    /// The decoded size of the messages that the response already has.
+    pub(crate) taken_bytes: usize,
     pub(crate) invisible_ms: u64,
     pub(crate) client_id: String,
     /// Whether the broker keeps the messages invisible while the client is alive.
@@ -222,9 +225,15 @@ struct Tail<'a> {
 }
 
 impl Tail<'_> {
-    /// Assigns up to `count` leading messages to `request`. Returns `None` if it may not have the
-    /// first one.
-    fn take(&mut self, request: &EarlyRequest, count: usize, fifo: bool) -> Option<wire::QueuePop> {
+    /// Assigns up to `count` leading messages to `request`, and adds their decoded size to `bytes`.
+    /// Returns `None` if the request may not have the first one.
+    fn take(
+        &mut self,
+        request: &EarlyRequest,
+        count: usize,
+        bytes: &mut u64,
+        fifo: bool,
+    ) -> Option<wire::QueuePop> {
         let (queue_id, from_offset) = (self.queue_id.get(), self.offset.get());
         let mut part = wire::QueuePop { queue_id, from_offset, ..Default::default() };
         for message in self.messages.iter().take(count) {
@@ -234,9 +243,11 @@ impl Tail<'_> {
                 && (self.cursor.before_in_message_group(hash, self.offset).next().is_some()
                     || self.assigned_groups.contains(&hash)
                     || request.one_per_message_group && part.taken_message_groups.contains(&hash));
-            if is_blocked || !request.filter.may_match(message.tag_hash) {
+            let is_full = *bytes >= RESPONSE_BYTES_MAX;
+            if is_blocked || is_full || !request.filter.may_match(message.tag_hash) {
                 break;
             }
+            *bytes += message.record.len() as u64 + u64::from(message.expansion_bytes);
             part.taken.push(self.offset.get());
             part.predicted_tags.push(message.tag_hash);
             part.taken_message_groups.extend(fifo.then_some(hash));
@@ -329,8 +340,9 @@ impl<'a> Tails<'a> {
             return None;
         }
         let (mut queues, mut count) = (Vec::new(), request.count.min(count_max));
+        let mut bytes = request.taken_bytes as u64;
         for tail in &mut self.queues {
-            if let Some(part) = tail.take(request, count, self.fifo) {
+            if let Some(part) = tail.take(request, count, &mut bytes, self.fifo) {
                 count -= part.taken.len();
                 queues.push(part);
             }
@@ -389,6 +401,7 @@ mod tests {
             renew: true,
             attempt_hash: 0,
             one_per_message_group: false,
+            taken_bytes: 0,
             response_permit: node.memory.response_permit("c", ""),
         }
     }

@@ -32,11 +32,8 @@ const READ_AHEAD_MAX: usize = 131_072;
 /// The maximum number of tracked deliveries that await their first renewal, at 48 bytes each. The
 /// oldest are evicted first, and are then renewed shortly before their invisible time expires.
 const AWAITING_RENEWAL_MAX: usize = 65_536;
-/// The byte budget for all filter expressions that are longer than `SHORT_BYTES_MAX`. Every node
-/// stores these filters, and the leader stores several copies.
-const FILTER_BYTES_MAX: usize = 64 << 20;
 
-/// Returns the bytes that a subscription counts against [`FILTER_BYTES_MAX`], or 0 for a short
+/// Returns the bytes that a subscription counts against the filter budget, or 0 for a short
 /// filter.
 pub(crate) fn long_filter_bytes(subscription: &wire::Subscription) -> usize {
     Some(subscription.expression.len()).filter(|bytes| *bytes > SHORT_BYTES_MAX).unwrap_or(0)
@@ -100,14 +97,15 @@ impl Dispatchers {
     /// Checks that the filter budget can hold another subscription.
     ///
     /// # Errors
-    /// Returns `Limit::FilterBytes` if the filter is long and would exceed [`FILTER_BYTES_MAX`].
+    /// Returns `Limit::FilterBytes` if the filter is long and would exceed `max_bytes`.
     pub(crate) fn check_filter_budget(
         &self,
         subscription: &wire::Subscription,
+        max_bytes: usize,
     ) -> Result<(), RequestError> {
         let bytes = long_filter_bytes(subscription);
-        if bytes > 0 && self.filter_bytes.load(Ordering::Relaxed) + bytes > FILTER_BYTES_MAX {
-            let (max_bytes, short_bytes) = (FILTER_BYTES_MAX, SHORT_BYTES_MAX);
+        if bytes > 0 && self.filter_bytes.load(Ordering::Relaxed) + bytes > max_bytes {
+            let short_bytes = SHORT_BYTES_MAX;
             return Err(RequestError::over_limit(Limit::FilterBytes { max_bytes, short_bytes }));
         }
         Ok(())
@@ -289,11 +287,12 @@ mod tests {
 
     #[test]
     fn filter_budget_limits_only_long_filters() {
+        const FILTER_BYTES_MAX: usize = 64 << 20;
         let dispatchers = Dispatchers::default();
         let check = |bytes: usize| {
             let expression = "a".repeat(bytes);
-            dispatchers
-                .check_filter_budget(&wire::Subscription { expression, ..Default::default() })
+            let subscription = wire::Subscription { expression, ..Default::default() };
+            dispatchers.check_filter_budget(&subscription, FILTER_BYTES_MAX)
         };
         dispatchers.filter_bytes.store(FILTER_BYTES_MAX - 1000, Ordering::Relaxed);
         assert_eq!(check(1000), Ok(()));

@@ -16,9 +16,9 @@ use raftmq_filter::Filter;
 use raftmq_state::command::Command;
 use raftmq_state::{IndexEntry, PopReader, SharedState};
 
-/// The size in bytes at which no more messages are added to a response. Clients buffer the whole
-/// response, and some accept little more than 4 MiB.
-const RESPONSE_BYTES_MAX: u64 = 2 << 20;
+/// The decoded size in bytes at which no more messages are added to a response. Clients buffer the
+/// whole response, and some accept little more than 4 MiB.
+pub(super) const RESPONSE_BYTES_MAX: u64 = 2 << 20;
 /// The number of filter evaluation rounds after which a request stops waiting for one queue and
 /// takes messages from the others. It keeps slow SQL92 conditions from using up the request's time.
 const FAIR_ROUNDS_MAX: usize = 4;
@@ -164,7 +164,7 @@ impl Selection {
     }
 
     pub(super) fn add(&mut self, position: (QueueId, QueueOffset), entry: IndexEntry) {
-        self.bytes += u64::from(entry.length);
+        self.bytes += entry.decoded_bytes() as u64;
         self.entries.insert(position, entry);
     }
 

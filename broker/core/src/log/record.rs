@@ -38,6 +38,13 @@ impl Record {
         Self::decode(bytes.clone()).unwrap_or(Self { message, bytes })
     }
 
+    /// Changes the message and encodes it again.
+    pub(crate) fn update(&mut self, change: impl FnOnce(&mut wire::Message)) {
+        let mut message = std::mem::take(&mut *self.message);
+        change(&mut message);
+        *self = Self::new(message);
+    }
+
     /// Decodes a record.
     ///
     /// # Errors
@@ -57,26 +64,10 @@ impl Record {
         (self.keys.len() + self.properties.len()).saturating_sub(TYPICAL_ENTRY_COUNT) * ENTRY_BYTES
     }
 
-    /// Iterates over `items`, each of which contains the record that `record` returns. To save
-    /// memory, a record with more keys and properties than is typical drops its decoded message
-    /// now, and decodes it again when it is yielded.
-    pub fn decode_lazily<T>(
-        mut items: Vec<T>,
-        record: fn(&mut T) -> &mut Self,
-    ) -> impl Iterator<Item = T> {
-        let clear = |item: &mut T| {
-            let record = record(item);
-            (record.decoded_bytes() > 0).then(|| std::mem::take(&mut *record.message)).is_some()
-        };
-        let cleared: Vec<_> = items.iter_mut().map(clear).collect();
-        items.into_iter().zip(cleared).map(move |(mut item, is_cleared)| {
-            let record = record(&mut item);
-            if is_cleared {
-                // Decoding cannot fail, because the bytes are the encoding of a message.
-                *record.message = wire::Message::decode(record.bytes.clone()).unwrap_or_default();
-            }
-            item
-        })
+    /// Returns the memory in bytes that the decoded and decompressed message needs in addition to
+    /// [`Self::bytes`]. The index entry of the message stores this number.
+    pub(crate) fn expansion_bytes(&self) -> u32 {
+        self.uncompressed_bytes.saturating_add(self.decoded_bytes() as u32)
     }
 
     pub(crate) fn into_message(self) -> wire::Message {
@@ -101,18 +92,5 @@ impl Serialize for Record {
 impl<'de> Deserialize<'de> for Record {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Self::decode(Bytes::deserialize(deserializer)?).map_err(D::Error::custom)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lazy_decoding_yields_the_same_records() {
-        let records = [0, 1000].map(|count| {
-            Record::new(wire::Message { keys: vec!["k".to_owned(); count], ..Default::default() })
-        });
-        assert!(Record::decode_lazily(records.to_vec(), |record| record).eq(records));
     }
 }

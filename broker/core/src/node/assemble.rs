@@ -10,6 +10,7 @@ use raftmq_state::{Applier, SharedState, WakeFn};
 use tokio_util::sync::CancellationToken;
 
 use super::Node;
+use crate::admission::limits::MemoryLimits;
 use crate::admission::memory::MemoryBudget;
 use crate::clients::ClientRegistry;
 use crate::config::Config;
@@ -29,6 +30,8 @@ pub async fn assemble(
     state_machine: impl FnOnce(Applier) -> Box<dyn Apply>,
     stop: CancellationToken,
 ) -> Result<(Node, RaftGroup), StartError> {
+    let limits = MemoryLimits::new(config.memory_limit_bytes);
+    raftmq_state::set_deduplication_bytes_max(limits.deduplication_bytes);
     let state = Arc::new(SharedState::default());
     let (dispatchers, pulls) =
         (Arc::new(Dispatchers::default()), Arc::new(WaitingPulls::default()));
@@ -36,10 +39,11 @@ pub async fn assemble(
         Applier::new(state.clone(), waker(state.clone(), dispatchers.clone(), pulls.clone()));
     let (metadata, next_due) = (applier.metadata(), applier.next_due());
     let acl = applier.acl();
-    let raft = RaftGroup::start(raft_config(&config, on_fatal), state_machine(applier)).await?;
+    let raft_config = raft_config(&config, &limits, on_fatal);
+    let raft = RaftGroup::start(raft_config, state_machine(applier)).await?;
     let extend = extender(state.clone(), dispatchers.clone());
     let proposer = Proposer::start(raft.handle(), state.clone(), extend);
-    let memory = Arc::new(MemoryBudget::default());
+    let memory = Arc::new(MemoryBudget::new(limits));
     let node = Node {
         config,
         raft: raft.handle(),
@@ -65,9 +69,11 @@ pub async fn assemble(
         metadata,
         next_due,
         acl,
+        workers: Arc::default(),
         audit_limiter: Arc::default(),
         failed_authentications: Arc::default(),
         missing_topics: Arc::default(),
+        read_rounds: Arc::default(),
         stop,
     };
     Ok((node, raft))
@@ -102,7 +108,7 @@ fn waker(
     })
 }
 
-fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
+fn raft_config(config: &Config, limits: &MemoryLimits, on_fatal: FatalHandler) -> RaftConfig {
     let members =
         config.members.iter().map(|member| (member.node_id, member.peer_address.clone())).collect();
     let settings = config.group_wide_settings().into_iter();
@@ -123,7 +129,7 @@ fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
         scrub_interval: config.scrub_interval,
         feature_level: config.feature_level,
         tier_to: config.tier_to.clone(),
-        tier_cache_bytes: config.tier_cache_bytes,
+        tier_cache_bytes: config.tier_cache_bytes.unwrap_or(limits.tier_cache_bytes as u64),
         settings: settings.map(|(key, value)| (key.to_owned(), value)).collect(),
         on_fatal,
     }

@@ -41,6 +41,7 @@ use crate::admission::authentication::FailedAuthentications;
 use crate::admission::disk::DiskBudget;
 use crate::admission::memory::MemoryBudget;
 use crate::admission::rate::RateLimiter;
+use crate::admission::workers::Workers;
 use crate::clients::ClientRegistry;
 use crate::clients::connections::ConnectionTable;
 use crate::clients::sends::SendTracker;
@@ -68,6 +69,16 @@ pub(crate) const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a new leader waits for the client lists of all nodes, including unreachable ones.
 /// Every live node has contacted the leader by then.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Numbers a node's ReadIndex rounds, so that one round serves all reads that began before it.
+#[derive(Default)]
+pub(crate) struct ReadRounds {
+    /// The number of rounds that have started.
+    pub(crate) started: std::sync::atomic::AtomicU64,
+    /// The number and the result of the last successful round. The read that runs a round holds the
+    /// lock, and other reads wait for it.
+    pub(crate) completed: tokio::sync::Mutex<(u64, raftmq_raft_store::LogIndex)>,
+}
 
 /// The context shared by all components of a broker node. Cheap to clone.
 #[derive(Clone)]
@@ -101,6 +112,8 @@ pub struct Node {
     pub(crate) disk_budget: Arc<DiskBudget>,
     /// The budgets for the memory of requests and responses.
     pub memory: Arc<MemoryBudget>,
+    /// The scheduler of the CPU-heavy steps of requests.
+    pub workers: Arc<Workers>,
     /// The pooled connections to other brokers and to name servers.
     pub peers: Arc<PeerPool>,
     pub(crate) cluster_view: Arc<ClusterView>,
@@ -114,6 +127,7 @@ pub struct Node {
     pub(crate) audit_limiter: Arc<AuditLimiter>,
     pub(crate) failed_authentications: Arc<FailedAuthentications>,
     pub(crate) missing_topics: Arc<Mutex<MissingTopics>>,
+    pub(crate) read_rounds: Arc<ReadRounds>,
     /// Cancelled when the node stops serving requests.
     pub stop: CancellationToken,
 }

@@ -59,7 +59,7 @@ impl Node {
         recipient: &Recipient,
         notification: &Notification,
     ) -> bool {
-        let Ok(encoded) = rmp_serde::to_vec_named(&(recipient, notification)) else { return false };
+        let Some(encoded) = encode(recipient, notification) else { return false };
         let forwarded = wire::ForwardedNotification {
             notice: encoded.into(),
             whole_group: true,
@@ -89,7 +89,7 @@ impl Node {
         notification: &Notification,
         timeout: Duration,
     ) -> Option<wire::NotifyResponse> {
-        let encoded = rmp_serde::to_vec_named(&(recipient, notification)).ok()?;
+        let encoded = encode(recipient, notification)?;
         // A transaction check contains a message, so the peer must know the current policies.
         let is_restricted = self.config.require_auth
             && matches!(notification, Notification::CheckTransaction { .. });
@@ -169,6 +169,20 @@ impl Node {
         let peers = self.peer_members().into_iter();
         peers.filter_map(|peer| Some((peer.node_id, self.peers.peer(&peer.peer_address)?)))
     }
+}
+
+/// Encodes a notification for a peer. The buffer is sized in advance, because growing it for the
+/// fields after a large message would double it.
+fn encode(recipient: &Recipient, notification: &Notification) -> Option<Vec<u8>> {
+    const OTHER_FIELDS_BYTES: usize = 4 << 10;
+    let message_bytes = match notification {
+        Notification::CheckTransaction { message, .. }
+        | Notification::Reply { reply: message, .. } => message.bytes().len(),
+        _ => 0,
+    };
+    let mut encoded = Vec::with_capacity(message_bytes + OTHER_FIELDS_BYTES);
+    rmp_serde::encode::write_named(&mut encoded, &(recipient, notification)).ok()?;
+    Some(encoded)
 }
 
 /// Returns all members except `node_id`. Unreachable nodes come last, so that they do not delay

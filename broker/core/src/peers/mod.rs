@@ -51,6 +51,9 @@ pub struct PeerPool {
     /// The runtime that serves clients, and therefore polls the framed connections.
     runtime: task::Handle,
     channels: Mutex<HashMap<String, Channel>>,
+    /// Separate from `channels`, so that a name server that lists its own address as a broker's
+    /// does not receive requests that are meant for brokers.
+    name_server_channels: Mutex<HashMap<String, Channel>>,
     request_streams: Mutex<BTreeMap<String, RequestStreams>>,
 }
 
@@ -59,8 +62,13 @@ type RequestStreams = BTreeMap<(u64, Purpose), Arc<PeerRequestStream>>;
 
 impl PeerPool {
     pub(crate) fn new(raft: RaftHandle) -> Self {
-        let runtime = task::Handle::current();
-        Self { raft, runtime, channels: Mutex::default(), request_streams: Mutex::default() }
+        Self {
+            raft,
+            runtime: task::Handle::current(),
+            channels: Mutex::default(),
+            name_server_channels: Mutex::default(),
+            request_streams: Mutex::default(),
+        }
     }
 
     /// Returns a `Relay` client for the peer at `address`, or `None` if the address is invalid.
@@ -134,27 +142,36 @@ impl PeerPool {
 
     /// Returns a channel to a name server, for requests of the client API.
     pub fn name_server_channel(&self, address: &str) -> Option<Channel> {
-        self.channel(address)
+        pooled_channel(&self.name_server_channels, address, net::connect_name_server)
     }
 
     /// Returns a client for the broker-facing service of a name server.
     pub(crate) fn name_server_client(&self, address: &str) -> Option<NameServerClient<Channel>> {
-        Some(NameServerClient::new(self.channel(address)?))
+        Some(NameServerClient::new(self.name_server_channel(address)?))
     }
 
     fn channel(&self, address: &str) -> Option<Channel> {
-        let mut pool = self.channels.lock();
-        if !pool.contains_key(address) {
-            let endpoint = Endpoint::from_shared(format!("http://{address}"))
-                .ok()?
-                .connect_timeout(Duration::from_millis(500))
-                .tcp_nodelay(true)
-                .http2_keep_alive_interval(Duration::from_secs(2))
-                .keep_alive_timeout(Duration::from_secs(2));
-            pool.insert(address.to_owned(), net::connect_checked(&endpoint));
-        }
-        pool.get(address).cloned()
+        pooled_channel(&self.channels, address, net::connect_checked)
     }
+}
+
+/// Returns the channel to `address` from `pool`, and creates it with `connect` if it is missing.
+fn pooled_channel(
+    pool: &Mutex<HashMap<String, Channel>>,
+    address: &str,
+    connect: fn(&Endpoint) -> Channel,
+) -> Option<Channel> {
+    let mut pool = pool.lock();
+    if !pool.contains_key(address) {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .ok()?
+            .connect_timeout(Duration::from_millis(500))
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(Duration::from_secs(2))
+            .keep_alive_timeout(Duration::from_secs(2));
+        pool.insert(address.to_owned(), connect(&endpoint));
+    }
+    pool.get(address).cloned()
 }
 
 /// A client interceptor that tags requests with the ID of the target broker group.

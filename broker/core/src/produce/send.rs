@@ -239,6 +239,7 @@ async fn choose_queues(
             },
             message_id: record.message_id.clone().into(),
             id_rule: if record.send_id == 0 { IdRule::Unique } else { IdRule::MustBeNew },
+            expansion_bytes: record.expansion_bytes(),
             record: record.bytes().clone(),
             record_offset: 0,
         }

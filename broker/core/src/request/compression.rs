@@ -1,8 +1,13 @@
-//! Compressed message bodies: validation on send, and transcoding for consumers that do not support
+//! Compressed message bodies: validation on send, and conversion for consumers that do not support
 //! the codec because the producer used another protocol.
+//!
+//! [`measure`] stores the uncompressed size in each message, so that all later limits can count it
+//! without decompressing the body. Anything but a small amount of work runs on the node's
+//! [workers](crate::admission::workers).
 
 use std::io;
 use std::io::{Read, Write};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -11,11 +16,13 @@ use flate2::read::ZlibEncoder;
 use lz4_flex::frame::FrameDecoder;
 use raftmq_proto::raftmq::{Encoding, Message};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder as ZstdDecoder};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::{RequestContext, Resources};
+use crate::admission::memory::ResponsePermit;
 use crate::error::{InvalidMessage, RequestError};
 use crate::log::Record;
+use crate::node::Node;
 
 /// The maximum size of a transcoded body that is sent uncompressed. It is small because one
 /// response carries many bodies.
@@ -23,10 +30,10 @@ const UNCOMPRESSED_DELIVERY_MAX: usize = 64 << 10;
 /// The maximum decompressed size of a body, four times the send limit. It guards against
 /// decompression bombs, where a few KiB expand to gigabytes.
 const DECOMPRESSED_BYTES_MAX: u64 = 16 << 20;
-/// The decompressed bytes per request that are validated inline on the async runtime, which takes
+/// The decompressed bytes per request that are processed inline on the async runtime, which takes
 /// less than 1 ms.
 const INLINE_BUDGET_BYTES: u64 = 256 << 10;
-/// The fixed cost of validating one body, expressed in decompressed bytes.
+/// The fixed cost of decompressing one body, expressed in decompressed bytes.
 const SETUP_COST_BYTES: u64 = 8 << 10;
 /// The LZ4 frame header that Java clients write, which declares blocks of up to 4 MiB. The decoder
 /// first zeroes a whole block buffer, which dominates the decoding time.
@@ -35,43 +42,185 @@ const LZ4_JAVA_HEADER: &[u8] = b"\x04\x22\x4d\x18\x60\x70\x73";
 /// the decoder zeroes a smaller buffer.
 const LZ4_SMALL_BLOCK_HEADER: &[u8] = b"\x04\x22\x4d\x18\x60\x40\x82";
 
-/// Lets only one body at a time be validated on a blocking thread, which leaves CPU time for other
-/// requests.
-static VALIDATION_PERMIT: Semaphore = Semaphore::const_new(1);
-
-/// Validates that consumers will be able to decompress the bodies of `messages`. A Java client
-/// drops all messages of a response from the first undecodable body onwards, and runs out of memory
-/// on an oversized body.
+/// Validates that consumers will be able to decompress the bodies of `messages`, and records their
+/// uncompressed sizes. A Java client drops all messages of a response from the first undecodable
+/// body onwards, and runs out of memory on an oversized body.
+///
+/// Every message from a client must pass this function. It decompresses nothing unless the caller
+/// may send to `topic`.
 ///
 /// # Errors
-/// Returns [`InvalidMessage::Compression`] if a body cannot be decompressed, or
-/// [`RequestError::Unavailable`] if the deadline passes before a large body can be validated.
-pub async fn check(messages: &[Record], deadline: Instant) -> Result<(), RequestError> {
+/// Returns the authorization error, [`InvalidMessage::Compression`] if a body cannot be
+/// decompressed, or [`RequestError::Unavailable`] if the deadline passes first.
+pub async fn measure(
+    node: &Node,
+    caller: &RequestContext,
+    topic: &str,
+    messages: &mut [Record],
+) -> Result<(), RequestError> {
+    if !messages.iter().any(is_compressed) {
+        return Ok(());
+    }
+    node.authorize(&caller.access, Resources::topic(topic))?;
     let mut inline_budget = INLINE_BUDGET_BYTES;
-    for message in messages {
-        let (encoding, body) = (message.body_encoding(), message.body.clone());
-        if encoding == Encoding::Identity || body.is_empty() {
-            continue;
-        }
-        if let Some(bytes) = decompressed_len_inline(encoding, &body, inline_budget) {
-            inline_budget = inline_budget.saturating_sub(bytes + SETUP_COST_BYTES);
-            continue;
-        }
-        let permit =
-            tokio::time::timeout_at(deadline, VALIDATION_PERMIT.acquire()).await.map_err(|_| {
-                let text = "this node is busy validating large compressed messages; retry later";
-                RequestError::Unavailable(text.to_owned())
-            })?;
-        let check = move || {
-            // Hold the permit until validation finishes, even if the client disconnects.
-            let _permit = permit;
-            decompressed_len(encoding, &body, DECOMPRESSED_BYTES_MAX)
+    for record in messages.iter_mut().filter(|record| is_compressed(record)) {
+        let inline = decompressed_len_inline(record.body_encoding(), &record.body, inline_budget);
+        // A failed attempt may have used up the budget.
+        inline_budget =
+            inline.map_or(0, |bytes| inline_budget.saturating_sub(bytes + SETUP_COST_BYTES));
+        let bytes = match inline {
+            Some(bytes) => bytes,
+            None => Box::pin(measure_on_worker(node, caller, record)).await?,
         };
-        let checked = raftmq_env::task::spawn_blocking(check).await;
-        let checked = checked.unwrap_or_else(|_| Err(io::Error::other("validation was aborted")));
-        checked.map_err(|error| InvalidMessage::Compression(error.to_string()))?;
+        record.update(|message| message.uncompressed_bytes = bytes as u32);
     }
     Ok(())
+}
+
+fn is_compressed(record: &Record) -> bool {
+    record.body_encoding() != Encoding::Identity && !record.body.is_empty()
+}
+
+async fn measure_on_worker(
+    node: &Node,
+    caller: &RequestContext,
+    record: &Record,
+) -> Result<u64, RequestError> {
+    let turn = node.workers.turn(caller.response_permit.requester());
+    let turn = tokio::time::timeout_at(caller.deadline, turn).await.ok();
+    let turn = turn.filter(|_| Instant::now() < caller.deadline).ok_or_else(|| {
+        let text = "timed out validating large compressed messages; retry with fewer at a time";
+        RequestError::Unavailable(text.to_owned())
+    })?;
+    let (encoding, body) = (record.body_encoding(), record.body.clone());
+    let memory = node.memory.clone();
+    let measure = move || {
+        let attempt = |bytes_max| {
+            let _permit = memory.working_permit(decoder_bytes(encoding, bytes_max as usize));
+            decompressed_len(encoding, &body, bytes_max)
+        };
+        match encoding {
+            // The charge depends on the limit, so try a low limit first.
+            Encoding::Zstd => {
+                attempt(INLINE_BUDGET_BYTES).or_else(|_| attempt(DECOMPRESSED_BYTES_MAX))
+            }
+            _ => attempt(DECOMPRESSED_BYTES_MAX),
+        }
+    };
+    let bytes = turn.run(measure).await?;
+    Ok(bytes.map_err(|error| InvalidMessage::Compression(error.to_string()))?)
+}
+
+/// Returns an upper bound on the working memory in bytes for decompressing up to `bytes`.
+fn decoder_bytes(encoding: Encoding, bytes: usize) -> usize {
+    match encoding {
+        Encoding::Identity => 0,
+        Encoding::Zlib => 128 << 10,
+        // A gzip body may also need an encoder.
+        Encoding::Gzip => 1 << 20,
+        // The decoder has an input and an output buffer for blocks of up to 8 MiB.
+        Encoding::Lz4 => 17 << 20,
+        // The window may hold the whole body, and grows by doubling.
+        Encoding::Zstd => 3 * bytes + (3 << 20),
+    }
+}
+
+/// A client protocol, which determines the codecs that a consumer supports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// The gRPC API and the JSON API, which support only gzip.
+    Grpc,
+    /// The remoting protocol, which supports all codecs but gzip.
+    Remoting,
+}
+
+/// The cost of converting the messages of one response for a client.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Conversion {
+    record_bytes: usize,
+    /// The memory that the response needs in addition to the records.
+    extra_bytes: usize,
+    /// Whether a message was charged with more than its record when it was selected.
+    has_expansion: bool,
+    decoder_bytes: usize,
+    /// The CPU time, expressed in decompressed bytes.
+    cost_bytes: u64,
+}
+
+impl Conversion {
+    /// Computes the cost of converting `records` for a client of `protocol`.
+    pub fn new<'a>(protocol: Protocol, records: impl IntoIterator<Item = &'a Record>) -> Self {
+        let mut total = Self::default();
+        for record in records {
+            total.record_bytes += record.bytes().len();
+            total.extra_bytes += record.decoded_bytes();
+            total.has_expansion |= record.expansion_bytes() > 0;
+            let (encoding, bytes) = (record.body_encoding(), record.uncompressed_bytes as usize);
+            if !is_compressed(record)
+                || (encoding == Encoding::Gzip) == (protocol == Protocol::Grpc)
+            {
+                continue;
+            }
+            total.extra_bytes += bytes;
+            total.decoder_bytes = total.decoder_bytes.max(decoder_bytes(encoding, bytes));
+            let is_slow = encoding == Encoding::Lz4
+                || encoding == Encoding::Gzip && bytes > UNCOMPRESSED_DELIVERY_MAX;
+            total.cost_bytes +=
+                SETUP_COST_BYTES + if is_slow { INLINE_BUDGET_BYTES } else { bytes as u64 };
+        }
+        total
+    }
+
+    /// Charges the converted messages to `permit`, and then calls [`Self::run`].
+    ///
+    /// Concurrent requests may have exceeded the client's budget, in particular on a follower, which
+    /// gets the messages still compressed. This waits for capacity instead of failing, because a
+    /// popped message that is dropped would lose an attempt.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Unavailable`] if the node is stopping.
+    pub async fn reserve_and_run<T: Send + 'static>(
+        self,
+        node: &Node,
+        permit: &Arc<ResponsePermit>,
+        convert: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        if self.extra_bytes > 0 {
+            // Requests that kept their charges while waiting could block each other forever.
+            permit.resize(0);
+            Box::pin(permit.reserve(self.record_bytes + self.extra_bytes)).await;
+        } else if self.has_expansion {
+            permit.resize(self.record_bytes);
+        }
+        self.run(node, permit, convert).await
+    }
+
+    /// Calls `convert`, on a worker unless it has little to do. The caller must have charged the
+    /// converted messages to `permit`.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Unavailable`] if the node is stopping.
+    pub async fn run<T: Send + 'static>(
+        self,
+        node: &Node,
+        permit: &Arc<ResponsePermit>,
+        convert: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        if self.cost_bytes == 0 {
+            return Ok(convert());
+        }
+        let (requester, permit, memory) = (permit.requester(), permit.clone(), node.memory.clone());
+        let work = move || {
+            // A worker continues if the request is cancelled, so it holds the response's permit. The
+            // converted bodies are copied once, when they are encoded.
+            let _permits = (permit, memory.working_permit(self.decoder_bytes + self.extra_bytes));
+            convert()
+        };
+        if self.cost_bytes <= INLINE_BUDGET_BYTES {
+            return Ok(work());
+        }
+        Box::pin(node.workers.run(requester, work)).await
+    }
 }
 
 /// Computes [`decompressed_len`] if that takes little time and memory. Returns `None` if the body
@@ -108,30 +257,35 @@ pub fn decompressed_len(encoding: Encoding, body: &[u8], bytes_max: u64) -> io::
 /// Returns the decompressed body of a message.
 ///
 /// # Errors
-/// Fails if the body is invalid for its encoding or expands beyond the size limit.
+/// Fails if the body is invalid for its encoding or expands beyond its recorded size.
 pub(crate) fn decompressed_body(message: &Message) -> io::Result<Bytes> {
     let encoding = message.body_encoding();
     if encoding == Encoding::Identity {
         return Ok(message.body.clone());
     }
-    let mut plain = Vec::new();
-    decompress(encoding, &mut &message.body[..], DECOMPRESSED_BYTES_MAX, &mut plain)?;
+    let bytes = u64::from(message.uncompressed_bytes).min(DECOMPRESSED_BYTES_MAX);
+    let mut plain = Vec::with_capacity(bytes as usize);
+    decompress(encoding, &mut &message.body[..], bytes, &mut plain)?;
     Ok(plain.into())
 }
 
-/// Transcodes a body for clients without gzip support: small bodies are returned uncompressed, and
-/// large bodies are recompressed with zlib.
-///
-/// # Errors
-/// Fails if the body is invalid for its encoding or expands beyond the size limit.
-pub fn transcode_gzip(message: &Message) -> io::Result<(Encoding, Bytes)> {
-    let plain = decompressed_body(message)?;
-    if plain.len() <= UNCOMPRESSED_DELIVERY_MAX {
-        return Ok((Encoding::Identity, plain));
+/// Transcodes a gzip body for clients without gzip support: a small body is decompressed, and a
+/// large body is recompressed with zlib. Any other body stays unchanged, as does one that fails to
+/// decompress. This must run in a [`Conversion`].
+pub fn transcode_gzip(record: &mut Record) {
+    let transcode = |plain: Bytes| -> io::Result<(Encoding, Bytes)> {
+        if plain.len() <= UNCOMPRESSED_DELIVERY_MAX {
+            return Ok((Encoding::Identity, plain));
+        }
+        let mut compressed = Vec::new();
+        ZlibEncoder::new(&*plain, Compression::fast()).read_to_end(&mut compressed)?;
+        Ok((Encoding::Zlib, compressed.into()))
+    };
+    if record.body_encoding() == Encoding::Gzip
+        && let Ok((encoding, body)) = decompressed_body(record).and_then(transcode)
+    {
+        record.update(|message| (message.body_encoding, message.body) = (encoding.into(), body));
     }
-    let mut compressed = Vec::new();
-    ZlibEncoder::new(&*plain, Compression::fast()).read_to_end(&mut compressed)?;
-    Ok((Encoding::Zlib, compressed.into()))
 }
 
 /// Decompresses `body` into `plain` and returns the number of bytes written. Trailing data is left
@@ -181,20 +335,18 @@ impl Read for TruncationGuard {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use flate2::write::{GzEncoder, ZlibEncoder};
-    use futures::FutureExt;
     use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
     use super::*;
-    use crate::node::test_util::{occupy_blocking_thread, with_one_blocking_thread};
+    use crate::node::test_util::single_node_fixture;
 
     fn zlib(length: usize) -> Message {
         let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(&vec![7; length]).unwrap();
         let body = encoder.finish().unwrap().into();
-        Message { body, body_encoding: Encoding::Zlib.into(), ..Default::default() }
+        let (body_encoding, uncompressed_bytes) = (Encoding::Zlib.into(), length as u32);
+        Message { body, body_encoding, uncompressed_bytes, ..Default::default() }
     }
 
     #[test]
@@ -205,10 +357,10 @@ mod tests {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
             encoder.write_all(&vec![7; length]).unwrap();
             let body = encoder.finish().unwrap().into();
-            let sent = Message { body, body_encoding: Encoding::Gzip.into(), ..Default::default() };
-            let (encoding, body) = transcode_gzip(&sent).unwrap();
-            assert!(encoding == expected && body.len() < 10 << 10);
-            let got = Message { body, body_encoding: encoding.into(), ..Default::default() };
+            let sent = Message { body, body_encoding: Encoding::Gzip.into(), ..zlib(length) };
+            let mut got = Record::new(sent);
+            transcode_gzip(&mut got);
+            assert!(got.body_encoding() == expected && got.body.len() < 10 << 10);
             assert_eq!(decompressed_body(&got).unwrap(), vec![7; length]);
         }
         let wrong = Message { body_encoding: Encoding::Lz4.into(), ..zlib(100) };
@@ -226,14 +378,21 @@ mod tests {
         assert_eq!(rest.len() / 4, 200 - 9, "decoding must stop at the limit");
     }
 
-    #[tokio::test]
+    #[tokio::test(flavor = "multi_thread")]
     async fn only_decompressible_bodies_are_accepted() {
+        let (node, raft, _directory) = single_node_fixture().await;
         let check = async |messages: &[Message]| {
-            let messages: Vec<_> = messages.iter().cloned().map(Record::new).collect();
-            super::check(&messages, Instant::now() + Duration::from_secs(10)).await
+            let unmeasured = |sent: &Message| Message { uncompressed_bytes: 0, ..sent.clone() };
+            let mut records: Vec<_> = messages.iter().map(unmeasured).map(Record::new).collect();
+            measure(&node, &RequestContext::for_test(&node), "t", &mut records).await?;
+            let stored = |record: &Record| Record::decode(record.bytes().clone()).unwrap();
+            Ok(records.iter().map(|record| stored(record).uncompressed_bytes).collect::<Vec<_>>())
         };
         let (small, large) = (zlib(100), zlib(1 << 20));
-        assert_eq!(check(&[small.clone(), large, small.clone()]).await, Ok(()));
+        assert_eq!(
+            check(&[small.clone(), large, small.clone()]).await,
+            Ok(vec![100, 1 << 20, 100])
+        );
         let encoded_as = |encoding: Encoding, body: &[u8]| Message {
             body: Bytes::copy_from_slice(body),
             body_encoding: encoding.into(),
@@ -242,12 +401,12 @@ mod tests {
         // A valid zstd frame, and a frame with a bad checksum.
         let zstd = b"\x28\xb5\x2f\xfd\x20\x01\x09\0\0a";
         let bad_checksum = b"\x28\xb5\x2f\xfd\x24\x01\x09\0\0a\0\0\0\0";
-        assert_eq!(check(&[encoded_as(Encoding::Zstd, zstd)]).await, Ok(()));
+        assert_eq!(check(&[encoded_as(Encoding::Zstd, zstd)]).await, Ok(vec![1]));
         let java_frame_info = FrameInfo::new().block_size(BlockSize::Max4MB);
         let mut lz4 = FrameEncoder::with_frame_info(java_frame_info, Vec::new());
         lz4.write_all(b"a").unwrap();
         let lz4 = lz4.finish().unwrap();
-        assert_eq!(check(&[encoded_as(Encoding::Lz4, &lz4)]).await, Ok(()));
+        assert_eq!(check(&[encoded_as(Encoding::Lz4, &lz4)]).await, Ok(vec![1]));
         assert_eq!(decompressed_len_inline(Encoding::Lz4, &lz4, 100), Some(1), "must run inline");
         for bad in [
             zlib(17 << 20),
@@ -264,28 +423,6 @@ mod tests {
                 "{result:?}"
             );
         }
-    }
-
-    /// If cancellation released the permit, a client could saturate all CPUs by repeatedly
-    /// cancelling sends.
-    #[test]
-    fn cancelled_validation_holds_its_permit_until_it_finishes() {
-        with_one_blocking_thread(async {
-            let busy = occupy_blocking_thread();
-            let messages = [Record::new(zlib(1 << 20))];
-            let mut is_kept = false;
-            for _ in 0..100 {
-                // A concurrent test may hold the permit.
-                drop(VALIDATION_PERMIT.acquire().await);
-                let deadline = Instant::now() + Duration::from_secs(10);
-                assert!(check(&messages, deadline).now_or_never().is_none());
-                is_kept = VALIDATION_PERMIT.try_acquire().is_err();
-                if is_kept {
-                    break;
-                }
-            }
-            busy.release().await;
-            assert!(is_kept);
-        });
+        raft.shutdown().await;
     }
 }

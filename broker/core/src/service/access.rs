@@ -11,15 +11,13 @@
 //! `service::permissions` defines the required permissions, and [`raftmq_state::acl`] evaluates the
 //! policies.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::{names, raftmq as wire};
-use raftmq_raft_store::Leadership;
 use raftmq_transport::{ConnectionInfo, UserId};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::permissions::RequiredPermission;
@@ -28,8 +26,8 @@ use crate::admission::audit;
 use crate::clients::{Profile, key_hash};
 use crate::log::clock;
 use crate::node::Node;
-use crate::request::{AuthContext, RequestError, RequestName, Resources};
-use raftmq_state::acl::{Action, Resource, is_authorized};
+use crate::request::{AuthContext, RequestContext, RequestError, RequestName, Resources};
+use raftmq_state::acl::{Action, Resource, is_authorized, may_consume};
 
 /// The signed size from which verification counts as blocking work. Hashing this many bytes takes
 /// at least 0.1 ms, which would delay other clients.
@@ -39,9 +37,8 @@ const NAME_CHARS_MAX: usize = 300;
 /// The maximum wait in [`Node::confirm_users`]. It covers an election, and is below the 3 s after
 /// which remoting clients time out.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2_400);
-
-/// Limits the hashing of large requests to one at a time, which leaves CPU cores for other work.
-static HASHING: Semaphore = Semaphore::const_new(1);
+/// The time for which a request that reads only metadata waits for a response from the leader.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(650);
 
 impl Node {
     /// Verifies the signature of a request and returns the caller's identity, which is anonymous if
@@ -66,7 +63,7 @@ impl Node {
             return Ok(access);
         }
         let user = match signed() {
-            Some(signed) => self.verify_throttled(&signed, access.from, connection).await,
+            Some(signed) => self.verify_throttled(&signed, connection).await,
             None => Err(RequestError::NotSigned),
         };
         let user = user.inspect_err(|error| self.audit_denial(&access, error))?;
@@ -77,35 +74,39 @@ impl Node {
     async fn verify_throttled(
         &self,
         signed: &SignedRequest<'_>,
-        from: IpAddr,
         connection: Option<&ConnectionInfo>,
     ) -> Result<Arc<wire::UserRecord>, RequestError> {
-        let user_id = UserId::new(signed.access_key);
+        let (failures, user_id) = (&self.failed_authentications, UserId::new(signed.access_key));
         let unverified = connection.filter(|connection| connection.user() != Some(user_id));
-        if let Some(connection) = unverified
-            && let Some(delay) = self.failed_authentications.delay(from)
-            && !Box::pin(connection.delay_authentication(user_id, delay)).await
-        {
-            return Err(RequestError::Unavailable(format!(
-                "too many authentications from {from} have failed; retry with backoff"
-            )));
-        }
-        let verified = if signed.content_bytes() < LARGE_CONTENT_BYTES {
-            self.verify_signature(signed)
-        } else {
-            // The semaphore is never closed, so acquiring cannot fail.
-            let _permit = HASHING.acquire().await;
-            tokio::task::block_in_place(|| self.verify_signature(signed))
-        };
-        let user = verified.inspect_err(|error| {
-            if matches!(error, RequestError::WrongSignature(_)) {
-                self.failed_authentications.record(from);
+        let verify = async {
+            let verified = if signed.content_bytes() < LARGE_CONTENT_BYTES {
+                self.verify_signature(signed)
+            } else {
+                // The user that the request names is not verified yet, so it must not be charged.
+                let requester = connection.map(ConnectionInfo::requester).unwrap_or_default();
+                let _turn = Box::pin(self.workers.turn(requester)).await;
+                tokio::task::block_in_place(|| self.verify_signature(signed))
+            };
+            if let (Err(RequestError::WrongSignature(_)), Some(connection)) =
+                (&verified, connection)
+            {
+                failures.record(connection.address, user_id);
             }
-        })?;
+            verified
+        };
+        let user =
+            match unverified.and_then(|connection| failures.gate(connection.address, user_id)) {
+                Some(gate) => Box::pin(gate.pass(verify)).await?,
+                None => verify.await?,
+            };
         let age_max = self.config.signature_age_max;
         signed.check_date(clock::now_ms(), age_max).map_err(RequestError::SignatureDate)?;
         if let Some(connection) = unverified {
             connection.record_user(user_id);
+        }
+        // At its connection limit, a port evicts unprotected connections first.
+        if let Some(connection) = connection {
+            connection.protect_connection();
         }
         Ok(user)
     }
@@ -130,26 +131,35 @@ impl Node {
         access.revision != 0 && access.revision != self.user_revision(access)
     }
 
-    /// Waits until [`Self::has_stale_revision`] holds.
-    pub(super) async fn wait_for_stale_revision(&self, access: &AuthContext) {
+    /// Waits until the user of a long poll may no longer consume `resources`, or has a new secret
+    /// key. Other changes must not end the poll, because it may be about to deliver messages.
+    pub(super) async fn wait_for_revocation(
+        &self,
+        caller: &RequestContext,
+        resources: Resources<'_>,
+    ) {
+        let name = caller.access.user.as_deref().unwrap_or_default();
         let mut acl = self.acl.clone();
-        if acl
-            .wait_for(|acl| {
-                let user = access.user.as_deref().and_then(|name| acl.user(name));
-                user.is_none_or(|user| user.revision != access.revision)
-            })
-            .await
-            .is_err()
-        {
-            // Raft has stopped, and the process is about to exit.
-            std::future::pending().await
-        }
+        let authorized = acl.borrow().user(name).cloned();
+        let Some(authorized) = authorized.filter(|user| user.revision == caller.access.revision)
+        else {
+            return;
+        };
+        let is_revoked = |user: &Arc<wire::UserRecord>| {
+            let from = || caller.address.parse::<SocketAddr>().ok().map(|address| address.ip());
+            let group = resources.group.unwrap_or_default();
+            user.revision != authorized.revision
+                && (user.secret != authorized.secret
+                    || !may_consume(user, group, resources.topic, from()))
+        };
+        // An error means that Raft has stopped, which also ends the poll.
+        let _ = acl.wait_for(|acl| acl.user(name).is_none_or(is_revoked)).await;
     }
 
     /// Waits until this node has applied every acknowledged change to users, and updates the
     /// revision in `access`. The caller must authorize the request afterwards.
     ///
-    /// While the broker group has no leader, requests that read only metadata pass, so that
+    /// If no leader responds or sends heartbeats, requests that read only metadata pass, so that
     /// operators can diagnose the outage.
     ///
     /// # Errors
@@ -158,16 +168,23 @@ impl Node {
         if access.user.is_none() {
             return Ok(());
         }
-        let is_diagnosis = || {
-            access.request.reads_metadata_only() && *self.leadership.borrow() == Leadership::None
-        };
-        if !is_diagnosis()
-            && let Err(error) =
-                Box::pin(read_index::catch_up(self, Instant::now() + CONFIRM_TIMEOUT)).await
-            && !is_diagnosis()
-        {
+        let unconfirmed = |error| {
             let text = format!("failed to confirm that the user is still authorized: {error}");
-            return Err(RequestError::Unavailable(text));
+            RequestError::Unavailable(text)
+        };
+        // A leader that is only slow, which a client can cause, must not count as an outage.
+        let is_diagnosis =
+            || access.request.reads_metadata_only() && !self.raft.receives_heartbeats();
+        let started = Instant::now();
+        let timeout = if is_diagnosis() { DIAGNOSIS_TIMEOUT } else { CONFIRM_TIMEOUT };
+        match Box::pin(read_index::request(self, started + timeout)).await {
+            Ok(index) => {
+                let applied =
+                    read_index::wait_until_applied(self, index, started + CONFIRM_TIMEOUT);
+                Box::pin(applied).await.map_err(unconfirmed)?;
+            }
+            Err(_) if is_diagnosis() => (),
+            Err(error) => return Err(unconfirmed(error)),
         }
         access.revision = self.user_revision(access);
         Ok(())
@@ -233,10 +250,9 @@ impl Node {
     /// Returns whether a client is authorized to end transactions in `topic`, and may therefore see
     /// its half messages.
     pub(crate) fn may_end_transactions(&self, client: &Profile, topic: &str) -> bool {
-        let address = client.address.parse::<SocketAddr>();
         let access = AuthContext {
             user: client.user.as_deref().map(Arc::from),
-            from: address.map_or(AuthContext::default().from, |address| address.ip()),
+            from: client.ip().unwrap_or(AuthContext::default().from),
             request: RequestName::Method("end_transaction"),
             key_hash: client.key_hash,
             ..AuthContext::default()

@@ -27,13 +27,14 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::create::AutoCreate;
+use super::handle_as_leader;
 use super::members::{
     ClientListComplete, ConfirmDeliveries, GetGroupFilter, ListGroupClients, ListMembers,
     RegisterClient,
 };
 use super::read_index::GetReadIndex;
 use super::throughput::{GetConsumed, GetSendLatency, GetThroughput};
-use super::{LONG_POLLS_MAX, REQUESTS_MAX, handle_as_leader};
+use crate::admission::limits::REQUESTS_MAX;
 use crate::admission::memory::{
     RequestPermit, ResponsePermit, requester, response_budget_exceeded,
 };
@@ -56,8 +57,8 @@ const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// The encoded size in bytes that is enough for the names and numbers of a typical request.
 const SMALL_FIELDS_BYTES: usize = 256;
 /// The maximum number of unfinished requests on one connection: as many as the forwarding node
-/// admits.
-const CALLS_MAX: usize = REQUESTS_MAX + LONG_POLLS_MAX;
+/// may admit, including long polls.
+const CALLS_MAX: usize = 2 * REQUESTS_MAX;
 /// The delay before an abandoned request is failed. If the forwarding node is alive and has
 /// responded itself, its response arrives first, and the client ignores the second one.
 const ABANDON_DELAY: Duration = Duration::from_millis(200);
@@ -553,7 +554,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::clients::{ClientKind, Profile, test_profile};
+    use crate::clients::{ClientKind, test_profile};
     use crate::log::Record;
     use crate::node::test_util::single_node_fixture;
     use crate::service::peer_routes;

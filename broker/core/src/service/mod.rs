@@ -42,7 +42,6 @@ pub use self::forward::fuzz;
 use self::members::PendingRegistrations;
 pub use self::peer_port::peer_routes;
 use self::pull::ReadLeases;
-use self::read_index::ReadRounds;
 use crate::admission::memory::response_budget_exceeded;
 use crate::log::proposer;
 use crate::node::Node;
@@ -54,11 +53,6 @@ use raftmq_state::metadata::Kind;
 /// The margin before its deadline at which a pending request fails, so that the client still gets
 /// the error.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(150);
-/// The maximum number of concurrent requests, which bounds their memory usage.
-const REQUESTS_MAX: usize = 20_000;
-/// The maximum number of concurrent long polls. They have a separate limit, so that many idle
-/// consumers cannot lock out producers.
-const LONG_POLLS_MAX: usize = 20_000;
 /// The time for which a stopping node keeps long polls open. Otherwise messages that the leader is
 /// just delivering would be lost in transit and redelivered only after their invisible time.
 const LONG_POLL_SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
@@ -76,13 +70,13 @@ pub struct Service {
     /// The local node, for requests that are served without contacting the leader.
     pub node: Node,
     request_permits: Arc<Quota>,
+    /// Long polls have a separate limit, so that many idle consumers cannot lock out producers.
     long_poll_permits: Arc<Quota>,
     /// The clients whose connection or disconnection this node is currently reporting to the
     /// leader.
     pending_registrations: Arc<PendingRegistrations>,
     /// The consumers whose pulls this follower may briefly serve without asking the leader.
     read_leases: Arc<ReadLeases>,
-    read_rounds: Arc<ReadRounds>,
 }
 
 impl Service {
@@ -90,12 +84,11 @@ impl Service {
     /// have one instance.
     pub fn new(node: Node) -> Self {
         Self {
+            request_permits: Quota::new(node.memory.limits.requests),
+            long_poll_permits: Quota::new(node.memory.limits.requests),
             node,
-            request_permits: Quota::new(REQUESTS_MAX),
-            long_poll_permits: Quota::new(LONG_POLLS_MAX),
             pending_registrations: Arc::default(),
             read_leases: Arc::default(),
-            read_rounds: Arc::default(),
         }
     }
 
@@ -156,10 +149,11 @@ impl Service {
         context: &RequestContext,
         is_long_poll: bool,
     ) -> Result<QuotaPermit, RequestError> {
+        let max = self.node.memory.limits.requests;
         let (permits, limit) = if is_long_poll {
-            (&self.long_poll_permits, Limit::Polls { max: LONG_POLLS_MAX })
+            (&self.long_poll_permits, Limit::Polls { max })
         } else {
-            (&self.request_permits, Limit::Requests { max: REQUESTS_MAX })
+            (&self.request_permits, Limit::Requests { max })
         };
         let user = context.response_permit.requester().user;
         permits.try_acquire(user).ok_or_else(|| RequestError::over_limit(limit))
@@ -268,7 +262,7 @@ async fn handle_as_leader<C: BrokerRequest>(
 }
 
 /// Executes a request unless it was authorized against a stale revision of its user. A long poll
-/// ends as soon as its user changes. The receiving node then authorizes and sends it again.
+/// ends as soon as its user is revoked. The receiving node then authorizes the request again.
 async fn handle_while_authorized<C: BrokerRequest>(
     node: &Node,
     context: &RequestContext,
@@ -279,10 +273,10 @@ async fn handle_while_authorized<C: BrokerRequest>(
         return Err(stale);
     }
     let may_outlive_revision = context.access.revision != 0 && request.empty_response().is_some();
-    let changed = async { Box::pin(node.wait_for_stale_revision(&context.access)).await };
+    let revoked = async { Box::pin(node.wait_for_revocation(context, request.resources())).await };
     tokio::select! {
         biased;
-        () = changed, if may_outlive_revision => Err(stale),
+        () = revoked, if may_outlive_revision => Err(stale),
         outcome = handle_unconfirmed(node, context, request) => outcome,
     }
 }

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use raftmq_env::{net, task};
-use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
 use raftmq_proto::raftmq::relay_server::RelayServer;
 use raftmq_raft_store::{ForwardingServer, PeerRoutes};
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-use super::admin_api::{AdminOrigin, AdminService};
+use super::admin_api::{AdminGrpcServer, AdminOrigin, AdminService};
 use super::forward::{ForwardService, serve_connection};
 use crate::node::Node;
 use crate::peers::{BrokerGroupCheck, PEER_MESSAGE_BYTES_MAX};
@@ -24,7 +23,7 @@ pub fn peer_routes(node: &Node) -> PeerRoutes {
     let group_check = BrokerGroupCheck { raft: node.raft.clone(), protects_connections: true };
     let forward = RelayServer::new(ForwardService { node: node.clone() })
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let admin = AdminServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
+    let admin = AdminGrpcServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
     let metadata_sync = DefinitionsServer::new(MetadataSyncService(node.clone()));
     // At its connection limit, the port evicts unprotected connections to admit new ones. The
     // leader of every other broker group may connect to sync metadata, so these connections stay

@@ -4,7 +4,7 @@
 //! waits until it has applied the log up to that index. Its state then contains every write that
 //! was acknowledged before the read began. Concurrent reads share one request to the leader.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_raft_store::{Leadership, LogIndex, ProposeError};
@@ -41,21 +41,29 @@ impl BrokerRequest for GetReadIndex {
     }
 }
 
-/// Numbers a node's ReadIndex rounds, so that one round serves all reads that began before it.
-#[derive(Default)]
-pub(super) struct ReadRounds {
-    /// The number of rounds that have started.
-    started: AtomicU64,
-    /// The number of the last successful round. The read that runs a round holds the lock, and
-    /// other reads wait for it.
-    completed: tokio::sync::Mutex<u64>,
+/// Requests a log index that is at least that of every write that was acknowledged before the call.
+pub(super) async fn request(node: &Node, deadline: Instant) -> Result<LogIndex, RequestError> {
+    let rounds = &node.read_rounds;
+    // A round that has already started may have obtained its index before the latest write.
+    let earlier = rounds.started.load(Ordering::SeqCst);
+    let index = async {
+        let mut completed = rounds.completed.lock().await;
+        if completed.0 <= earlier {
+            let round = rounds.started.fetch_add(1, Ordering::SeqCst) + 1;
+            let context =
+                RequestContext::internal(node, deadline.saturating_duration_since(Instant::now()));
+            *completed = (round, execute_with_retry(node, &context, &GetReadIndex).await?);
+        }
+        Ok(completed.1)
+    };
+    tokio::time::timeout_at(deadline, Box::pin(index)).await.map_err(|_| timeout_error())?
 }
 
-/// Runs one round: waits until `node` has applied every write that was acknowledged before the call.
-pub(super) async fn catch_up(node: &Node, deadline: Instant) -> Result<(), RequestError> {
-    let context =
-        RequestContext::internal(node, deadline.saturating_duration_since(Instant::now()));
-    let index = execute_with_retry(node, &context, &GetReadIndex).await?;
+pub(super) async fn wait_until_applied(
+    node: &Node,
+    index: LogIndex,
+    deadline: Instant,
+) -> Result<(), RequestError> {
     let applied = tokio::time::timeout_at(deadline, node.raft.wait_for_index(index.get())).await;
     applied.map_err(|_| timeout_error())?.map(drop).map_err(RequestError::Unavailable)
 }
@@ -72,21 +80,8 @@ impl Service {
     /// Returns [`RequestError::Unavailable`] if the broker group has no leader, if this node does
     /// not catch up by `deadline`, or if its state has diverged from the other replicas.
     pub async fn catch_up(&self, deadline: Instant) -> Result<(), RequestError> {
-        let rounds = &self.read_rounds;
-        // A round that has already started may have obtained its index before the latest write.
-        let earlier = rounds.started.load(Ordering::SeqCst);
-        let caught_up = async {
-            let mut completed = rounds.completed.lock().await;
-            if *completed <= earlier {
-                let round = rounds.started.fetch_add(1, Ordering::SeqCst) + 1;
-                catch_up(&self.node, deadline).await?;
-                *completed = round;
-            }
-            Ok::<_, RequestError>(())
-        };
-        tokio::time::timeout_at(deadline, Box::pin(caught_up))
-            .await
-            .map_err(|_| timeout_error())??;
+        let index = request(&self.node, deadline).await?;
+        wait_until_applied(&self.node, index, deadline).await?;
         if self.node.raft.is_quarantined() {
             let text = "this node is rebuilding its state; use another node";
             return Err(RequestError::Unavailable(text.to_owned()));

@@ -5,7 +5,6 @@
 //! finds those in the replicated state, so a new leader completes what its predecessor began.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,9 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_state::acl::{AccessControl, may_consume, user_hash};
 use raftmq_state::command::Command;
+use raftmq_state::metadata::{Kind, last_modified_ms};
 use raftmq_state::{ConsumerState, Delivery};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::key_hash;
@@ -28,8 +29,15 @@ const PASS_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of release commands in flight.
 const RELEASES_IN_FLIGHT_MAX: usize = 1024;
 
-/// The consumer groups that clients were removed from, by encoded [`ClientKey`].
-type Evicted = HashMap<String, BTreeSet<String>>;
+/// The time after an election by which the new leader knows every live gRPC client from its
+/// heartbeats, which come every 10 s. It then runs another pass.
+const HEARTBEAT_DELAY: Duration = Duration::from_secs(12);
+/// The time for which a node remembers a replaced key, in case it becomes the leader.
+const REPLACED_KEY_TTL: Duration = Duration::from_secs(60);
+
+/// The users whose secret key was recently replaced, by [`user_hash`]. The value is the time of the
+/// change as Unix time in milliseconds, and the time at which this node noticed it.
+type ReplacedKeys = HashMap<u64, (u64, Instant)>;
 
 /// Runs a pass after each change to users and each change of the leader, until `stop` is cancelled.
 pub async fn run(node: Node, stop: CancellationToken) {
@@ -40,46 +48,54 @@ pub async fn run(node: Node, stop: CancellationToken) {
 
 async fn follow_changes(node: &Node) {
     let (mut acl, mut leadership) = (node.acl.clone(), node.leadership.clone());
-    let mut previous = Arc::<AccessControl>::default();
+    let (mut previous, mut replaced_keys) = (Arc::<AccessControl>::default(), ReplacedKeys::new());
+    let mut extra_pass_at = None;
     loop {
+        let extra_pass = tokio::time::sleep_until(extra_pass_at.unwrap_or_else(Instant::now));
         tokio::select! {
             Ok(()) = acl.changed() => (),
-            Ok(()) = leadership.changed() => (),
+            Ok(()) = leadership.changed() => extra_pass_at = Some(Instant::now() + HEARTBEAT_DELAY),
+            () = extra_pass, if extra_pass_at.is_some() => extra_pass_at = None,
             else => return,
         }
         let current = acl.borrow_and_update().clone();
-        let mut evicted = Evicted::new();
+        replaced_keys.retain(|_, (_, noticed_at)| noticed_at.elapsed() < REPLACED_KEY_TTL);
+        for user in current.users() {
+            if previous.user(&user.name).is_some_and(|before| before.secret != user.secret) {
+                let version = node.state.read().catalog.get(Kind::User, &user.name);
+                let replaced = (last_modified_ms(&version), Instant::now());
+                replaced_keys.insert(user_hash(&user.name), replaced);
+            }
+        }
         for user in node.clients.users() {
             if current.user(&user).is_none() || current.user(&user) != previous.user(&user) {
                 for client in node.clients.clients_of_user(&user) {
-                    let groups = evict_if_revoked(node, &client);
-                    evicted.extend((!groups.is_empty()).then_some((client, groups)));
+                    evict_if_revoked(node, &client);
                 }
             }
         }
         previous = current;
         if node.leading_term().is_some() {
-            let evicted = Arc::new(evicted);
-            release(node, evicted.clone()).await;
+            release(node, replaced_keys.clone()).await;
             tokio::time::sleep(PASS_INTERVAL).await;
-            release(node, evicted).await;
+            release(node, replaced_keys.clone()).await;
         }
     }
 }
 
 /// Removes a client from the consumer groups in which its user may not consume all of its
-/// subscriptions, or from all groups if its secret key was replaced. Returns those groups.
+/// subscriptions, or from all groups if its secret key was replaced.
 ///
 /// Each registration calls this too, because the user may have changed since it was authorized.
-pub(crate) fn evict_if_revoked(node: &Node, client: &str) -> BTreeSet<String> {
+pub(crate) fn evict_if_revoked(node: &Node, client: &str) {
     let name = ClientKey::user_of(client).filter(|_| node.config.require_auth);
     let Some((name, profile)) = name.and_then(|name| Some((name, node.clients.profile(client)?)))
     else {
-        return BTreeSet::new();
+        return;
     };
     let user = node.acl.borrow().user(name).cloned();
     let user = user.filter(|user| key_hash(user) == profile.key_hash);
-    let from = profile.address.parse::<SocketAddr>().ok().map(|address| address.ip());
+    let from = profile.ip();
     let revoked = profile.groups.into_iter().filter(|(group, member)| {
         let mut topics = member.filters.keys().map(|topic| Some(topic.as_str())).chain([None]);
         user.as_ref().is_none_or(|user| !topics.all(|topic| may_consume(user, group, topic, from)))
@@ -87,15 +103,14 @@ pub(crate) fn evict_if_revoked(node: &Node, client: &str) -> BTreeSet<String> {
     let groups: BTreeSet<_> = revoked.map(|(group, _)| group).collect();
     if !groups.is_empty() {
         node.clients.leave_groups(client, &groups);
-        node.clients.mark_changed(groups.clone());
+        node.clients.mark_changed(groups);
     }
-    groups
 }
 
 /// Releases everything that revoked consumers hold. If this node loses the leadership, the next
 /// leader repeats the search.
-async fn release(node: &Node, evicted: Arc<Evicted>) {
-    let commands = node.spawn_blocking(move |node| find_releases(node, &evicted)).await;
+async fn release(node: &Node, replaced_keys: ReplacedKeys) {
+    let commands = node.spawn_blocking(move |node| find_releases(node, &replaced_keys)).await;
     let commands = commands.unwrap_or_default();
     for batch in commands.chunks(RELEASES_IN_FLIGHT_MAX) {
         let outcomes = join_all(batch.iter().map(|command| node.proposer.propose(command))).await;
@@ -113,7 +128,7 @@ async fn release(node: &Node, evicted: Arc<Evicted>) {
 
 /// Returns the commands that release what revoked consumers hold. The cost grows with the number of
 /// in-flight messages, because they are not indexed by user.
-fn find_releases(node: &Node, evicted: &Evicted) -> Vec<Command> {
+fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
     let acl = node.acl.borrow().clone();
     let users = acl.users().map(|user| (user_hash(&user.name), &**user)).collect();
     let now_ms = clock::not_before(node.state.read().time_ms);
@@ -125,44 +140,61 @@ fn find_releases(node: &Node, evicted: &Evicted) -> Vec<Command> {
             names.map(|(group, topic)| (group.name.clone(), topic.record.name.clone()))
         };
         let Some((group, topic)) = names else { continue };
-        let verdicts = HashMap::new();
-        let mut search = Search { ids, group, topic, users: &users, evicted, verdicts, now_ms };
-        search.deliveries(node, &mut commands);
-        search.locks_and_subscriptions(node, &mut commands);
+        let (users, by_user, by_client) = (&users, HashMap::new(), HashMap::new());
+        let mut search =
+            Search { node, ids, group, topic, users, replaced_keys, by_user, by_client, now_ms };
+        search.deliveries(&mut commands);
+        search.locks_and_subscriptions(&mut commands);
     }
     commands
 }
 
 /// The search in the state of one consumer group and topic.
 struct Search<'a> {
+    node: &'a Node,
     ids: GroupTopic,
     group: String,
     topic: String,
     /// All users, by [`user_hash`].
     users: &'a HashMap<u64, &'a wire::UserRecord>,
-    evicted: &'a Evicted,
-    /// Whether each user that was looked up may consume here.
-    verdicts: HashMap<u64, bool>,
+    replaced_keys: &'a ReplacedKeys,
+    /// The cached results of [`Self::is_user_revoked`] and [`Self::is_client_revoked`].
+    by_user: HashMap<u64, bool>,
+    by_client: HashMap<String, bool>,
     now_ms: u64,
 }
 
 impl Search<'_> {
-    /// Returns whether the user with this hash is revoked, or `client` was evicted from the group.
-    fn is_revoked(&mut self, user_hash: u64, client: Option<&str>) -> bool {
-        let may_consume = || {
+    /// Returns whether the user with this hash may not consume here from any address.
+    fn is_user_revoked(&mut self, user_hash: u64) -> bool {
+        let is_revoked = || {
             let user = self.users.get(&user_hash);
-            user.is_some_and(|user| may_consume(user, &self.group, Some(&self.topic), None))
+            user.is_none_or(|user| !may_consume(user, &self.group, Some(&self.topic), None))
         };
-        let evicted_from = client.and_then(|client| self.evicted.get(client));
-        user_hash != 0 && !*self.verdicts.entry(user_hash).or_insert_with(may_consume)
-            || evicted_from.is_some_and(|groups| groups.contains(&self.group))
+        user_hash != 0 && *self.by_user.entry(user_hash).or_insert_with(is_revoked)
     }
 
+    /// Returns whether a client may not consume here. If the client is registered, its address and
+    /// its secret key count too.
     fn is_client_revoked(&mut self, client: &str) -> bool {
-        self.is_revoked(ClientKey::user_of(client).map_or(0, user_hash), Some(client))
+        let Some(user_hash) = ClientKey::user_of(client).map(user_hash) else { return false };
+        if let Some(is_revoked) = self.by_client.get(client) {
+            return *is_revoked;
+        }
+        let known = self.users.get(&user_hash).copied().zip(self.node.clients.profile(client));
+        let is_revoked = match known {
+            Some((user, profile)) => {
+                key_hash(user) != profile.key_hash
+                    || !may_consume(user, &self.group, Some(&self.topic), profile.ip())
+            }
+            None => self.is_user_revoked(user_hash),
+        };
+        self.by_client.insert(client.to_owned(), is_revoked);
+        is_revoked
     }
 
-    fn deliveries(&mut self, node: &Node, commands: &mut Vec<Command>) {
+    fn deliveries(&mut self, commands: &mut Vec<Command>) {
+        let node = self.node;
         // An unowned delivery whose invisible time has ended is already visible.
         for is_owned in [true, false] {
             let mut from = (if is_owned { 0 } else { self.now_ms + 1 }, QueueId(0), QueueOffset(0));
@@ -193,8 +225,13 @@ impl Search<'_> {
         offset: QueueOffset,
     ) -> Option<Command> {
         let inflight = consumer.delivery(queue_id, offset).and_then(Delivery::inflight)?;
-        let owner = inflight.client_id().map(|client| &**client);
-        self.is_revoked(inflight.user_hash, owner).then(|| {
+        let replaced_key = self.replaced_keys.get(&inflight.user_hash);
+        let is_revoked = replaced_key.is_some_and(|(at_ms, _)| inflight.delivered_ms < *at_ms)
+            || match inflight.client_id() {
+                Some(owner) => self.is_client_revoked(owner),
+                None => self.is_user_revoked(inflight.user_hash),
+            };
+        is_revoked.then(|| {
             Command::ChangeInvisible(wire::ChangeInvisible {
                 receipt: Some(wire::Receipt::new(self.ids, queue_id, offset, inflight.nonce)),
                 visible_at_ms: self.now_ms,
@@ -204,7 +241,8 @@ impl Search<'_> {
         })
     }
 
-    fn locks_and_subscriptions(&mut self, node: &Node, commands: &mut Vec<Command>) {
+    fn locks_and_subscriptions(&mut self, commands: &mut Vec<Command>) {
+        let node = self.node;
         let (locks, subscribers) = {
             let state = node.state.read();
             let Some(consumer) = state.consumer_states.get(&self.ids) else { return };

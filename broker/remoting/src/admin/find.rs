@@ -20,8 +20,6 @@ use raftmq_core::node::Node;
 use raftmq_state::key_index;
 
 const MESSAGES_MAX: i64 = 100;
-/// The body size in bytes above which no more messages are added to a response.
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of retries or dead letters that are scanned to find one by its ID.
 const SCAN_MESSAGES_MAX: u64 = 1000;
 const SCAN_BYTES_MAX: usize = 64 << 20;
@@ -40,8 +38,13 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
     let times = time("beginTimestamp", 0)..=time("endTimestamp", u64::MAX);
     let count = request.int_field("maxNum").unwrap_or(MESSAGES_MAX).clamp(1, MESSAGES_MAX) as u32;
     let by = Some(if is_id { By::MessageId(key.clone()) } else { By::Key(key.clone()) });
-    let find =
-        wire::FindMessagesRequest { topic: topic.to_owned(), by, count, ..Default::default() };
+    let find = wire::FindMessagesRequest {
+        topic: topic.to_owned(),
+        by,
+        count,
+        omit_bodies: true,
+        ..Default::default()
+    };
     let found = match admin_service(request).find_messages(Request::new(find)).await {
         Err(status) if status.code() == Code::NotFound => wire::FindMessagesResponse::default(),
         found => found?.into_inner(),
@@ -54,21 +57,20 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
     if is_id && positions.is_empty() && target.index == 0 {
         positions.extend(find_retry_or_dead_letter(request.node(), topic, &key).await);
     }
+    let is_addressed =
+        |queue_id| RemotingQueue::from_queue_id(queue_id).broker_index == target.index;
     let mut body = Vec::new();
-    if is_id
-        && positions.is_empty()
+    if !positions.is_empty() {
+        positions.retain(|(queue_id, _)| is_addressed(*queue_id));
+        body = consume::encode_at(request, topic, positions).await?;
+    } else if is_id
         && let Some((topic_id, queued)) = find_pending(request.node(), topic, &key).await
-        && RemotingQueue::from_queue_id(queued.queue_id).broker_index == target.index
+        && is_addressed(queued.queue_id)
     {
-        let mut record = consume::to_record(request.session, topic, topic_id, &queued);
-        crate::message::mark_pending(&mut record, &queued.message);
-        record.encode(&mut body);
-    }
-    for position in positions {
-        if body.len() < RESPONSE_BYTES_MAX
-            && RemotingQueue::from_queue_id(position.0).broker_index == target.index
-        {
-            consume::encode_at(request.session, topic, position, &mut body).await;
+        for queued in consume::transcode(request, vec![queued], |one| &mut one.message).await? {
+            let mut record = consume::to_record(request.session, topic, topic_id, &queued);
+            crate::message::mark_pending(&mut record, &queued.message);
+            record.encode(&mut body);
         }
     }
     if body.is_empty() {

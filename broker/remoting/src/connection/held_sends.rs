@@ -17,19 +17,15 @@ use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
 use raftmq_core::produce::ReserveSends;
 use raftmq_core::request::{Limit, RequestError};
 use raftmq_proto::remoting::Frame;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::{PendingResponse, RequestPermits, SENDS_MAX, forwarded_bytes};
 use crate::codes::RemotingError;
-use crate::held::{CONNECTION_BYTES_MAX, HeldSend, Reservations};
+use crate::held::{HeldSend, Reservations};
 use crate::ordering::Ticket;
 use crate::produce;
 use crate::session::{REQUEST_TIMEOUT, Session};
-
-/// One permit for each byte that the connections of this process may still hold. The total is half
-/// of the node's request memory budget.
-static NODE_BYTES: Semaphore = Semaphore::const_new(128 << 20);
 
 /// Passes sends to the task of their topic, whose limit is `rate_max` messages per second. Rejects
 /// those that exceed the memory limits.
@@ -53,9 +49,11 @@ pub(super) fn hold(
     for (request, (in_flight, memory)) in sends {
         let bytes = forwarded_bytes(&request) + produce::overhead_bytes(&request);
         // A single send of any size is accepted if the connection holds no other.
-        let bytes = bytes.min(CONNECTION_BYTES_MAX) as u32;
+        let bytes = bytes.min(session.held_sends.bytes_max) as u32;
         let connection_bytes = session.held_sends.bytes.clone().try_acquire_many_owned(bytes);
-        if let (Ok(connection), Ok(node)) = (connection_bytes, NODE_BYTES.try_acquire_many(bytes)) {
+        let node_bytes = session.service.node.memory.held_send_bytes.clone();
+        let node_bytes = node_bytes.try_acquire_many_owned(bytes);
+        if let (Ok(connection), Ok(node)) = (connection_bytes, node_bytes) {
             let reservations = (memory, connection, node);
             // This cannot fail, because the task removes its channel from `topics` before it ends.
             let _ = channel.send(HeldSend { request, deadline, reservations });
@@ -227,7 +225,8 @@ mod tests {
         let held = |_| {
             let bytes = session.held_sends.bytes.clone().try_acquire_owned().unwrap();
             let memory = node.memory.request_permit(Some(session.peer_address));
-            let reservations = (memory, bytes, NODE_BYTES.try_acquire().unwrap());
+            let node_bytes = node.memory.held_send_bytes.clone().try_acquire_owned().unwrap();
+            let reservations = (memory, bytes, node_bytes);
             let deadline = Instant::now() + 10 * REQUEST_TIMEOUT;
             (Instant::now(), HeldSend { request: batch.clone(), deadline, reservations })
         };

@@ -384,6 +384,7 @@ impl ApplyContext<'_> {
             log_index: self.index,
             offset: message.record_offset,
             length: message.record.len() as u32,
+            expansion_bytes: message.expansion_bytes,
             tag_hash: message.tag_hash,
             message_group_hash: message.message_group_hash,
             stored_ms: self.time_ms,

@@ -17,6 +17,7 @@
 mod bloom;
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fmt, iter};
 
 use raftmq_raft_store::state::{Batch, StateStore};
@@ -40,7 +41,13 @@ const JOURNAL_BYTES_MAX: usize = 2 << 20;
 const JOURNAL_KEY_BYTES: usize = 16 << 10;
 /// The memory limit of all Bloom filters. A new filter gets at most an eighth of what is left, so
 /// that false positives rise gradually with the send rate.
-const FILTER_BYTES_MAX: usize = 256 << 20;
+static FILTER_BYTES_MAX: AtomicUsize = AtomicUsize::new(256 << 20);
+
+/// Sets the memory limit in bytes of the deduplication filters of each state in this process. It
+/// affects only how often a lookup reads the disk, so it may differ between replicas.
+pub fn set_deduplication_bytes_max(bytes: usize) {
+    FILTER_BYTES_MAX.store(bytes, Ordering::Relaxed);
+}
 
 /// The index that a [`LookupTable`] holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -352,7 +359,8 @@ impl LookupTable {
     /// Keeps a generation in memory, without buffers.
     fn push(&mut self, generation: Generation) -> &mut Resident {
         let used: usize = self.residents.iter().map(|resident| resident.filter.bytes()).sum();
-        let bytes_max = if self.kind == Kind::Key { 0 } else { (FILTER_BYTES_MAX - used) / 8 };
+        let free = FILTER_BYTES_MAX.load(Ordering::Relaxed).saturating_sub(used);
+        let bytes_max = if self.kind == Kind::Key { 0 } else { free / 8 };
         self.residents.push_back(Resident {
             generation,
             buffers: Vec::new(),

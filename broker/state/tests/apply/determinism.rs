@@ -63,6 +63,7 @@ pub fn commands() -> impl Strategy<Value = Command> {
         message_id: format!("id-{id}").into(),
         record: format!("record {id}").into(),
         record_offset: 0,
+        expansion_bytes: id % 4,
         id_rule: Default::default(),
     });
     let send = (1..4u32, prop::collection::vec(message, 1..4)).prop_map(|(topic_id, messages)| {

@@ -75,6 +75,7 @@ pub fn message(id: &str) -> NewMessage {
         message_id: id.to_owned().into(),
         record: id.to_owned().into(),
         record_offset: 0,
+        expansion_bytes: 0,
         id_rule: Default::default(),
     }
 }

@@ -20,6 +20,7 @@ export async function start(command) {
     consumerGroup,
     subscriptions: new Map([[topic, filter]]),
     sessionCredentials: credentials(command),
+    sslEnabled: command.tls,
     logger,
   };
   if (kind === 'simple') {

@@ -30,7 +30,8 @@ export class Sender {
     };
     const checker = transactions ? { check } : undefined;
     const sessionCredentials = credentials(command);
-    const options = { endpoints, topics: [topic], checker, sessionCredentials, logger };
+    const sslEnabled = command.tls;
+    const options = { endpoints, topics: [topic], checker, sessionCredentials, sslEnabled, logger };
     sender.client = await startup(new Producer(options));
     return sender;
   }

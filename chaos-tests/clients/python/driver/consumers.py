@@ -26,20 +26,16 @@ def start(command):
     if "condition" in command:
         expression = FilterExpression(command["condition"], FilterType.SQL)
     subscription = {topic: expression}
+    config, tls = configuration(command), command.get("tls", False)
     if kind == "push":
-        listener = Listener(command)
-        consumer = Consumer(PushConsumer(configuration(command), group, listener, subscription))
+        client = PushConsumer(config, group, Listener(command), subscription, tls_enable=tls)
     elif kind == "lite_push":
-        listener = Listener(command)
-        consumer = Consumer(LitePushConsumer(configuration(command), group, topic, listener))
+        client = LitePushConsumer(config, group, topic, Listener(command), tls_enable=tls)
     elif kind == "simple":
-        consumer = Consumer(
-            SimpleConsumer(configuration(command), group, subscription, LONG_POLL_SECONDS)
-        )
+        client = SimpleConsumer(config, group, subscription, LONG_POLL_SECONDS, tls_enable=tls)
     else:
-        consumer = Consumer(
-            LiteSimpleConsumer(topic, configuration(command), group, LONG_POLL_SECONDS)
-        )
+        client = LiteSimpleConsumer(topic, config, group, LONG_POLL_SECONDS, tls_enable=tls)
+    consumer = Consumer(client)
     consumer.client.startup()
     return consumer
 

@@ -29,7 +29,8 @@ class Sender(TransactionChecker):
         # Transaction decisions by message body: one for the send, then one for each check.
         self._decisions = {}
         checker = self if command.get("transactions") else None
-        self.client = Producer(configuration(command), [command["topic"]], checker)
+        tls = command.get("tls", False)
+        self.client = Producer(configuration(command), [command["topic"]], checker, tls_enable=tls)
         self.client.startup()
 
     def check(self, message):

@@ -87,6 +87,9 @@ fn client_option(command: &Value) -> ClientOption {
     let mut option = ClientOption::default();
     option.set_access_url(text(command, "name_server"));
     option.set_long_polling_timeout(LONG_POLL);
+    if let Some(tls) = command["tls"].as_bool() {
+        option.set_enable_tls(tls);
+    }
     if let Some(access_key) = command["access_key"].as_str() {
         option.set_access_key(access_key);
         option.set_secret_key(text(command, "secret_key"));

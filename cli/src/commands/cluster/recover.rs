@@ -147,11 +147,13 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
         let corruption = format!("{}\n{}", view.nodes[0].damages.join("; "), view.missing.text());
         if view.is_damaged && !args.accept_damage {
             target.discard()?;
+            let mut lines = corruption.trim().lines();
             return Err(Failure::failed(format!(
                 "the data of node {} is corrupt or incomplete: {}",
                 best.node_id,
-                corruption.trim()
+                lines.next().unwrap_or_default()
             ))
+            .details(lines)
             .hint(
                 "another node (--data-dir), --backup or --tier-to may have the missing entries. To \
                  accept the loss, add --accept-damage",

@@ -125,7 +125,7 @@ fn text(letter: &DeadLetterView) -> String {
         line.push_str("  ");
         line.push_str(&part);
     }
-    format!("{line}\n  {}\n", letter.body.excerpt())
+    output::lines([line, format!("  {}", letter.body.excerpt())])
 }
 
 #[cfg(test)]

@@ -192,12 +192,13 @@ fn text(description: &DescriptionView) -> String {
         text.push_str(&format!("\n{}", client_table(&description.clients)));
     }
     for client in description.clients.iter().filter(|client| !client.process_addresses.is_empty()) {
-        text += &format!(
-            "\nwarning: {} processes use the client id {} ({}); give each its own instance name\n",
+        let warning = format!(
+            "warning: {} processes use the client id {} ({}); give each its own instance name",
             client.process_addresses.len(),
             client.client_id,
             client.process_addresses.join(", ")
         );
+        text += &output::lines(["", &warning]);
     }
     text
 }

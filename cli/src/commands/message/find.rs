@@ -88,6 +88,7 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
         queue_id: args.queue,
         lite_topic: args.lite_topic,
         this_node,
+        omit_bodies: false,
     };
     let admin = args.read.scoped_admin(&args.admin.admin());
     let parts = admin.query_all(request, AdminClient::find_messages).await?;
@@ -225,10 +226,11 @@ fn text(found: &FoundView) -> String {
         let attempt =
             group.attempt.map(|attempt| format!(", attempt {attempt}")).unwrap_or_default();
         let until = group.until.as_ref().map(|time| format!(", until {time}")).unwrap_or_default();
-        text += &format!("  group {}: {}{attempt}{until}\n", group.group, group.state);
+        let line = format!("  group {}: {}{attempt}{until}", group.group, group.state);
+        text += &output::lines([line]);
     }
     for copy in &found.copies {
-        text += &format!("  also in {}\n", copy.text());
+        text += &output::lines([format!("  also in {}", copy.text())]);
     }
     if let Some(history) = &found.history {
         text += &history.text();

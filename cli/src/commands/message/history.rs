@@ -91,8 +91,7 @@ impl From<HistoryEvent> for EventView {
 impl HistoryView {
     /// Formats the history with one line per event.
     pub fn text(&self) -> String {
-        let lines = self.events.iter().map(|event| format!("  {}\n", event.text()));
-        let mut text: String = lines.collect();
+        let mut text = output::lines(self.events.iter().map(|event| format!("  {}", event.text())));
         if let Some(time) = &self.cut_at {
             text += &format!(
                 "  the history is truncated at {time}, after scanning {} entries ({})\n",

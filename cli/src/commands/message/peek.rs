@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::commands::body::ContentView;
 use crate::commands::{AdminArgs, ReadArgs, queue_name};
 use crate::exit::Failure;
+use crate::output;
 use crate::output::OutputArgs;
 
 #[derive(Args)]
@@ -95,14 +96,14 @@ impl MessageView {
 pub fn text(message: &MessageView) -> String {
     let labels = message.content.labels().into_iter().map(|label| format!("  {label}"));
     let labels: String = labels.collect();
-    format!(
-        "{}  queue {}  offset {}  stored {}{labels}\n  {}\n",
+    let heading = format!(
+        "{}  queue {}  offset {}  stored {}{labels}",
         message.message_id,
         queue_name(&message.broker_group, message.queue_id as u32),
         message.queue_offset,
         message.stored.as_deref().unwrap_or("at an unknown time"),
-        message.content.body.excerpt(),
-    )
+    );
+    output::lines([heading, format!("  {}", message.content.body.excerpt())])
 }
 
 #[cfg(test)]

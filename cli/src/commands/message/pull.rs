@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::commands::EndpointArgs;
 use crate::commands::body::ContentView;
 use crate::exit::Failure;
+use crate::output;
 use crate::output::OutputArgs;
 use crate::parse;
 
@@ -98,7 +99,8 @@ fn text(pulled: &PulledView) -> String {
     for MessageView { message_id, queue_offset, content } in &pulled.messages {
         let tag = content.tag.as_ref().map(|tag| format!("  tag {tag}")).unwrap_or_default();
         let body = content.body.excerpt();
-        text += &format!("{message_id}  offset {queue_offset}{tag}\n  {body}\n");
+        let heading = format!("{message_id}  offset {queue_offset}{tag}");
+        text += &output::lines([heading, format!("  {body}")]);
     }
     text.push_str(&format!("continue with --offset {}\n", pulled.next_offset));
     text

@@ -172,10 +172,11 @@ impl DeliveryView {
 fn text(delivery: &DeliveryView, no_ack: bool) -> String {
     let DeliveryView { message_id, queue_id, queue_offset, attempt, broker_name, address, .. } =
         delivery;
-    let mut lines = vec![format!(
+    let heading = format!(
         "{message_id}  queue {queue_id}  offset {queue_offset}  attempt {attempt}  from \
          {broker_name} at {address}"
-    )];
+    );
+    let mut lines = Vec::new();
     let labels = delivery.content.labels();
     if !labels.is_empty() {
         lines.push(labels.join("  "));
@@ -185,7 +186,7 @@ fn text(delivery: &DeliveryView, no_ack: bool) -> String {
         lines.push("THE BODY DOES NOT MATCH ITS DIGEST".to_owned());
     }
     lines.push(delivery.content.body.excerpt());
-    lines.join("\n  ")
+    output::lines([heading]) + &output::lines(lines.iter().map(|line| format!("  {line}")))
 }
 
 fn latency_text(delivery: &DeliveryView, no_ack: bool) -> String {

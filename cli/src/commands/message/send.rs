@@ -156,20 +156,20 @@ fn text(sent: &SentView) -> String {
         "" => format!("offset {}", sent.queue_offset),
         handle => format!("recall handle {handle}"),
     };
-    let mut text = format!(
-        "{}  {position}  by {} at {}  attempt {}  {}\n",
+    let mut lines = vec![format!(
+        "{}  {position}  by {} at {}  attempt {}  {}",
         sent.message_id,
         sent.broker_name,
         sent.address,
         sent.attempts,
         latency(sent.latency_us),
-    );
+    )];
     for (number, failed) in (1..).zip(&sent.failed_attempts) {
         let AttemptView { broker_name, latency_us, error } = failed;
         let latency = latency(*latency_us);
-        text += &format!("  attempt {number} at {broker_name} failed after {latency}: {error}\n");
+        lines.push(format!("  attempt {number} at {broker_name} failed after {latency}: {error}"));
     }
-    text
+    output::lines(lines)
 }
 
 fn latency(us: u128) -> String {

@@ -144,8 +144,9 @@ const PRODUCERS: &[Case] = &[
     Case {
         fault: "the user may not send",
         inject: |scenario| {
-            scenario.cluster.cli_env = vec![("RAFTMQ_FIRST_USER", "admin:secret-key".to_owned())];
-            scenario.restart(0, &["--require-auth=true", "--first-user=admin:secret-key"]);
+            scenario.cluster.cli_env =
+                vec![("RAFTMQ_FIRST_USER", "admin:long-secret-key".to_owned())];
+            scenario.restart(0, &["--require-auth=true", "--first-user=admin:long-secret-key"]);
             scenario.cluster.ok("user create shop");
             scenario.cluster.ok("policy create shop --resources Topic:t --actions Sub");
         },

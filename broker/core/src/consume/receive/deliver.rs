@@ -16,7 +16,7 @@ use crate::clients::ClientKind;
 use crate::consume::{QueuedMessage, map_read_error, record_delivery_metrics};
 use crate::dispatch::{FilterResults, IndexEntries};
 use crate::log::{Record, clock};
-use crate::request::{RequestError, compression, handle};
+use crate::request::{RequestError, handle};
 use raftmq_state::command::Command;
 use raftmq_state::{IndexEntry, Popped};
 
@@ -64,7 +64,7 @@ impl PopAttempt<'_> {
         for ((grant, entry), message) in found.into_iter().zip(read) {
             let receipt =
                 wire::Receipt::new(self.target.ids, grant.queue_id, grant.offset, grant.nonce);
-            match self.check_message(message, grant, entry, filter_results).await {
+            match self.check_message(message, grant, entry, filter_results) {
                 Ok(Some(message)) => messages.push(Delivered {
                     placed: QueuedMessage::new(message, grant.queue_id, grant.offset, entry),
                     receipt_handle: handle::encode(&receipt, issuer),
@@ -134,7 +134,7 @@ impl PopAttempt<'_> {
     /// # Errors
     /// Returns `RequestError::Unavailable` for a temporary read failure, and
     /// `RequestError::Unreadable` if the message is corrupt or too large for the client.
-    async fn check_message(
+    fn check_message(
         &self,
         message: Result<Record, ReadError>,
         grant: &Popped,
@@ -152,7 +152,7 @@ impl PopAttempt<'_> {
         if !is_evaluated && !receive.filter.matches_message(&message, entry.dead_letter) {
             return Ok(None);
         }
-        if self.is_too_large(&message).await {
+        if self.is_too_large(&message) {
             tracing::warn!(
                 topic = receive.topic,
                 group = receive.group,
@@ -167,7 +167,7 @@ impl PopAttempt<'_> {
 
     /// Returns whether this message exceeds the client's size limit, which would make the client
     /// drop the whole response.
-    async fn is_too_large(&self, message: &Record) -> bool {
+    fn is_too_large(&self, message: &Record) -> bool {
         // The remoting protocol has no such limit.
         if !LIMITED_LANGUAGES.contains(&self.caller.language.as_str())
             || self.node.clients.kind(&self.caller.client_key) == Some(ClientKind::Classic)
@@ -177,13 +177,7 @@ impl PopAttempt<'_> {
         let mut bytes = message.bytes().len();
         if !matches!(message.body_encoding(), Encoding::Identity | Encoding::Gzip) {
             // These clients support only gzip, so they get the body uncompressed.
-            let compressed = message.clone();
-            let plain = raftmq_env::task::spawn_blocking(move || {
-                compression::decompressed_body(&compressed)
-            });
-            if let Ok(Ok(plain)) = plain.await {
-                bytes = bytes - message.body.len() + plain.len();
-            }
+            bytes = bytes - message.body.len() + message.uncompressed_bytes as usize;
         }
         bytes > LIMITED_MESSAGE_BYTES_MAX
     }

@@ -303,7 +303,7 @@ async fn subscribe(
     subscription: &wire::Subscription,
     is_newer_topic: bool,
 ) -> Result<(), HandleError> {
-    node.dispatchers.check_filter_budget(subscription)?;
+    node.dispatchers.check_filter_budget(subscription, node.memory.limits.filter_bytes)?;
     let command = Command::Subscribe(wire::Subscribe {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),
@@ -435,7 +435,6 @@ pub(super) mod tests {
     use crate::node::test_util::{
         occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
     };
-    use crate::request::compression;
     use raftmq_state::command::{NewMessage, Send};
     use raftmq_state::{CommandReply, TailIndexCache};
 
@@ -518,10 +517,8 @@ pub(super) mod tests {
         };
         let plain =
             |length| wire::Message { body: vec![0; length].into(), ..wire::Message::default() };
-        let (encoding, body) = compression::transcode_gzip(&plain(4 << 20)).unwrap();
-        assert_eq!(encoding, Encoding::Zlib);
-        let compressed =
-            wire::Message { body, body_encoding: encoding.into(), ..wire::Message::default() };
+        let body_encoding = Encoding::Zlib.into();
+        let compressed = wire::Message { body_encoding, uncompressed_bytes: 4 << 20, ..plain(9) };
         let messages = vec![
             message("small", plain(1)),
             message("compressed", compressed),

@@ -33,7 +33,7 @@ impl PopAttempt<'_> {
         let Some(pending) = self.select(count, filter_results).await? else {
             return Ok(Vec::new());
         };
-        let bytes = pending.entries.values().map(|entry| entry.length as usize).sum();
+        let bytes = pending.entries.values().map(IndexEntry::decoded_bytes).sum();
         caller.response_permit.resize(bytes);
         let PendingPop { has_more, fifo, by_priority, .. } = pending;
         if has_more && fifo {
@@ -43,7 +43,7 @@ impl PopAttempt<'_> {
         let room = count.saturating_sub(pending.entries.len());
         let first = pending.entries.keys().min().filter(|_| room > 0 && !has_more && !fifo);
         let demand = first.map(|(queue_id, offset)| Demand::AfterPop(*queue_id, *offset));
-        let registration = demand.and_then(|demand| self.register(demand, room));
+        let registration = demand.and_then(|demand| self.register(demand, room, bytes));
         let (mut entries, outcome) = selector.wait_for_outcome(pending).await;
         let mut popped = self.granted(outcome)?;
         if let Some(mut registration) = registration

@@ -134,7 +134,7 @@ impl PopAttempt<'_> {
         }
         caller
             .response_permit
-            .resize(selected.iter().map(|(_, entry)| entry.length as usize).sum());
+            .resize(selected.iter().map(|(_, entry)| entry.decoded_bytes()).sum());
         let again = selected.iter().map(|(offset, _)| offset.get()).collect();
         let now_ms = clock::not_before(node.state.read().time_ms);
         let pop = Command::Pop(wire::Pop {
@@ -181,7 +181,7 @@ impl PopAttempt<'_> {
             } else {
                 selected.push((offset, entry));
             }
-            bytes += entry.length as usize;
+            bytes += entry.decoded_bytes();
             if bytes >= BATCH_BYTES_MAX {
                 break;
             }
@@ -252,7 +252,7 @@ async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> 
         let (mut entries, mut bytes) = (Vec::new(), 0);
         state::index_entries(store, ids.topic, QUEUE, start, end, |offset, entry| {
             entries.push((offset, entry));
-            bytes += entry.length as usize;
+            bytes += entry.decoded_bytes();
             entries.len() < IMPORT_BATCH_MAX && bytes < BATCH_BYTES_MAX
         });
         entries

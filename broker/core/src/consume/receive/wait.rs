@@ -3,7 +3,7 @@
 //! `dispatch::early_pops`).
 
 use futures::future::OptionFuture;
-use raftmq_state::Popped;
+use raftmq_state::{IndexEntry, Popped};
 use tokio::sync::Notify;
 
 use super::{Delivered, PopAttempt};
@@ -30,7 +30,8 @@ impl PopAttempt<'_> {
         notifier: &Notify,
         event: impl Future<Output = Wakeup>,
     ) -> Result<(Wakeup, Vec<Delivered>), HandleError> {
-        let mut registration = demand.and_then(|demand| self.register(demand, self.receive.count));
+        let mut registration =
+            demand.and_then(|demand| self.register(demand, self.receive.count, 0));
         let outcome = OptionFuture::from(registration.as_mut().map(Registration::outcome));
         let (wakeup, mut outcome) = tokio::select! {
             biased;
@@ -54,9 +55,14 @@ impl PopAttempt<'_> {
         Ok((wakeup, self.deliver(&popped, &entries, &FilterResults::default()).await?))
     }
 
-    /// Registers the request for an early pop of up to `count` messages. Returns `None` if only the
-    /// regular selection can serve the request.
-    pub(super) fn register(&self, demand: Demand, count: usize) -> Option<Registration<'_>> {
+    /// Registers the request for an early pop of up to `count` messages, in addition to messages of
+    /// `taken_bytes`. Returns `None` if only the regular selection can serve the request.
+    pub(super) fn register(
+        &self,
+        demand: Demand,
+        count: usize,
+        taken_bytes: usize,
+    ) -> Option<Registration<'_>> {
         let Self { node, caller, receive, target, .. } = *self;
         let is_retry_topic = target.retry_ids == Some(target.ids);
         if target.is_lite || is_retry_topic || receive.filter.needs_properties() {
@@ -65,6 +71,7 @@ impl PopAttempt<'_> {
         let request = EarlyRequest {
             filter: receive.filter.clone(),
             count,
+            taken_bytes,
             invisible_ms: receive.invisible.as_millis() as u64,
             client_id: caller.client_key.to_string(),
             renew: receive.renew,
@@ -87,7 +94,7 @@ impl PopAttempt<'_> {
             let entry = self.node.index_entry(self.target.ids.topic, grant.queue_id, grant.offset);
             entries.extend(entry.await.map(|entry| ((grant.queue_id, grant.offset), entry)));
         }
-        let bytes = entries.values().map(|entry| entry.length as usize).sum();
+        let bytes = entries.values().map(IndexEntry::decoded_bytes).sum();
         self.caller.response_permit.resize(bytes);
         Ok(popped)
     }

@@ -9,24 +9,29 @@
 //! `service::permissions` defines the required permissions, and `crate::admin` implements the
 //! handlers.
 
+mod server;
 mod table;
 
 use std::error::Error as _;
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER};
 use raftmq_proto::signature::SignedRequest;
-use raftmq_proto::{header, raftmq as wire};
+use raftmq_proto::{ClientKey, header, raftmq as wire};
 use raftmq_raft_store::Leadership;
 use raftmq_transport::ConnectionInfo as Connection;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
+pub use self::server::AdminGrpcServer;
+use crate::admin::MESSAGE_BYTES_MAX;
 use crate::admission::audit;
+use crate::admission::memory::{ResponsePermit, response_budget_exceeded};
 use crate::node::Node;
 use crate::peers::BrokerGroupChannel;
 use crate::request::{AuthContext, RequestError, RequestName, Resources};
@@ -37,6 +42,8 @@ use raftmq_state::metadata::Kind;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum wait for a leader before a request is rejected.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum wait for the memory of a response that carries messages.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The header of a forwarded request that names its user.
 const USER_HEADER: &str = "x-raftmq-user";
 /// The header with the revision of that user, if the request stays within the broker group.
@@ -46,7 +53,7 @@ const USER_REVISION_HEADER: &str = "x-raftmq-user-revision";
 pub type AdminResult<T> = Result<Response<T>, Status>;
 /// An admin client for another node.
 type PeerAdminClient = AdminClient<BrokerGroupChannel>;
-type Handler<R, A> = fn(&Node, R) -> BoxFuture<'_, Result<A, Status>>;
+type Handler<R, A> = fn(&Node, R, Arc<ResponsePermit>) -> BoxFuture<'_, Result<A, Status>>;
 
 /// Handles admin requests. It has one method for each row of the request table.
 #[derive(Clone)]
@@ -102,6 +109,8 @@ struct MethodSpec<R, A> {
     /// Forwards the request to another node.
     forward: fn(PeerAdminClient, Request<R>) -> BoxFuture<'static, AdminResult<A>>,
     handler: Handler<R, A>,
+    /// Returns the size of a response, if the responses of this method carry messages.
+    response_bytes: Option<fn(&A) -> usize>,
     /// The kind and name of the resource to sync to other broker groups after the request succeeds.
     syncs: Option<(Kind, String)>,
 }
@@ -116,6 +125,7 @@ impl<R, A> MethodSpec<R, A> {
             target: Target::Anywhere,
             forward: |_, _| unreachable!("a request that runs locally is never forwarded"),
             handler,
+            response_bytes: None,
             syncs: None,
         }
     }
@@ -154,8 +164,9 @@ impl AdminService {
                 AdminOrigin::AdminPort | AdminOrigin::Client(_) => access.request.is_audited(),
             };
             set_user_headers(request.metadata_mut(), &access);
+            let permit = self.response_permit(&access, &request);
             if !is_audited {
-                return self.execute(spec, request).await;
+                return self.execute_within_budget(spec, request, permit).await;
             }
             self.node.admit_change(&access).await;
             let (service, description) = (self.clone(), format!("{:?}", request.get_ref()));
@@ -164,7 +175,7 @@ impl AdminService {
             // timeout, which would make the leader abort midway.
             request.metadata_mut().remove("grpc-timeout");
             let task = raftmq_env::task::spawn(async move {
-                let result = service.execute(spec, request).await;
+                let result = service.execute_within_budget(spec, request, permit).await;
                 let error = result.as_ref().err();
                 if error.is_none_or(|error| Some(error.code()) != service.expected) {
                     audit_change(&access, &description, error.map(Status::message));
@@ -190,7 +201,11 @@ impl AdminService {
             AdminOrigin::PeerPort => {
                 return self.admit_forwarded(spec.target, request.metadata(), anonymous);
             }
-            AdminOrigin::Client(client) => AuthContext { request: name, ..client.clone() },
+            AdminOrigin::Client(client) => AuthContext {
+                request: name,
+                revision: self.node.user_revision(client),
+                ..client.clone()
+            },
             AdminOrigin::AdminPort => {
                 if spec.name == "create_user" && self.allows_bootstrap_user(from).await {
                     return Ok(anonymous);
@@ -198,9 +213,6 @@ impl AdminService {
                 let signed = || SignedRequest::from_headers(request.metadata().as_ref());
                 let access = self.node.authenticate(name, connection, signed).await;
                 let mut access = access.map_err(|error| auth_status(&error))?;
-                if let Some(connection) = connection.filter(|_| access.user.is_some()) {
-                    connection.protect_connection();
-                }
                 self.node.confirm_users(&mut access).await.map_err(|error| auth_status(&error))?;
                 access
             }
@@ -246,11 +258,47 @@ impl AdminService {
         listed.is_ok_and(|listed| !listed.get_ref().users.iter().any(is_super))
     }
 
+    /// Returns the permit for a response. The admin requests of a user from one address count as
+    /// one client.
+    fn response_permit<R>(
+        &self,
+        access: &AuthContext,
+        request: &Request<R>,
+    ) -> Arc<ResponsePermit> {
+        let address = request.extensions().get::<Connection>().map(|peer| peer.address);
+        let key = ClientKey::new(access.user.as_deref(), &format!("admin@{}", access.from));
+        self.node.memory.response_permit_on(address, &key)
+    }
+
+    /// Executes a request. If its response carries messages, their size is not known in advance, so
+    /// the maximum is reserved until it is.
+    async fn execute_within_budget<R, A>(
+        &self,
+        spec: MethodSpec<R, A>,
+        request: Request<R>,
+        permit: Arc<ResponsePermit>,
+    ) -> AdminResult<A> {
+        let Some(response_bytes) = spec.response_bytes else {
+            return self.execute(spec, request, permit).await;
+        };
+        let reserved =
+            tokio::time::timeout(MEMORY_TIMEOUT, permit.reserve(MESSAGE_BYTES_MAX)).await;
+        reserved.map_err(|_| Status::resource_exhausted(response_budget_exceeded().to_string()))?;
+        let mut response = self.execute(spec, request, permit.clone()).await?;
+        let bytes = response_bytes(response.get_ref());
+        permit.resize(bytes);
+        response.extensions_mut().insert(permit);
+        // Encoding copies the response.
+        response.extensions_mut().insert(Arc::new(self.node.memory.working_permit(bytes)));
+        Ok(response)
+    }
+
     /// Executes a request locally or forwards it to the responsible node.
     async fn execute<R, A>(
         &self,
         spec: MethodSpec<R, A>,
         mut request: Request<R>,
+        permit: Arc<ResponsePermit>,
     ) -> AdminResult<A> {
         let (node, local_group) = (&self.node, &self.node.config.broker_group);
         let target_group = header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
@@ -285,7 +333,7 @@ impl AdminService {
         if matches!(spec.target, Target::ConfirmedLeader | Target::HereIf(false)) {
             node.raft.confirm_leadership().await.map_err(Status::unavailable)?;
         }
-        let mut response = Response::new((spec.handler)(node, request.into_inner()).await?);
+        let mut response = Response::new((spec.handler)(node, request.into_inner(), permit).await?);
         if let Some((kind, name)) = spec.syncs {
             let missing = metadata_sync::broadcast(node, kind, &name).await.join(",");
             if let (false, Ok(missing)) = (missing.is_empty(), missing.parse()) {

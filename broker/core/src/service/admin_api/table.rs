@@ -7,6 +7,7 @@ use tonic::Request;
 
 use super::{AdminResult, AdminService, MethodSpec, Target};
 use crate::admin;
+use crate::admin::MESSAGE_BYTES_MAX;
 use crate::admin::backups::ResponseStream;
 use crate::request::Resources;
 use raftmq_proto::raftmq::admin_server::Admin;
@@ -20,15 +21,22 @@ use raftmq_state::metadata::Kind;
 ///
 /// - `about`: the request fields that name the topic and consumer group, for access control.
 /// - `also`: a function that returns a second resource to authorize ([`MethodSpec::source`]).
+/// - `with permit`: the response carries messages, so it is charged to a memory permit, which the
+///   handler gets as its third argument.
+/// - `reads messages`: the handler reads messages without returning them, and is charged likewise.
 /// - `syncs`: the kind of resource to copy to the other broker groups after the request succeeds,
 ///   and the request field that names it.
+///
+/// The row of a stream may end with `holds`: the bytes that are charged for its buffered chunks.
 macro_rules! admin_methods {
     (
         $($call:ident($request:ident) -> $response:ident {
             $file:ident::$function:ident, $at:ident $(($which:ident))?
-            $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))? $(, syncs $kind:ident($name:ident))?
+            $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))?
+            $(, with $permit:ident)? $(, reads $messages:ident)?
+            $(, syncs $kind:ident($name:ident))?
         })*
-        [$($read:ident($read_request:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident })*]
+        [$($read:ident($read_request:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident $(, holds $bytes:ident)? })*]
     ) => {
         impl AdminService {
             $(
@@ -40,7 +48,11 @@ macro_rules! admin_methods {
                     target: Target::$at $((request.get_ref().$which))?,
                     forward: |mut other, request| Box::pin(async move { other.$call(request).await }),
                     $(syncs: Some((Kind::$kind, request.get_ref().$name.clone())),)?
-                    ..MethodSpec::new(stringify!($call), |node, message| Box::pin(admin::$file::$function(node, message)))
+                    response_bytes: (!stringify!($($permit)? $($messages)?).is_empty()).then_some(prost::Message::encoded_len),
+                    ..MethodSpec::new(stringify!($call), |node, message, _permit| {
+                        $(let $permit = _permit;)?
+                        Box::pin(admin::$file::$function(node, message $(, $permit)?))
+                    })
                 };
                 self.call(spec, request)
             })*
@@ -48,8 +60,8 @@ macro_rules! admin_methods {
             $(
             /// Authorizes the streaming `Admin` method of this name and runs it on this node.
             pub fn $read(&self, request: Request<wire::$read_request>) -> BoxFuture<'_, AdminResult<ResponseStream<wire::$part>>> {
-                let spec = MethodSpec::new(stringify!($read), |node, message| Box::pin(admin::$in_file::$reader(node, message)));
-                self.call(MethodSpec { target: Target::Here, ..spec }, request)
+                let spec = MethodSpec::new(stringify!($read), |node, message, _| Box::pin(admin::$in_file::$reader(node, message)));
+                self.call(MethodSpec { target: Target::Here, $(response_bytes: Some(|_| $bytes),)? ..spec }, request)
             })*
         }
 
@@ -109,9 +121,9 @@ admin_methods! {
 
     list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse { dead_letters::list, ConfirmedLeader }
     redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-        { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group) }
+        { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group), reads messages }
     purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-        { dead_letters::purge, ConfirmedLeader, about group(group) }
+        { dead_letters::purge, ConfirmedLeader, about group(group), reads messages }
     // An empty topic name lists the transactions of all topics, which requires a policy
     // that covers all topics.
     list_transactions(ListTransactionsRequest) -> ListTransactionsResponse
@@ -119,9 +131,9 @@ admin_methods! {
     resolve_transaction(ResolveTransactionRequest) -> ResolveTransactionResponse
         { transactions::resolve, Leader, about topic(topic) }
     peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
-        { messages::peek, HereIf(this_node), about topic(topic) }
+        { messages::peek, HereIf(this_node), about topic(topic), with permit }
     find_messages(FindMessagesRequest) -> FindMessagesResponse
-        { find::find, HereIf(this_node), about topic(topic) }
+        { find::find, HereIf(this_node), about topic(topic), with permit }
     message_history(MessageHistoryRequest) -> MessageHistoryResponse
         { history::history, HereIf(this_node), about topic(topic) }
 
@@ -149,7 +161,7 @@ admin_methods! {
     // Server-streaming methods, which run on the node that receives the request.
     [
         begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin }
-        read_backup_file(ReadSnapshotFileRequest) -> ReadBackupFileStream(SnapshotFileChunk) { backups::read_file }
-        read_backup_log(ReadLogRequest) -> ReadBackupLogStream(LogChunk) { backups::read_log }
+        read_backup_file(ReadSnapshotFileRequest) -> ReadBackupFileStream(SnapshotFileChunk) { backups::read_file, holds MESSAGE_BYTES_MAX }
+        read_backup_log(ReadLogRequest) -> ReadBackupLogStream(LogChunk) { backups::read_log, holds MESSAGE_BYTES_MAX }
     ]
 }

@@ -145,6 +145,7 @@ fn send(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
             message_id: id.into(),
             record: record.into(),
             record_offset: 0,
+            expansion_bytes: 0,
             id_rule: Default::default(),
         });
     }

@@ -95,6 +95,7 @@ final class Consumers {
                         Main.signing(command));
                 replies.setNamesrvAddr(command.get("name_server").getAsString());
                 replies.setInstanceName(id + "-replies");
+                replies.setUseTLS(Main.is(command, "tls"));
                 replies.start();
             }
             if ("broadcast".equals(Main.text(command, "kind", "push"))) {

@@ -81,6 +81,9 @@ public final class Main {
             builder.setCredentialProvider(new StaticSessionCredentialsProvider(
                 text(command, "access_key"), text(command, "secret_key")));
         }
+        if (command.has("tls")) {
+            builder.enableSsl(command.get("tls").getAsBoolean());
+        }
         if (command.has("namespace")) {
             builder.setNamespace(text(command, "namespace"));
         }

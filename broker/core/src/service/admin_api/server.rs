@@ -1,0 +1,43 @@
+//! The gRPC server of the admin API.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use futures::TryFutureExt;
+use raftmq_proto::raftmq::admin_server::AdminServer;
+use raftmq_transport::hold_until_sent;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service, http};
+use tonic::server::NamedService;
+
+use super::AdminService;
+use crate::admission::memory::ResponsePermit;
+
+/// Serves an [`AdminService`] over gRPC, and keeps each response charged until it has been sent.
+#[derive(Clone)]
+pub struct AdminGrpcServer(AdminServer<AdminService>);
+
+impl AdminGrpcServer {
+    /// Creates the server for `service`.
+    pub fn new(service: AdminService) -> Self {
+        Self(AdminServer::new(service))
+    }
+}
+
+impl NamedService for AdminGrpcServer {
+    const NAME: &'static str = <AdminServer<AdminService>>::NAME;
+}
+
+impl Service<http::Request<Body>> for AdminGrpcServer {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        Box::pin(self.0.call(request).map_ok(hold_until_sent::<ResponsePermit>))
+    }
+}

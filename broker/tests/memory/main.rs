@@ -1,0 +1,226 @@
+//! Checks that the memory budgets count what requests really allocate.
+//!
+//! Every request type of every protocol is sent to a node in this process, one request at a time.
+//! The peak allocation of the process must stay within [`FACTOR`] times the peak of the request and
+//! response budgets, plus [`ALLOWANCE_BYTES`]. Each type gets two kinds of input:
+//!
+//! - The rows of `rpcs.txt` and `remoting.txt` are the most expensive requests that reach the
+//!   handler, with their expected outcome. A type without a row fails the test.
+//! - Generated inputs, with huge strings, lists and JSON trees, may have any outcome.
+//!
+//! Run with `--no-capture` to see the measurements.
+
+#![allow(clippy::unwrap_used, reason = "this is a test")]
+
+#[path = "../cluster/mod.rs"]
+mod cluster;
+mod inputs;
+mod streams;
+mod wire;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use peak_alloc::PeakAlloc;
+use prost_reflect::MethodDescriptor;
+use serde_json::{Value, json};
+use tokio::sync::{Mutex, MutexGuard};
+
+use self::cluster::{Cluster, TEST_TIMEOUT};
+use self::inputs::Row;
+
+/// The bytes that a request may allocate for each byte that it counts against the budgets.
+const FACTOR: usize = 5;
+/// The bytes that a request may allocate in addition. They also cover the buffers of its connection
+/// on both sides, and the background tasks of the node.
+const ALLOWANCE_BYTES: usize = 4 << 20;
+
+const CLIENT_SERVICE: &str = "apache.rocketmq.v2.MessagingService";
+const ADMIN_SERVICE: &str = "raftmq.v1.Admin";
+
+#[global_allocator]
+static ALLOCATOR: PeakAlloc = PeakAlloc;
+/// Held by each test, because the tests of one process share the allocator.
+static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
+
+/// A node with the topics and messages of `setup.txt`, and the failures found so far.
+struct Bench {
+    cluster: Cluster,
+    failures: Vec<String>,
+    _exclusive: MutexGuard<'static, ()>,
+}
+
+impl Bench {
+    async fn start() -> Self {
+        let _exclusive = EXCLUSIVE.lock().await;
+        let mut bench = Self { cluster: Cluster::start(1).await, failures: Vec::new(), _exclusive };
+        let methods = inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
+        for row in inputs::rows("setup.txt") {
+            match methods.iter().find(|method| method.name() == row.name) {
+                Some(method) => bench.grpc_row(method, &row).await,
+                None => bench.remoting_row(&row).await,
+            }
+        }
+        bench
+    }
+
+    /// Runs `exchange`, which sends a prebuilt request and returns its outcome, and records a
+    /// failure if it allocates too much or its outcome does not start with `expected`.
+    async fn measure(
+        &mut self,
+        label: &str,
+        expected: &str,
+        exchange: impl Future<Output = String>,
+    ) {
+        let memory = self.cluster.nodes[0].as_ref().unwrap().memory();
+        let released = async {
+            while memory.request_bytes() + memory.response_bytes() > 0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(TEST_TIMEOUT, released).await.expect("a reservation has leaked");
+        memory.take_peak_bytes();
+        ALLOCATOR.reset_peak_usage();
+        let before = ALLOCATOR.peak_usage();
+        let outcome = tokio::time::timeout(TEST_TIMEOUT, exchange).await.expect(label);
+        let allocated = ALLOCATOR.peak_usage().saturating_sub(before);
+        let accounted = memory.take_peak_bytes();
+        let (allocated_kib, accounted_kib) = (allocated >> 10, accounted >> 10);
+        let report = format!(
+            "{label}: allocated {allocated_kib} KiB, accounted {accounted_kib} KiB, {outcome:.160}"
+        );
+        println!("{report}");
+        if allocated > FACTOR * accounted + ALLOWANCE_BYTES {
+            self.failures.push(format!("over the bound: {report}"));
+        }
+        // Remoting requests have a fixed deadline, which a busy machine can miss.
+        if !outcome.starts_with(expected) && !outcome.starts_with("14 timed out") {
+            self.failures.push(format!("expected {expected}: {report}"));
+        }
+    }
+
+    async fn grpc(&mut self, method: &MethodDescriptor, label: &str, expected: &str, body: &[u8]) {
+        let config = &self.cluster.configs[0];
+        let is_admin = method.parent_service().full_name() == ADMIN_SERVICE;
+        let address = if is_admin { &config.admin_listen } else { &config.client_listen }.clone();
+        let frame = [&[0], &(body.len() as u32).to_be_bytes()[..], body].concat();
+        // The clone keeps the request allocated, so that freeing it cannot hide other allocations.
+        let frame = Bytes::from(frame);
+        self.measure(label, expected, wire::grpc(&address, method, is_admin, frame.clone())).await;
+    }
+
+    async fn grpc_row(&mut self, method: &MethodDescriptor, row: &Row) {
+        let message = inputs::protobuf(method.input(), &row.fields());
+        self.grpc(method, &row.label, &row.expected, &message).await;
+    }
+
+    async fn http(&mut self, label: &str, expected: &str, target: &str, body: &[u8]) {
+        let address = self.cluster.configs[0].http_listen.clone();
+        let length = body.len();
+        let head = format!(
+            "{target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
+             Content-Length: {length}\r\n\r\n"
+        );
+        let request = [head.as_bytes(), body].concat();
+        self.measure(label, expected, wire::http(&address, &request)).await;
+    }
+
+    async fn remoting(&mut self, label: &str, expected: &str, code: i32, input: (&Value, &[u8])) {
+        let address = self.cluster.configs[0].client_listen.clone();
+        let frame = inputs::remoting_frame(code, input.0, input.1);
+        self.measure(label, expected, wire::remoting(&address, &frame)).await;
+    }
+
+    async fn remoting_row(&mut self, row: &Row) {
+        self.remoting(&row.label, &row.expected, row.code(), (&row.fields(), &row.body())).await;
+    }
+
+    fn require_row(&mut self, rows: &[Row], name: &str) {
+        if !rows.iter().any(|row| row.name == name) {
+            self.failures.push(format!("the request type {name} has no row"));
+        }
+    }
+
+    fn finish(self) {
+        assert!(self.failures.is_empty(), "{}", self.failures.join("\n"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grpc_requests_allocate_no_more_than_they_account_for() {
+    let mut bench = Bench::start().await;
+    let (methods, rows) =
+        (inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]), inputs::rows("rpcs.txt"));
+    for row in &rows {
+        if let Some(method) = methods.iter().find(|method| method.name() == row.name) {
+            bench.grpc_row(method, row).await;
+        }
+    }
+    for method in &methods {
+        bench.require_row(&rows, method.name());
+        for (field, message) in inputs::oversized_fields(&method.input()) {
+            bench
+                .grpc(method, &format!("{} with a huge {field}", method.name()), "", &message)
+                .await;
+        }
+    }
+    bench.finish();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn http_requests_allocate_no_more_than_they_account_for() {
+    let mut bench = Bench::start().await;
+    let document = bench.cluster.http_get(0, "/v1/openapi.json").await;
+    let document: Value = serde_json::from_str(document.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let mut routes = Vec::new();
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for (verb, operation) in operations.as_object().unwrap() {
+            let name = operation["operationId"].as_str().unwrap();
+            routes.push((name, format!("{} {path}", verb.to_uppercase())));
+        }
+    }
+    assert!(!routes.is_empty());
+    let rows = inputs::rows("rpcs.txt");
+    for row in &rows {
+        if let Some((_, route)) = routes.iter().find(|(name, _)| *name == row.name) {
+            let (target, body) = inputs::http_request(route, row.fields());
+            bench.http(&row.label, &row.expected, &target, &body).await;
+        } else if row.name.contains('/') {
+            bench.http(&row.label, &row.expected, &row.name, &row.body()).await;
+        }
+    }
+    let trees = inputs::json_trees();
+    for (name, route) in &routes {
+        bench.require_row(&rows, name);
+        let path = route.replace(['{', '}'], "");
+        for (shape, body) in &trees {
+            bench.http(&format!("{name} with {shape}"), "", &path, body).await;
+        }
+        let query: String = (0..9000).map(|number| format!("k{number}&")).collect();
+        bench.http(&format!("{name} with a huge query"), "", &format!("{path}?{query}"), &[]).await;
+    }
+    bench.finish();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remoting_requests_allocate_no_more_than_they_account_for() {
+    let mut bench = Bench::start().await;
+    let rows = inputs::rows("remoting.txt");
+    for row in &rows {
+        bench.remoting_row(row).await;
+    }
+    let (covered, trees) =
+        (rows.iter().map(Row::code).collect::<BTreeSet<_>>(), inputs::json_trees());
+    for code in (0..1 << 18).filter(|code| raftmq_remoting::is_supported(*code)) {
+        if !covered.contains(&code) {
+            bench.failures.push(format!("the request code {code} has no row"));
+        }
+        for (shape, body) in &trees {
+            bench.remoting(&format!("{code} with {shape}"), "", code, (&json!({}), body)).await;
+        }
+        let name = "x".repeat(80_000);
+        let fields = json!({ "topic": name, "b": name, "consumerGroup": name });
+        bench.remoting(&format!("{code} with huge names"), "", code, (&fields, &[])).await;
+    }
+    bench.finish();
+}
