@@ -80,7 +80,7 @@ impl Sessions {
         let id = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
         let SessionTable { by_digest, by_user } = &mut *self.0.lock();
         if !by_user.contains_key(&access.user) {
-            // Only a new user makes the table grow for good, so remove expired sessions now.
+            // A user's sessions are bounded, so only a new user needs a sweep of expired sessions.
             by_digest.retain(|_, session| session.created_at.elapsed() < SESSION_TTL);
             by_user.retain(|_, keys| keys.iter().any(|key| by_digest.contains_key(key)));
         }

@@ -197,7 +197,7 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
     let groups: BTreeMap<String, Member> =
         heartbeat.consumer_data_set.into_iter().map(ConsumerData::into_member).collect();
     // As in RocketMQ, a member must be allowed to read all its topics. It would otherwise be
-    // assigned queues that nobody consumes.
+    // assigned queues that it cannot consume.
     for (group, member) in &groups {
         for topic in member.filters.keys() {
             request
