@@ -191,6 +191,12 @@ pub fn may_send(user: &wire::User, topic: &str) -> bool {
     user.is_super || policies_allow(&user.policies, &[action], resource, None)
 }
 
+/// Returns the hash under which deliveries record the encoded key of their client. It only has to
+/// tell the clients of one user apart.
+pub fn client_hash(key: &str) -> u32 {
+    xxhash_rust::xxh3::xxh3_64(key.as_bytes()) as u32
+}
+
 /// Returns the nonzero hash under which deliveries record their user.
 pub fn user_hash(name: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name.as_bytes()).max(1)

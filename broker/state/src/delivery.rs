@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::{ClientKey, raftmq as wire};
 
-use crate::acl::user_hash;
+use crate::acl::{client_hash, user_hash};
 
 /// The invisible time that each automatic renewal grants. The leader renews a delivery on behalf of
 /// its owner, the push consumer that received it, while that client is alive.
@@ -68,6 +68,8 @@ pub struct Inflight {
     pub(crate) filter_hash: u64,
     /// The [`user_hash`] of the user that received the message, or 0 without access control.
     pub user_hash: u64,
+    /// The [`client_hash`] of the client that received the message, or 0 without access control.
+    pub client_hash: u32,
 }
 
 /// A pop command that is being applied. It creates the in-flight record for each popped message.
@@ -76,6 +78,7 @@ pub struct PopContext<'a> {
     command: &'a wire::Pop,
     state: InflightState,
     user_hash: u64,
+    client_hash: u32,
     nonce: u64,
     time_ms: u64,
 }
@@ -88,8 +91,9 @@ impl<'a> PopContext<'a> {
             "" => InflightState::Timed,
             client_id => InflightState::Owned(client_id.into()),
         };
-        let user_hash = ClientKey::user_of(&command.client_id).map_or(0, user_hash);
-        Self { command, state, user_hash, nonce, time_ms }
+        let (user_hash, client_hash) = ClientKey::user_of(&command.client_id)
+            .map_or((0, 0), |user| (user_hash(user), client_hash(&command.client_id)));
+        Self { command, state, user_hash, client_hash, nonce, time_ms }
     }
 
     /// Returns the consumer group and the topic.
@@ -110,6 +114,7 @@ impl<'a> PopContext<'a> {
             previous_nonce: 0,
             filter_hash: self.command.filter_hash,
             user_hash: self.user_hash,
+            client_hash: self.client_hash,
         }
     }
 
@@ -317,6 +322,7 @@ impl Delivery {
             abandoned: matches!(inflight.state, InflightState::Abandoned(_)),
             filter_hash: inflight.filter_hash,
             user_hash: inflight.user_hash,
+            client_hash: inflight.client_hash,
         }
     }
 }
@@ -349,6 +355,7 @@ impl From<wire::InflightRecord> for Delivery {
             previous_nonce: record.changed_from,
             filter_hash: record.filter_hash,
             user_hash: record.user_hash,
+            client_hash: record.client_hash,
         })
     }
 }

@@ -62,7 +62,7 @@ struct GeneratedFiles {
     directory: PathBuf,
     /// The brokers' host names, which are also the stems of their files.
     brokers: Vec<String>,
-    /// The same for the name servers.
+    /// The name servers' host names, which are also the stems of their files.
     name_servers: Vec<String>,
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::{ClientKey, raftmq as wire};
-use raftmq_state::acl::{AccessControl, may_consume, user_hash};
+use raftmq_state::acl::{AccessControl, client_hash, may_consume, user_hash};
 use raftmq_state::command::Command;
 use raftmq_state::metadata::{Kind, last_modified_ms};
 use raftmq_state::{ConsumerState, Delivery};
@@ -131,6 +131,14 @@ async fn release(node: &Node, replaced_keys: ReplacedKeys) {
 fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
     let acl = node.acl.borrow().clone();
     let users = acl.users().map(|user| (user_hash(&user.name), &**user)).collect();
+    let restricted =
+        acl.users().filter(|user| user.policies.iter().any(|policy| !policy.source_ips.is_empty()));
+    let mut restricted_clients = HashMap::new();
+    for user in restricted {
+        let clients = node.clients.clients_of_user(&user.name).into_iter();
+        restricted_clients
+            .extend(clients.map(|key| ((user_hash(&user.name), client_hash(&key)), key)));
+    }
     let now_ms = clock::not_before(node.state.read().time_ms);
     let mut commands = Vec::new();
     for ids in node.state.consumer_state_ids() {
@@ -141,8 +149,18 @@ fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
         };
         let Some((group, topic)) = names else { continue };
         let (users, by_user, by_client) = (&users, HashMap::new(), HashMap::new());
-        let mut search =
-            Search { node, ids, group, topic, users, replaced_keys, by_user, by_client, now_ms };
+        let mut search = Search {
+            restricted_clients: &restricted_clients,
+            node,
+            ids,
+            group,
+            topic,
+            users,
+            replaced_keys,
+            by_user,
+            by_client,
+            now_ms,
+        };
         search.deliveries(&mut commands);
         search.locks_and_subscriptions(&mut commands);
     }
@@ -157,6 +175,9 @@ struct Search<'a> {
     topic: String,
     /// All users, by [`user_hash`].
     users: &'a HashMap<u64, &'a wire::UserRecord>,
+    /// The keys of the registered clients whose user has a policy for certain networks, by the hashes
+    /// that their deliveries record.
+    restricted_clients: &'a HashMap<(u64, u32), String>,
     replaced_keys: &'a ReplacedKeys,
     /// The cached results of [`Self::is_user_revoked`] and [`Self::is_client_revoked`].
     by_user: HashMap<u64, bool>,
@@ -226,9 +247,11 @@ impl Search<'_> {
     ) -> Option<Command> {
         let inflight = consumer.delivery(queue_id, offset).and_then(Delivery::inflight)?;
         let replaced_key = self.replaced_keys.get(&inflight.user_hash);
+        let restricted = self.restricted_clients.get(&(inflight.user_hash, inflight.client_hash));
+        let client = inflight.client_id().map(|owner| &**owner).or(restricted.map(String::as_str));
         let is_revoked = replaced_key.is_some_and(|(at_ms, _)| inflight.delivered_ms < *at_ms)
-            || match inflight.client_id() {
-                Some(owner) => self.is_client_revoked(owner),
+            || match client {
+                Some(client) => self.is_client_revoked(client),
                 None => self.is_user_revoked(inflight.user_hash),
             };
         is_revoked.then(|| {

@@ -137,7 +137,9 @@ async fn narrower_network_or_new_key_releases_messages() {
     let cluster = start_with(1, |_| ()).await;
     let mut admin = cluster.admin(0).await;
     allow_consuming(&cluster, "other").await;
-    for (id, auto_renew) in [("1", true), ("2", false)] {
+    for (id, auto_renew, narrows_network) in
+        [("1", true, true), ("2", false, true), ("3", false, false)]
+    {
         allow_consuming(&cluster, "app").await;
         let mut client = cluster.client(0).await;
         let send = v2::SendMessageRequest { messages: vec![message("t", id, "x")] };
@@ -146,7 +148,7 @@ async fn narrower_network_or_new_key_releases_messages() {
         let heartbeat = v2::HeartbeatRequest { group: Some(resource("g")), client_type };
         client.heartbeat(signed_by("app", heartbeat)).await.unwrap();
         assert_eq!(receive(&cluster, 0, "app", auto_renew).await, Some(1));
-        if auto_renew {
+        if narrows_network {
             let policy = wire::Policy {
                 resource: "Topic:t".to_owned(),
                 actions: vec!["Sub".to_owned()],
