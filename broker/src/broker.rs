@@ -124,12 +124,21 @@ impl Broker {
             http: by_descriptors.http.min(limits.admin_connections),
             ..by_descriptors
         };
-        let admin = bind(&config.admin_listen, tls.clone(), connection_budget.admin).await?;
+        let port_limits = |connections_max| Limits {
+            connections_max,
+            has_fixed_receive_buffers: limits.has_fixed_receive_buffers,
+            ..Limits::default()
+        };
+        let admin =
+            bind(&config.admin_listen, tls.clone(), port_limits(connection_budget.admin)).await?;
         let admin = admin.name("admin").role(Role::Operator);
-        let http_listener = bind(&config.http_listen, tls.clone(), connection_budget.http).await?;
+        let http_listener =
+            bind(&config.http_listen, tls.clone(), port_limits(connection_budget.http)).await?;
         let http_listener = http_listener.name("http");
         let (remoting_sender, remoting_connections) = remoting::channel();
-        let client = bind(&config.client_listen, tls.clone(), connection_budget.clients).await?;
+        let client =
+            bind(&config.client_listen, tls.clone(), port_limits(connection_budget.clients))
+                .await?;
         // The client port requests a client certificate but does not require one. Name servers
         // present one when they forward a client's request.
         let client = client.role(Role::Anonymous).route_remoting_to(remoting_sender);
@@ -244,11 +253,11 @@ impl Broker {
 async fn bind(
     address: &str,
     tls: Option<Certificates>,
-    connections_max: usize,
+    limits: Limits,
 ) -> Result<Listener, StartError> {
     let listener = Listener::bind(address, tls).await;
     let listener = listener.map_err(|source| listen_error(address, source))?;
-    Ok(listener.limits(Limits { connections_max, ..Limits::default() }))
+    Ok(listener.limits(limits))
 }
 
 /// Binds the remoting ports. Remoting clients see a broker group as `BROKER_NAME_COUNT` brokers,

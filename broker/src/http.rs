@@ -12,8 +12,8 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use metrics_exporter_prometheus::PrometheusHandle;
+use raftmq_console::{Console, HttpRoute};
 use raftmq_raft_store::Leadership;
 use raftmq_transport::{ConnectionInfo, hold_data_until_sent};
 use tokio::sync::Mutex;
@@ -31,14 +31,24 @@ struct HttpState {
     timers: Arc<Mutex<TimerCache>>,
 }
 
+fn routes() -> [HttpRoute<HttpState>; 4] {
+    [
+        HttpRoute::new("GET", "/metrics", render_metrics),
+        HttpRoute::new("GET", "/livez", liveness),
+        HttpRoute::new("GET", "/readyz", readiness),
+        HttpRoute::new("GET", "/startupz", startup),
+    ]
+}
+
+/// Returns the HTTP method and the path of every route of the HTTP port, such as `GET /metrics`.
+pub fn http_routes() -> Vec<String> {
+    let (public, console) = (routes(), Console::routes());
+    public.iter().map(HttpRoute::name).chain(console.iter().map(HttpRoute::name)).collect()
+}
+
 /// Returns the router for the metrics and probe endpoints of `node`.
 pub(crate) fn router(node: Node, metrics: PrometheusHandle) -> Router {
-    Router::new()
-        .route("/metrics", get(render_metrics))
-        .route("/livez", get(liveness))
-        .route("/readyz", get(readiness))
-        .route("/startupz", get(startup))
-        .with_state(HttpState { node, metrics, timers: Arc::default() })
+    HttpRoute::router(routes()).with_state(HttpState { node, metrics, timers: Arc::default() })
 }
 
 async fn render_metrics(

@@ -24,6 +24,7 @@ pub mod simulation;
 
 pub use broker::{Broker, StartError};
 pub use fatal::{fatal_exit, set_fatal_exit_hook};
+pub use http::http_routes;
 pub use raftmq_core::broker_settings;
 pub use raftmq_core::config::{Config, FlushMode, Member, Plaintext, Settings, Timing, Tls};
 pub use raftmq_env::CorruptStateStore;

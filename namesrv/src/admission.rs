@@ -24,7 +24,7 @@ pub(crate) fn permit_factory()
     move |caller: Option<&ConnectionInfo>| {
         let is_broker = caller.is_some_and(|caller| caller.role == Role::Broker);
         let budget = if is_broker { &brokers } else { &others };
-        budget.begin(caller.map(|caller| caller.address))
+        budget.begin_on(caller)
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -72,7 +73,7 @@ impl Listener {
 
     /// Shares the connection slots of `other`, so that its limit applies to both ports together.
     pub fn share_slots_with(mut self, other: &Self) -> Self {
-        self.slots = other.slots.clone();
+        (self.slots, self.limits) = (other.slots.clone(), other.limits.clone());
         self
     }
 
@@ -137,7 +138,7 @@ impl Listener {
             role: self.role,
             protocol,
             slots: self.slots,
-            handshake_timeout: self.limits.handshake_timeout,
+            limits: self.limits,
             metrics: PortMetrics::new(self.name),
             remoting: self.remoting,
             framed: self.framed,
@@ -163,6 +164,12 @@ impl Stream for Incoming {
     }
 }
 
+/// The bytes that the kernel queues for a client beyond its receive window (`TCP_NOTSENT_LOWAT`).
+/// A socket could otherwise hold megabytes of unread responses, which count against the container's
+/// memory limit but against no budget. It does not apply to the peer port.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 32 << 10;
+
 /// The state that the accept loop shares with the handshake tasks. It excludes the socket, so that
 /// the port closes as soon as the loop exits.
 struct Acceptor {
@@ -170,7 +177,7 @@ struct Acceptor {
     role: Option<Role>,
     protocol: Protocol,
     slots: Arc<ConnectionSlots>,
-    handshake_timeout: Duration,
+    limits: Limits,
     metrics: PortMetrics,
     remoting: Option<mpsc::Sender<Connection>>,
     framed: Option<mpsc::Sender<Connection>>,
@@ -217,6 +224,9 @@ impl Acceptor {
         let Some(slot) = slot else {
             return debug!(%peer, "connection rejected: connection limit reached");
         };
+        if let Some(bytes) = self.limits.receive_buffer_bytes(self.slots.free_count()) {
+            let Ok(()) = SockRef::from(&tcp).set_recv_buffer_size(bytes) else { return };
+        }
         // The slots bound the number of these tasks, and the handshake timeout bounds their
         // duration.
         tokio::spawn(self.clone().establish(tcp, peer, slot));
@@ -229,9 +239,16 @@ impl Acceptor {
         peer: SocketAddr,
         mut slot: ConnectionSlot,
     ) {
-        let Self { protocol, handshake_timeout, metrics, ready, .. } = &*self;
+        let Self { protocol, limits: Limits { handshake_timeout, .. }, metrics, ready, .. } =
+            &*self;
         // Responses are small and latency-sensitive, so Nagle's algorithm must not delay them.
         let Ok(()) = tcp.set_nodelay(true) else { return };
+        #[cfg(target_os = "linux")]
+        if self.framed.is_none() {
+            let Ok(()) = SockRef::from(&tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) else {
+                return;
+            };
+        }
         let Ok(mut local_address) = tcp.local_addr() else { return };
         local_address.set_ip(local_address.ip().to_canonical());
         let handshake = handshake(tcp, *protocol, self.tls.clone(), self.role);

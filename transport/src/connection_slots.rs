@@ -19,7 +19,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Instant;
 
@@ -100,17 +100,43 @@ pub struct ConnectionInfo {
     /// Whether the remote side presented the certificate of a broker or name server. `role` is not
     /// sufficient, because it is `Broker` for every connection if servers may connect without TLS.
     has_server_certificate: bool,
-    id: u64,
+    owner: Arc<ConnectionOwner>,
     state: Arc<ConnectionState>,
     slots: Arc<ConnectionSlots>,
+}
+
+/// What the server knows about the client of a connection, and a handle that evicts the connection.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionOwner {
+    id: u64,
+    slots: Weak<ConnectionSlots>,
+    is_protected: AtomicBool,
+    /// The first user that authenticated on the connection.
+    user: OnceLock<UserId>,
+}
+
+impl ConnectionOwner {
+    pub(crate) fn user(&self) -> Option<UserId> {
+        self.user.get().copied()
+    }
+
+    pub(crate) fn is_protected(&self) -> bool {
+        self.is_protected.load(Ordering::Relaxed)
+    }
+
+    /// Closes the connection, unless it is already closed.
+    pub(crate) fn evict(&self) {
+        if let Some(slots) = self.slots.upgrade() {
+            let OpenConnections { unprotected, protected } = &mut *slots.open.lock();
+            unprotected.remove(&self.id);
+            protected.remove(&self.id);
+        }
+    }
 }
 
 /// The state that all requests of a connection share.
 #[derive(Default)]
 struct ConnectionState {
-    is_protected: AtomicBool,
-    /// The first user that authenticated on the connection.
-    user: OnceLock<UserId>,
     /// The number of requests started. The difference from `ended` is the number in flight.
     started: AtomicUsize,
     ended: AtomicUsize,
@@ -154,6 +180,10 @@ impl ConnectionSlots {
         })
     }
 
+    pub(crate) fn free_count(&self) -> usize {
+        self.free.available_permits()
+    }
+
     /// Acquires a free slot, or returns `None` if all slots are occupied.
     pub(crate) fn try_acquire(self: &Arc<Self>, address: SocketAddr) -> Option<ConnectionSlot> {
         Some(self.register(address, self.free.clone().try_acquire_owned().ok()?))
@@ -187,7 +217,11 @@ impl ConnectionSlots {
             role: Role::Anonymous,
             is_encrypted: false,
             has_server_certificate: false,
-            id,
+            owner: Arc::new(ConnectionOwner {
+                id,
+                slots: Arc::downgrade(self),
+                ..Default::default()
+            }),
             state: Arc::default(),
             slots: self.clone(),
         };
@@ -247,10 +281,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let ConnectionInfo { id, slots, .. } = &self.connection_info;
-        let OpenConnections { unprotected, protected } = &mut *slots.open.lock();
-        unprotected.remove(id);
-        protected.remove(id);
+        self.connection_info.owner.evict();
     }
 }
 
@@ -283,19 +314,19 @@ impl ConnectionInfo {
     /// Marks this connection as protected, so that it is not evicted while a request is in flight.
     /// Has no effect while the connection's user exceeds its quota.
     pub fn protect_connection(&self) {
-        if self.state.is_protected.load(Ordering::Relaxed) {
+        if self.owner.is_protected() {
             return;
         }
         let permit = self.user().map(|user| self.slots.by_user.try_acquire(Some(user)));
         if matches!(permit, Some(None)) {
             return;
         }
-        self.state.is_protected.store(true, Ordering::Relaxed);
+        self.owner.is_protected.store(true, Ordering::Relaxed);
         let OpenConnections { unprotected, protected } = &mut *self.slots.open.lock();
         // A connection without a sender is already being closed.
-        if let Some(sender) = unprotected.remove(&self.id) {
+        if let Some(sender) = unprotected.remove(&self.owner.id) {
             let (state, _permit) = (self.state.clone(), permit.flatten());
-            protected.insert(self.id, ProtectedConnection { state, sender, _permit });
+            protected.insert(self.owner.id, ProtectedConnection { state, sender, _permit });
         }
     }
 
@@ -303,13 +334,17 @@ impl ConnectionInfo {
     /// user, unless it belongs to a server that forwards the requests of many users.
     pub fn record_user(&self, user: UserId) {
         if !self.has_server_certificate {
-            self.state.user.get_or_init(|| user);
+            self.owner.user.get_or_init(|| user);
         }
     }
 
     /// Returns the user that [`Self::record_user`] has recorded.
     pub fn user(&self) -> Option<UserId> {
-        self.state.user.get().copied()
+        self.owner.user()
+    }
+
+    pub(crate) fn owner(&self) -> &Arc<ConnectionOwner> {
+        &self.owner
     }
 
     pub(crate) fn streams(&self) -> &Arc<ConnectionStreams> {

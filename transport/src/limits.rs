@@ -21,11 +21,27 @@ pub struct Limits {
     /// The time a client has to complete the handshake and identify its protocol. Even an
     /// intercontinental client needs less than a second.
     pub handshake_timeout: Duration,
+    /// Whether the kernel's receive buffers have a fixed size, so that their sum is bounded. They
+    /// count against a container's memory limit, and a client can otherwise grow each of them to
+    /// the maximum of `net.ipv4.tcp_rmem`. Fixed buffers limit the throughput over long distances.
+    pub has_fixed_receive_buffers: bool,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { connections_max: CLIENTS_MAX, handshake_timeout: Duration::from_secs(10) }
+        let handshake_timeout = Duration::from_secs(10);
+        Self { connections_max: CLIENTS_MAX, handshake_timeout, has_fixed_receive_buffers: false }
+    }
+}
+
+impl Limits {
+    /// Returns the `SO_RCVBUF` of a new connection if `free_slots` remain, or `None` if the kernel
+    /// may tune it. Linux doubles the value. Most ports are far from full, so the first sixteenth of
+    /// the connections get a larger buffer.
+    pub(crate) fn receive_buffer_bytes(&self, free_slots: usize) -> Option<usize> {
+        let is_nearly_empty =
+            self.connections_max.saturating_sub(free_slots) <= self.connections_max / 16;
+        self.has_fixed_receive_buffers.then_some(if is_nearly_empty { 208 << 10 } else { 32 << 10 })
     }
 }
 

@@ -1,6 +1,6 @@
-//! Per-user shares of a pool, so that one user cannot exhaust it.
+//! Quotas, which keep a single user from exhausting a shared pool.
 
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hash};
 use std::sync::{Arc, LazyLock};
 
 use foldhash::quality::RandomState;
@@ -24,21 +24,22 @@ impl UserId {
     }
 }
 
-/// A pool of a fixed number of items, such as connections or requests in flight.
+/// A pool of a fixed number of items, such as connections or requests in flight. `K`
+/// identifies a user, or another party that gets a share.
 #[derive(Debug)]
-pub struct Quota {
+pub struct Quota<K = UserId> {
     capacity: usize,
-    held: Mutex<BytesByOwner<Option<UserId>>>,
+    held: Mutex<BytesByOwner<Option<K>>>,
 }
 
 /// One item of a [`Quota`], which is released on drop.
 #[derive(Debug)]
-pub struct QuotaPermit {
-    quota: Arc<Quota>,
-    user: Option<UserId>,
+pub struct QuotaPermit<K: Copy + Eq + Hash = UserId> {
+    quota: Arc<Quota<K>>,
+    user: Option<K>,
 }
 
-impl Quota {
+impl<K: Copy + Eq + Hash> Quota<K> {
     /// Creates a pool of `capacity` items.
     pub fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self { capacity, held: Mutex::default() })
@@ -46,7 +47,7 @@ impl Quota {
 
     /// Takes an item, or returns `None` if the pool is empty or `user` has used up its share.
     /// Without access control there is no user, and only the capacity applies.
-    pub fn try_acquire(self: &Arc<Self>, user: Option<UserId>) -> Option<QuotaPermit> {
+    pub fn try_acquire(self: &Arc<Self>, user: Option<K>) -> Option<QuotaPermit<K>> {
         let mut held = self.held.lock();
         let free = self.capacity.checked_sub(held.bytes + 1)?;
         if user.is_some() && held.get(&user) >= free.saturating_mul(HELD_PER_FREE_MAX) {
@@ -57,7 +58,7 @@ impl Quota {
     }
 }
 
-impl Drop for QuotaPermit {
+impl<K: Copy + Eq + Hash> Drop for QuotaPermit<K> {
     fn drop(&mut self) {
         self.quota.held.lock().update(&self.user, 1, 0);
     }

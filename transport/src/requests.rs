@@ -6,14 +6,18 @@
 //! connections. The connections of a tenant share its allowance; see [`MemoryUsage::is_fair`].
 //! Small requests have an additional reserve, so that heartbeats and acknowledgements still pass
 //! while large sends wait for a leader.
+//!
+//! Memory that a connection takes before it has authenticated is *provisional*. Different users can
+//! share an IP address, so a new connection must not fail because others have used up the address's
+//! share. It reclaims their provisional memory instead, oldest first; see [`Ledger::reclaim`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -27,7 +31,7 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-use crate::connection_slots::ConnectionInfo;
+use crate::connection_slots::{ConnectionInfo, ConnectionOwner};
 use crate::limits::TRANSFER_TIMEOUT;
 use crate::quota::UserId;
 use crate::streams::{StreamBudget, read_ahead};
@@ -75,7 +79,82 @@ pub struct RequestBudget {
     bytes_max: usize,
     connection_bytes_max: usize,
     reserve_bytes: usize,
-    usage: Mutex<MemoryUsage>,
+    ledger: Mutex<Ledger>,
+}
+
+/// The charges of a [`RequestBudget`].
+#[derive(Debug, Default)]
+struct Ledger {
+    usage: MemoryUsage,
+    /// The provisional charges, by IP address and then oldest first.
+    provisional: BTreeMap<(IpAddr, u64), (Arc<Charge>, Arc<ConnectionOwner>)>,
+    last_sequence: u64,
+}
+
+/// The bytes of one permit and their account. They change only under the lock of the [`Ledger`].
+#[derive(Debug)]
+struct Charge {
+    requester: Mutex<Requester>,
+    bytes: AtomicUsize,
+    /// The sequence number in [`Ledger::provisional`], or 0 if the charge has not been listed.
+    sequence: AtomicU64,
+}
+
+/// The account of connections that have been evicted, until they have released their memory.
+const EVICTED: Requester = Requester { connection: None, user: None };
+
+impl Charge {
+    fn requester(&self) -> Requester {
+        *self.requester.lock()
+    }
+}
+
+impl Ledger {
+    /// Moves `charge` to the account of `to`.
+    fn transfer(&mut self, charge: &Charge, to: Requester) {
+        let from = std::mem::replace(&mut *charge.requester.lock(), to);
+        let bytes = charge.bytes.load(Ordering::Relaxed);
+        self.usage.update(from, bytes, 0);
+        self.usage.update(to, 0, bytes);
+    }
+
+    /// Takes the oldest provisional charge of `ip` off the address's account, to make room for the
+    /// connection `claimant`. Returns `false` if that charge is the claimant's own, or if too much
+    /// evicted memory is still in use.
+    ///
+    /// If the connection has authenticated since, the charge moves to its user. If it has not, or if
+    /// the user holds more than half of `bytes_max`, the connection is added to `evicted`.
+    fn reclaim(
+        &mut self,
+        (ip, claimant): &(IpAddr, Arc<ConnectionOwner>),
+        bytes_max: usize,
+        evicted: &mut Vec<Arc<ConnectionOwner>>,
+    ) -> bool {
+        if self.usage.by_tenant.get(&EVICTED.tenant()) > bytes_max / 4 {
+            return false;
+        }
+        let oldest = self.provisional.range((*ip, 0)..(*ip, u64::MAX)).next();
+        let oldest = oldest.filter(|(_, (_, owner))| !Arc::ptr_eq(owner, claimant));
+        let oldest = oldest.map(|(key, _)| *key);
+        let Some((charge, owner)) = oldest.and_then(|key| self.provisional.remove(&key)) else {
+            return false;
+        };
+        let requester = charge.requester();
+        let may_keep = match owner.user() {
+            _ if requester.user.is_some() => true,
+            user @ Some(_) => {
+                self.transfer(&charge, Requester { user, ..requester });
+                // The memory of other tenants must not cost an authenticated client its connection.
+                self.usage.by_tenant.get(&charge.requester().tenant()) <= bytes_max / 2
+            }
+            None => owner.is_protected(),
+        };
+        if !may_keep {
+            self.transfer(&charge, EVICTED);
+            evicted.push(owner);
+        }
+        true
+    }
 }
 
 /// The connection and the user to which memory is charged.
@@ -152,27 +231,37 @@ impl RequestBudget {
     /// Creates a budget of `bytes_max` in total and `connection_bytes_max` per connection. Requests
     /// of up to 16 KiB may exceed both limits by `reserve_bytes`.
     pub fn new(bytes_max: usize, connection_bytes_max: usize, reserve_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, connection_bytes_max, reserve_bytes, usage: Mutex::default() })
+        Arc::new(Self { bytes_max, connection_bytes_max, reserve_bytes, ledger: Mutex::default() })
     }
 
     /// Returns the total size in bytes of the requests that are being received, queued or handled.
     pub fn bytes(&self) -> usize {
-        self.usage.lock().by_connection.bytes
+        self.ledger.lock().usage.by_connection.bytes
     }
 
     /// Returns the highest value of [`Self::bytes`] since the previous call.
     pub fn take_peak_bytes(&self) -> usize {
-        self.usage.lock().take_peak_bytes()
+        self.ledger.lock().usage.take_peak_bytes()
     }
 
     /// Starts accounting for a request of `requester`.
     pub fn begin(self: &Arc<Self>, requester: impl Into<Requester>) -> RequestPermit {
-        RequestPermit {
-            budget: self.clone(),
-            requester: requester.into(),
-            user: OnceLock::new(),
-            bytes: AtomicUsize::new(0),
-        }
+        let (requester, bytes, sequence) = (Mutex::new(requester.into()), 0.into(), 0.into());
+        let charge = Arc::new(Charge { requester, bytes, sequence });
+        RequestPermit { budget: self.clone(), charge, provisional: None }
+    }
+
+    /// Starts accounting for a request that arrives on `connection`. The charge is provisional if
+    /// the connection has not authenticated yet.
+    pub fn begin_on(self: &Arc<Self>, connection: Option<&ConnectionInfo>) -> RequestPermit {
+        let mut permit = self.begin(connection.map(ConnectionInfo::requester).unwrap_or_default());
+        let is_new = |connection: &&ConnectionInfo| {
+            !connection.owner().is_protected() && connection.user().is_none()
+        };
+        permit.provisional = connection
+            .filter(is_new)
+            .map(|connection| (connection.address.ip(), connection.owner().clone()));
+        permit
     }
 }
 
@@ -180,10 +269,9 @@ impl RequestBudget {
 #[derive(Debug)]
 pub struct RequestPermit {
     budget: Arc<RequestBudget>,
-    requester: Requester,
-    /// The user that [`Self::charge_to`] has set, which replaces that of `requester`.
-    user: OnceLock<UserId>,
-    bytes: AtomicUsize,
+    charge: Arc<Charge>,
+    /// The connection, if it had not authenticated when the request began.
+    provisional: Option<(IpAddr, Arc<ConnectionOwner>)>,
 }
 
 impl RequestPermit {
@@ -196,45 +284,80 @@ impl RequestPermit {
     /// Adds received bytes to the permit. Returns `false` if the server, the connection or its
     /// tenant is now over its limit; the bytes are counted in either case.
     pub fn add(&self, bytes: usize) -> bool {
-        let RequestBudget { bytes_max, connection_bytes_max, reserve_bytes, usage } = &*self.budget;
-        let mut usage = usage.lock();
-        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        usage.update(self.requester(), before, before + bytes);
-        let reserve = if before + bytes > SMALL_REQUEST_BYTES { 0 } else { *reserve_bytes };
-        usage.is_fair(self.requester(), bytes_max + reserve)
-            && usage.by_connection.get(&self.requester()) <= connection_bytes_max + reserve
+        let RequestBudget { bytes_max, connection_bytes_max, reserve_bytes, .. } = *self.budget;
+        let mut ledger = self.budget.ledger.lock();
+        let claimant = self.list_if_provisional(&mut ledger);
+        let (requester, charge) = (self.charge.requester(), &self.charge);
+        let before = charge.bytes.fetch_add(bytes, Ordering::Relaxed);
+        ledger.usage.update(requester, before, before + bytes);
+        let reserve = if before + bytes > SMALL_REQUEST_BYTES { 0 } else { reserve_bytes };
+        if ledger.usage.by_connection.get(&requester) > connection_bytes_max + reserve {
+            return false;
+        }
+        let mut evicted = Vec::new();
+        let fits = loop {
+            if ledger.usage.is_fair(requester, bytes_max + reserve) {
+                break true;
+            }
+            if !claimant.is_some_and(|claimant| ledger.reclaim(claimant, bytes_max, &mut evicted)) {
+                break false;
+            }
+        };
+        drop(ledger);
+        evicted.iter().for_each(|connection| connection.evict());
+        fits
+    }
+
+    /// If the connection has still not authenticated, lists the charge in [`Ledger::provisional`] and
+    /// returns the connection. Otherwise moves the charge to the connection's user.
+    fn list_if_provisional(&self, ledger: &mut Ledger) -> Option<&(IpAddr, Arc<ConnectionOwner>)> {
+        let ((ip, owner), requester) = (self.provisional.as_ref()?, self.charge.requester());
+        if requester.user.is_some() || requester == EVICTED {
+            return None;
+        }
+        if let user @ Some(_) = owner.user() {
+            ledger.transfer(&self.charge, Requester { user, ..requester });
+            return None;
+        }
+        if self.charge.sequence.load(Ordering::Relaxed) == 0 {
+            ledger.last_sequence += 1;
+            self.charge.sequence.store(ledger.last_sequence, Ordering::Relaxed);
+            let entry = (self.charge.clone(), owner.clone());
+            ledger.provisional.insert((*ip, ledger.last_sequence), entry);
+        }
+        self.provisional.as_ref()
     }
 
     /// Releases the bytes counted so far, for example after a message of a stream has been handled.
     pub fn clear(&self) {
-        let mut usage = self.budget.usage.lock();
-        let before = self.bytes.swap(0, Ordering::Relaxed);
-        usage.update(self.requester(), before, 0);
-    }
-
-    /// Charges the request to `user`, who has been authenticated since the request began.
-    pub fn charge_to(&self, user: UserId) {
-        if self.requester().user != Some(user) {
-            let mut usage = self.budget.usage.lock();
-            let bytes = self.bytes();
-            usage.update(self.requester(), bytes, 0);
-            self.user.get_or_init(|| user);
-            usage.update(self.requester(), 0, bytes);
+        let mut ledger = self.budget.ledger.lock();
+        let before = self.charge.bytes.swap(0, Ordering::Relaxed);
+        ledger.usage.update(self.charge.requester(), before, 0);
+        if let Some((ip, _)) = &self.provisional {
+            ledger.provisional.remove(&(*ip, self.charge.sequence.swap(0, Ordering::Relaxed)));
         }
     }
 
-    fn requester(&self) -> Requester {
-        Requester { user: self.user.get().copied().or(self.requester.user), ..self.requester }
+    /// Charges the request to `user`, who has signed it. A connection can carry the requests of
+    /// several users.
+    pub fn charge_to(&self, user: UserId) {
+        if self.charge.requester().user != Some(user) {
+            let mut ledger = self.budget.ledger.lock();
+            let requester = Requester { user: Some(user), ..self.charge.requester() };
+            ledger.transfer(&self.charge, requester);
+        }
     }
 
     /// Returns the bytes counted so far.
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
+        self.charge.bytes.load(Ordering::Relaxed)
     }
 
     /// Returns an empty permit for the same budget and requester.
     pub(crate) fn sibling(&self) -> Self {
-        self.budget.begin(self.requester())
+        let mut sibling = self.budget.begin(self.charge.requester());
+        sibling.provisional.clone_from(&self.provisional);
+        sibling
     }
 
     fn is_empty(&self) -> bool {
@@ -244,7 +367,7 @@ impl RequestPermit {
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        if !self.is_empty() {
+        if !self.is_empty() || self.provisional.is_some() {
             self.clear();
         }
     }
@@ -407,6 +530,7 @@ mod tests {
     use http_body_util::StreamBody;
 
     use super::*;
+    use crate::connection_slots::ConnectionSlots;
 
     const MIB: usize = 1 << 20;
 
@@ -424,7 +548,7 @@ mod tests {
         assert!(!other.add(1), "the request is too large for the reserve");
         drop((other, large));
         assert_eq!(budget.bytes(), 0);
-        let usage = budget.usage.lock();
+        let usage = &budget.ledger.lock().usage;
         assert!(usage.by_connection.per_owner.is_empty() && usage.by_tenant.per_owner.is_empty());
     }
 
@@ -449,6 +573,49 @@ mod tests {
         let admitted: Vec<_> = greedy.into_iter().filter(|request| request.add(MIB)).collect();
         assert_eq!(admitted.len(), 2);
         assert!(budget.begin(Some(SocketAddr::from(([127, 0, 0, 2], 1)))).add(MIB));
+    }
+
+    /// Fills the share of an address, lets `authenticate` change the connections, and makes a large
+    /// request on a new one. Returns whether each of the earlier connections is still open.
+    fn reclaim(
+        authenticate: impl Fn(&Arc<RequestBudget>, &[&ConnectionInfo]) -> Vec<RequestPermit>,
+    ) -> Vec<bool> {
+        let (budget, slots) = (RequestBudget::new(64 * MIB, 64 * MIB, 0), ConnectionSlots::new(99));
+        let begin = |port| {
+            let slot = slots.try_acquire(connection(port).unwrap()).unwrap();
+            (budget.begin_on(Some(slot.connection_info())), slot)
+        };
+        let mut old: Vec<_> = (0..24).map(&begin).collect();
+        assert!(old.iter().all(|(permit, _)| permit.add(MIB)));
+        let connections: Vec<_> = old.iter().map(|(_, slot)| slot.connection_info()).collect();
+        let others = authenticate(&budget, &connections);
+        let new = begin(99);
+        assert_eq!(new.0.add(9 * MIB), others.is_empty());
+        let context = &mut Context::from_waker(std::task::Waker::noop());
+        let open = old.iter_mut().map(|(_, slot)| slot.check(context).is_ok()).collect();
+        drop((old, new, others));
+        assert_eq!((budget.bytes(), budget.ledger.lock().provisional.len()), (0, 0));
+        open
+    }
+
+    #[test]
+    fn new_connection_evicts_the_oldest_unauthenticated_connections_of_its_address() {
+        let open = reclaim(|_, _| Vec::new());
+        assert!(!open[0] && open[23] && open.is_sorted(), "{open:?}");
+    }
+
+    #[test]
+    fn authenticated_connection_is_evicted_only_for_the_memory_of_its_own_user() {
+        for (holder, survives) in [("other", true), ("user", false)] {
+            let open = reclaim(|budget, connections| {
+                connections.iter().for_each(|it| it.record_user(UserId::new("user")));
+                let held =
+                    budget.begin(Requester { connection: None, user: Some(UserId::new(holder)) });
+                held.add(48 * MIB);
+                vec![held]
+            });
+            assert_eq!(open[0], survives, "{holder}");
+        }
     }
 
     #[test]

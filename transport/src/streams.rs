@@ -67,16 +67,16 @@ impl StreamBudget {
         headers: &HeaderMap,
         bytes: usize,
     ) -> Option<StreamPermit> {
-        let (streams, requester) = (connection.streams(), connection.requester());
+        let streams = connection.streams();
         let open = streams.open.fetch_add(1, Ordering::Relaxed) + 1;
         if open > FREE_SLOTS && streams.slots.fetch_max(open, Ordering::Relaxed) < open {
-            let table = streams.table.get_or_init(|| self.tables.begin(requester));
+            let table = streams.table.get_or_init(|| self.tables.begin_on(Some(connection)));
             if !table.add(SLOT_BYTES) {
                 streams.is_over_budget.store(true, Ordering::Relaxed);
             }
         }
         let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
-        let permit = self.open.begin(requester);
+        let permit = self.open.begin_on(Some(connection));
         let fits = permit.add(bytes + sizes.sum::<usize>() + headers.len() * ENTRY_BYTES);
         let permit = StreamPermit { connection: streams.clone(), _permit: permit };
         fits.then_some(permit)

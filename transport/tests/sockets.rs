@@ -125,7 +125,8 @@ async fn protected_connections_survive_when_the_port_is_full() {
 #[tokio::test]
 async fn http_responds_when_idle_connections_fill_the_port() {
     let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-    let limits = Limits { connections_max: 2, handshake_timeout: HANDSHAKE_TIMEOUT };
+    let limits =
+        Limits { connections_max: 2, handshake_timeout: HANDSHAKE_TIMEOUT, ..Limits::default() };
     let port = listener.local_addr().unwrap();
     let router = axum::Router::new().route("/", axum::routing::get("here"));
     let stop = CancellationToken::new();
@@ -149,6 +150,36 @@ async fn http_responds_when_idle_connections_fill_the_port() {
     }
     stop.cancel();
     tokio::time::timeout(TEST_TIMEOUT, served).await.unwrap().unwrap();
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn kernel_buffers_little_for_a_client_that_does_not_read() {
+    let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let mut incoming = listener.into_incoming();
+    client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+    let mut server = tokio_stream::StreamExt::next(&mut incoming).await.unwrap().unwrap();
+    // A single write takes all that fits. Most of that is in the client's receive buffer.
+    let written = server.write(&vec![0; 8 << 20]).await.unwrap();
+    assert!(written < 512 << 10, "the kernel accepted {written} bytes");
+}
+
+#[tokio::test]
+async fn fixed_receive_buffer_does_not_grow_while_the_server_reads() {
+    let limits = Limits { has_fixed_receive_buffers: true, ..Limits::default() };
+    let listener = Listener::bind("127.0.0.1:0", None).await.unwrap().limits(limits);
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let mut incoming = listener.into_incoming();
+    client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+    let mut server = tokio_stream::StreamExt::next(&mut incoming).await.unwrap().unwrap();
+    tokio::spawn(async move { client.write_all(&vec![0; 256 << 20]).await });
+    // The runtime has one thread, so a read returns about what the kernel has queued.
+    let (mut buffer, mut largest) = (vec![0; 32 << 20], 0);
+    while let bytes @ 1.. = server.read(&mut buffer).await.unwrap() {
+        largest = largest.max(bytes);
+    }
+    assert!(largest < 1 << 20, "one read returned {largest} bytes");
 }
 
 #[tokio::test]

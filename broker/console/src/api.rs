@@ -4,26 +4,26 @@
 //! Responses use the protobuf JSON mapping, with the field names of the `.proto` files and with
 //! 64-bit integers as numbers.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{RawPathParams, Request, State};
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
-use axum::routing::{get, on};
 use bytes::{Buf, BufMut, BytesMut};
 use futures::StreamExt;
-use prost::Message;
+use prost::{Message, encoding};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::console_server::ConsoleServer;
 use raftmq_proto::route::MISSING_HEADER;
 use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, hold_until_sent};
+use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Map, Value};
 use tonic::Status;
 use tonic::client::Grpc;
@@ -32,7 +32,7 @@ use tonic::codegen::{Service, http};
 
 use crate::error::{error_response, to_status};
 use crate::handlers::{ConsoleHandler, client_key};
-use crate::routes::{ROUTES, has_raw_body, method};
+use crate::routes::{HttpRoute, ROUTES, has_raw_body, method};
 use crate::{Console, access, openapi};
 use raftmq_core::admin::MESSAGE_BYTES_MAX;
 use raftmq_core::admission::memory::{
@@ -53,11 +53,14 @@ const MESSAGE_RESPONSES: [&str; 3] =
 /// The size up to which a protobuf-encoded response is converted to JSON without a worker.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
-pub(super) fn router(console: Console) -> Router {
-    let session = get(access::describe).post(access::sign_in).delete(access::sign_out);
-    let mut router = Router::new()
-        .route("/v1/openapi.json", get(openapi::describe))
-        .route("/v1/session", session);
+/// Returns the routes of the JSON API, of its description and of browser sessions.
+pub(super) fn routes() -> Vec<HttpRoute<Console>> {
+    let mut routes = vec![
+        HttpRoute::new("GET", "/v1/openapi.json", openapi::describe),
+        HttpRoute::new("GET", "/v1/session", access::describe),
+        HttpRoute::new("POST", "/v1/session", access::sign_in),
+        HttpRoute::new("DELETE", "/v1/session", access::sign_out),
+    ];
     for (verb, path, name, permission) in ROUTES {
         let route = Arc::new(Route {
             method: method(name),
@@ -67,20 +70,16 @@ pub(super) fn router(console: Console) -> Router {
         let handler = move |State(console): State<Console>, params: Params, request: Request| {
             handle_request(route, console, params, request)
         };
-        let verb = verb.parse::<http::Method>().ok().and_then(|verb| verb.try_into().ok());
-        router = router.route(path, on(verb.expect("the HTTP method is valid"), handler));
+        routes.push(HttpRoute::new(verb, path, handler));
     }
-    router
-        .fallback(unknown_path)
-        .method_not_allowed_fallback(method_not_allowed)
-        .with_state(console)
+    routes
 }
 
-async fn unknown_path() -> Response {
+pub(super) async fn unknown_path() -> Response {
     error_response(&Status::not_found("unknown path; see /v1/openapi.json for all routes"))
 }
 
-async fn method_not_allowed() -> Response {
+pub(super) async fn method_not_allowed() -> Response {
     let text = "method not allowed for this path; see /v1/openapi.json for all routes";
     error_response(&Status::unimplemented(text))
 }
@@ -142,6 +141,11 @@ impl Route {
         let query = parts.uri.query().unwrap_or_default();
         // Keep only the encoded request in memory, because the call may wait long for a leader.
         let message = Bytes::from(self.build_message(params.iter(), query, body)?.encode_to_vec());
+        let mut message = tonic::Request::new(message);
+        // The admin service charges its response to the tenant of the connection.
+        if let Some(connection) = parts.extensions.get::<ConnectionInfo>() {
+            message.extensions_mut().insert(connection.clone());
+        }
 
         let path = self.grpc_path.clone();
         let response = match self.method.parent_service().name() {
@@ -305,22 +309,68 @@ fn set_field(
 /// that have not yet applied the change that the request made.
 fn to_json(output: MessageDescriptor, response: Bytes, missing: &str) -> Result<Vec<u8>, Status> {
     let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
-    let buffer = Vec::with_capacity(json_capacity(&response));
-    let message = DynamicMessage::decode(output, response).map_err(|error| internal(&error))?;
-    let options = SerializeOptions::new()
-        .stringify_64_bit_integers(false)
-        .use_proto_field_name(true)
-        .skip_default_fields(false);
-    let mut json = serde_json::Serializer::new(buffer);
-    message.serialize_with_options(&mut json, &options).map_err(|error| internal(&error))?;
+    let mut json = serde_json::Serializer::new(Vec::with_capacity(json_capacity(&response)));
+    let (rest, lists) = split_lists(&output, response).map_err(|error| internal(&error))?;
+    let mut fields =
+        serde_json::to_value(Encoded(output, rest)).map_err(|error| internal(&error))?;
+    if !missing.is_empty() {
+        fields["missing_broker_groups"] = missing.split(',').collect();
+    }
+    let mut write = || {
+        let mut object = json.serialize_map(None)?;
+        for (name, value) in fields.as_object().into_iter().flatten() {
+            match lists.get(name) {
+                Some(items) => object.serialize_entry(name, items)?,
+                None => object.serialize_entry(name, value)?,
+            }
+        }
+        object.end()
+    };
+    write().map_err(|error| internal(&error))?;
     let mut json = json.into_inner();
     json.shrink_to_fit();
-    if missing.is_empty() {
-        return Ok(json);
+    Ok(json)
+}
+
+/// An encoded message that is decoded only while it is being serialized. A decoded message can be
+/// fifty times as large, so the items of a listing must not all be decoded at once.
+struct Encoded(MessageDescriptor, Bytes);
+
+impl Serialize for Encoded {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let options = SerializeOptions::new()
+            .stringify_64_bit_integers(false)
+            .use_proto_field_name(true)
+            .skip_default_fields(false);
+        let message = DynamicMessage::decode(self.0.clone(), self.1.clone());
+        message.map_err(serde::ser::Error::custom)?.serialize_with_options(serializer, &options)
     }
-    let mut json: Value = serde_json::from_slice(&json).map_err(|error| internal(&error))?;
-    json["missing_broker_groups"] = missing.split(',').collect();
-    Ok(json.to_string().into_bytes())
+}
+
+/// The items of repeated message fields, by the name of the field.
+type Lists = BTreeMap<String, Vec<Encoded>>;
+
+/// Removes the repeated message fields from an encoded message. Returns the rest and their items.
+fn split_lists(
+    message: &MessageDescriptor,
+    mut encoded: Bytes,
+) -> Result<(Bytes, Lists), prost::DecodeError> {
+    let (mut rest, mut lists) = (Vec::new(), Lists::new());
+    while !encoded.is_empty() {
+        let (start, context) = (encoded.clone(), encoding::DecodeContext::default());
+        let (number, wire_type) = encoding::decode_key(&mut encoded)?;
+        if let Some(field) = message.get_field(number).filter(|field| field.is_list())
+            && let Kind::Message(kind) = field.kind()
+        {
+            let mut item = Bytes::new();
+            encoding::bytes::merge(wire_type, &mut item, &mut encoded, context)?;
+            lists.entry(field.name().to_owned()).or_default().push(Encoded(kind, item));
+        } else {
+            encoding::skip_field(wire_type, number, &mut encoded, context)?;
+            rest.extend_from_slice(&start[..start.len() - encoded.len()]);
+        }
+    }
+    Ok((rest.into(), lists))
 }
 
 /// Returns the expected size in bytes of the JSON form of `response`. Base64 adds a third to each
@@ -333,7 +383,7 @@ fn json_capacity(response: &[u8]) -> usize {
 async fn call<S>(
     service: S,
     path: PathAndQuery,
-    message: Bytes,
+    request: tonic::Request<Bytes>,
 ) -> Result<tonic::Response<Bytes>, Status>
 where
     S: Service<
@@ -344,7 +394,7 @@ where
 {
     let mut service = Grpc::new(service).max_decoding_message_size(usize::MAX);
     let Ok(()) = service.ready().await;
-    service.unary(tonic::Request::new(message), path, PassthroughCodec).await
+    service.unary(request, path, PassthroughCodec).await
 }
 
 /// A codec that passes encoded messages through unchanged.

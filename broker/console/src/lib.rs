@@ -39,7 +39,6 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::middleware::{Next, from_fn, map_response};
 use axum::response::Response;
-use axum::routing::get;
 use raftmq_transport::{ConnectionInfo, Plaintext, is_loopback};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -47,6 +46,7 @@ use tonic::Status;
 use self::access::Sessions;
 #[cfg(feature = "fuzzing")]
 pub use self::api::fuzz;
+pub use self::routes::HttpRoute;
 use self::stats::Stats;
 use raftmq_core::service::Service;
 
@@ -94,16 +94,25 @@ impl Console {
         stop.run_until_cancelled(self.stats.run_sampler(&self.service.node)).await;
     }
 
+    /// Returns the table of the console's routes: the API and the pages.
+    pub fn routes() -> Vec<HttpRoute<Self>> {
+        let mut routes = api::routes();
+        routes.extend(FILES.map(|(path, kind, content)| {
+            HttpRoute::new("GET", path, ([(header::CONTENT_TYPE, kind)], content))
+        }));
+        routes
+    }
+
     /// Returns the router of the HTTP port: the pages, the API and the `public` routes, which need
     /// neither TLS nor authentication.
     pub fn router(self, public: Router) -> Router {
         let config = &self.service.node.config;
         let needs_tls = config.plaintext == Some(Plaintext::Nobody);
         let trusts_local_users = !config.require_auth && is_loopback(&config.http_listen);
-        let mut router = api::router(self);
-        for (path, kind, content) in FILES {
-            router = router.route(path, get(([(header::CONTENT_TYPE, kind)], content)));
-        }
+        let mut router = HttpRoute::router(Self::routes())
+            .fallback(api::unknown_path)
+            .method_not_allowed_fallback(api::method_not_allowed)
+            .with_state(self);
         if needs_tls {
             router = router.layer(from_fn(require_tls));
         }

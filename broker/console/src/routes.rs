@@ -1,8 +1,47 @@
-//! The table that maps each route of the JSON API to a gRPC method and a permission.
+//! The rows from which the router of the HTTP port is built, and the table that maps each route of
+//! the JSON API to a gRPC method and a permission.
 
 use std::sync::LazyLock;
 
+use axum::Router;
+use axum::handler::Handler;
+use axum::http::Method;
+use axum::routing::{MethodRouter, on};
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
+
+/// A route of the HTTP port, whose handler needs the state `S`. Routers are built only from tables
+/// of these, so that tests can enumerate everything that the port serves.
+pub struct HttpRoute<S> {
+    verb: &'static str,
+    path: &'static str,
+    handler: MethodRouter<S>,
+}
+
+impl<S: Clone + Send + Sync + 'static> HttpRoute<S> {
+    /// Creates a route for the HTTP method `verb`.
+    ///
+    /// # Panics
+    /// Panics if `verb` is not a standard HTTP method.
+    pub fn new<T: 'static>(
+        verb: &'static str,
+        path: &'static str,
+        handler: impl Handler<T, S>,
+    ) -> Self {
+        let filter = verb.parse::<Method>().ok().and_then(|verb| verb.try_into().ok());
+        Self { verb, path, handler: on(filter.expect("the HTTP method is valid"), handler) }
+    }
+
+    /// Returns the HTTP method and the path, such as `GET /v1/topics/{name}`.
+    pub fn name(&self) -> String {
+        format!("{} {}", self.verb, self.path)
+    }
+
+    /// Builds the router that serves the routes of `table`.
+    pub fn router(table: impl IntoIterator<Item = Self>) -> Router<S> {
+        let add = |router: Router<S>, route: Self| router.route(route.path, route.handler);
+        table.into_iter().fold(Router::new(), add)
+    }
+}
 
 /// The routes, as (HTTP method, path, gRPC method in `raftmq.v1`, permission key). The key is the
 /// name of an RPC in the permission table of `raftmq-core`; a caller of the route needs the same

@@ -35,6 +35,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 const SAMPLES_MAX: usize = 60;
 /// The maximum number of consumer groups in one sample. The groups with the largest lag are kept.
 const LAGGING_MAX: usize = 1000;
+/// The approximate bytes that building a snapshot allocates for each topic and consumer group.
+const ROW_BYTES: usize = 512;
 
 /// The cached snapshot and the sample history.
 #[derive(Default)]
@@ -179,6 +181,12 @@ impl Stats {
         let is_old_enough = |old: &&Arc<StatsSnapshot>| old.taken_at.elapsed() >= RATE_WINDOW_MIN;
         let baseline = self.history.lock().snapshots.iter().rfind(is_old_enough).cloned();
         let build = move |node: &Node| {
+            let row_count = {
+                let state = node.state.read();
+                state.topics.len() + state.groups.len()
+            };
+            // All requests share one build at a time, so no client is charged for it.
+            let _permit = node.memory.working_permit(row_count * ROW_BYTES);
             let snapshot = Arc::new(StatsSnapshot::build(node, baseline.as_deref()));
             *latest = Some(snapshot.clone());
             snapshot

@@ -307,8 +307,8 @@ pub enum Limit {
     },
     /// The memory budget for long filter expressions is exhausted.
     #[error(
-        "memory limit of {} MiB reached for filters longer than {short_bytes} bytes; use a \
-         shorter filter or delete unused consumer groups",
+        "memory limit of {} MiB reached for filters longer than {short_bytes} bytes (one user may \
+         use 80 % of what the others leave); use a shorter filter or delete unused consumer groups",
         *max_bytes >> 20
     )]
     FilterBytes {
@@ -317,10 +317,21 @@ pub enum Limit {
         /// The length up to which an expression is always accepted.
         short_bytes: usize,
     },
+    /// The memory budget for topics, consumer groups, lite topics, offsets and locks is exhausted.
+    #[error(
+        "memory limit of {} MiB reached for topics, consumer groups, lite topics and offsets (one \
+         user may use 80 % of what the others leave); delete unused topics or consumer groups, or \
+         give the brokers more memory",
+        *max_bytes >> 20
+    )]
+    StateBytes {
+        /// The size of the budget.
+        max_bytes: usize,
+    },
     /// There are too many lite topic subscriptions across all nodes of the Raft group.
     #[error(
-        "lite subscription limit reached ({max} across all clients); unsubscribe from unused \
-         lite topics"
+        "lite subscription limit reached ({max} across all clients; one user may use 80 % of what \
+         the others leave); unsubscribe from unused lite topics"
     )]
     LiteSubscriptions {
         /// The maximum number of subscriptions, across all clients and groups.
@@ -341,6 +352,7 @@ impl Limit {
             Self::Clients { .. } => "clients",
             Self::Topics { .. } => "topics",
             Self::FilterBytes { .. } => "filter_bytes",
+            Self::StateBytes { .. } => "state_bytes",
             Self::LiteSubscriptions { .. } => "lite_subscriptions",
         }
     }

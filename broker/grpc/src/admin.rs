@@ -1,6 +1,6 @@
 //! The routes of the admin port.
 
-use raftmq_transport::{AdmissionError, BudgetedService, ConnectionInfo};
+use raftmq_transport::{AdmissionError, BudgetedService};
 use tonic::Status;
 use tonic::service::Routes;
 
@@ -19,11 +19,8 @@ pub fn routes(node: Node) -> Routes {
 /// count against the memory budget and must arrive within a timeout. Each open stream counts
 /// `stream_bytes`.
 pub fn budgeted<S>(service: S, node: &Node, stream_bytes: usize) -> BudgetedService<S> {
-    let memory = node.memory.clone();
-    let reserve = move |connection: Option<&ConnectionInfo>| {
-        memory.request_permit(connection.map(ConnectionInfo::requester).unwrap_or_default())
-    };
-    BudgetedService::new(service, reserve, admission_error_status)
+    let requests = node.memory.requests.clone();
+    BudgetedService::new(service, move |on| requests.begin_on(on), admission_error_status)
         .with_stream_budget(node.memory.streams.clone(), stream_bytes)
 }
 

@@ -55,10 +55,6 @@ impl AdmissionLayer {
     /// Wraps `service` with authentication, size limits and the node's request memory budget.
     pub fn new(service: MessagingService) -> BudgetedService<Self> {
         let node = Arc::new(service.service.node.clone());
-        let memory = node.memory.clone();
-        let reserve = move |connection: Option<&ConnectionInfo>| {
-            memory.request_permit(connection.map(ConnectionInfo::requester).unwrap_or_default())
-        };
         let server = Server::new(service);
         let layer = Self {
             node,
@@ -66,8 +62,9 @@ impl AdmissionLayer {
             lite: server.clone().max_decoding_message_size(LITE_BYTES_MAX),
             others: server.max_decoding_message_size(REQUEST_BYTES_MAX),
         };
-        let streams = layer.node.memory.streams.clone();
-        BudgetedService::new(layer, reserve, admission_error_status)
+        let memory = &layer.node.memory;
+        let (requests, streams) = (memory.requests.clone(), memory.streams.clone());
+        BudgetedService::new(layer, move |on| requests.begin_on(on), admission_error_status)
             .with_stream_budget(streams, STREAM_BYTES)
     }
 }
@@ -120,9 +117,8 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                     return Ok(raftmq_proto::move_error_to_body(error_status(&error).into_http()));
                 }
             };
-            // The client is authenticated. At the connection limit, the listener evicts unprotected
-            // connections first.
-            if let Some(connection) = connection {
+            // With access control, authentication has protected the connection from eviction.
+            if let Some(connection) = connection.filter(|_| access.user.is_none()) {
                 connection.protect_connection();
             }
             let call = connection.map(ConnectionInfo::begin_request);

@@ -378,7 +378,7 @@ impl Session {
         let mut idle = pin!(tokio::time::sleep(read_timeout));
         let mut coalescer = SendCoalescer::new(&self, &responses);
         loop {
-            let reservation = self.service.node.memory.request_permit(connection_info.requester());
+            let reservation = self.service.node.memory.requests.begin_on(Some(connection_info));
             let mut frame = read_buffered_frame(&mut reader, |bytes| reservation.add(bytes))?;
             if frame.is_none() {
                 idle.as_mut().reset(Instant::now() + read_timeout);

@@ -202,6 +202,11 @@ pub fn user_hash(name: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name.as_bytes()).max(1)
 }
 
+/// Returns the [`user_hash`] of the user in an encoded client key, or 0 for an anonymous client.
+pub fn user_hash_of_client(client_key: &str) -> u64 {
+    raftmq_proto::ClientKey::user_of(client_key).map_or(0, user_hash)
+}
+
 /// Returns whether `resource` matches `pattern`, which may end in the wildcard `*`.
 fn pattern_matches(pattern: &str, resource: &str) -> bool {
     match pattern.strip_suffix('*') {

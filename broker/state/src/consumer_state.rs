@@ -31,6 +31,7 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 
+use crate::acl::user_hash_of_client;
 use crate::delivery::{Delivery, Inflight};
 use crate::lite::is_lite;
 
@@ -82,6 +83,12 @@ pub struct ConsumerState {
     /// selected for delivery before that reset. The value is not persisted: loading sets it to the
     /// store's applied index, which no earlier reset can exceed.
     pub last_reset_index: LogIndex,
+    /// The number of deliveries in memory, including those that a reset has discarded and that are
+    /// not swept yet.
+    delivery_count: usize,
+    /// The hash of the user against whom the deliveries count, which is the last one that
+    /// received from this pair. It may differ between replicas.
+    receiver: u64,
     /// Messages that retention deleted before the group had consumed them.
     expired: ExpiredCounter,
 }
@@ -162,6 +169,11 @@ impl LiteConsumerState {
     /// Iterates over the subscribed clients, each with the queue IDs of its lite topics.
     pub fn members(&self) -> impl Iterator<Item = (&Arc<str>, &BTreeSet<QueueId>)> {
         self.members.iter()
+    }
+
+    /// Returns the number of subscribed clients.
+    pub fn member_count(&self) -> usize {
+        self.members.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -475,7 +487,12 @@ impl ConsumerState {
         if let Some(previous) = self.cursor_or_insert(queue_id).take(offset) {
             self.unlink(queue_id, offset, &previous);
         }
+        self.delivery_count += 1;
         if let Delivery::Inflight(record) = &delivery {
+            if self.receiver == 0 {
+                // Loading the state restores deliveries without a pop.
+                self.receiver = record.user_hash;
+            }
             if self.can_have_consumers(queue_id) {
                 self.schedule(queue_id, offset, record);
             }
@@ -525,6 +542,8 @@ impl ConsumerState {
 
     /// Removes a delivery from the secondary indexes.
     fn unlink(&mut self, queue_id: QueueId, offset: QueueOffset, delivery: &Delivery) {
+        // A discarded delivery can outlive the consumer state that counted it.
+        self.delivery_count = self.delivery_count.saturating_sub(1);
         let Some(record) = delivery.inflight() else {
             self.ready.remove(&(queue_id, offset));
             return;
@@ -579,6 +598,45 @@ pub struct ConsumerStates {
     stale_clients: Vec<(Arc<str>, GroupTopic)>,
     /// The total number of lite topic subscriptions, across all clients and groups.
     pub lite_subscription_count: usize,
+    /// The numbers of lite topic subscriptions, by the hash of the subscriber's user.
+    pub lite_subscriptions_by_user: Counts<u64>,
+    /// The numbers of deliveries in memory, by consumer group.
+    pub deliveries_by_group: Counts<GroupId>,
+    /// The numbers of deliveries in memory, by the hash of the user that last received from their
+    /// pair. Only the leader's admission control reads them, because replicas may differ.
+    pub deliveries_by_user: Counts<u64>,
+}
+
+/// The number of items of each owner, and their total.
+#[derive(Debug, Default)]
+pub struct Counts<K> {
+    total: usize,
+    by_owner: BTreeMap<K, usize>,
+}
+
+impl<K: Ord> Counts<K> {
+    /// Returns the number of items of all owners.
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    /// Returns the number of items of `owner`.
+    pub fn get(&self, owner: &K) -> usize {
+        self.by_owner.get(owner).copied().unwrap_or(0)
+    }
+
+    /// Adds the difference between `after` and `before` to the owner's items.
+    pub fn update(&mut self, owner: K, before: usize, after: usize) {
+        if before == after {
+            return;
+        }
+        self.total = self.total + after - before;
+        match self.by_owner.entry(owner) {
+            Entry::Vacant(vacant) => _ = vacant.insert(after - before),
+            Entry::Occupied(entry) if *entry.get() + after == before => _ = entry.remove(),
+            Entry::Occupied(mut entry) => *entry.get_mut() = *entry.get() + after - before,
+        }
+    }
 }
 
 impl ConsumerStates {
@@ -695,6 +753,12 @@ impl ConsumerStates {
         let consumer_state = self.by_topic.remove(&(ids.topic, ids.group))?;
         self.by_group.remove(&ids);
         self.lite_subscription_count -= consumer_state.lite.subscription_count;
+        for (client_id, queue_ids) in consumer_state.lite.members() {
+            let user = user_hash_of_client(client_id);
+            self.lite_subscriptions_by_user.update(user, queue_ids.len(), 0);
+        }
+        self.deliveries_by_group.update(ids.group, consumer_state.delivery_count, 0);
+        self.deliveries_by_user.update(consumer_state.receiver, consumer_state.delivery_count, 0);
         for time_ms in consumer_state.next_deadlines_ms().into_iter().flatten() {
             self.by_deadline.remove(&(time_ms, ids));
         }
@@ -852,6 +916,13 @@ impl ConsumerStates {
         (limit, removed_before(limit))
     }
 
+    /// Counts the deliveries of a pair against the user with this hash from now on.
+    pub(crate) fn set_receiver(&mut self, ids: GroupTopic, user_hash: u64) {
+        if self.get(&ids).is_some_and(|state| state.receiver != user_hash) {
+            self.update(ids, Default::default(), None, |state| state.receiver = user_hash);
+        }
+    }
+
     /// Inserts a delivery, replacing any existing delivery at that offset.
     pub fn insert_delivery(
         &mut self,
@@ -895,7 +966,7 @@ impl ConsumerStates {
     }
 
     /// Runs a mutation on a consumer state, then updates the deadline index, the client index and
-    /// the lite subscription count. The client index is updated only for `client_id` and for the
+    /// the counts. The client index is updated only for `client_id` and for the
     /// previous owner of the delivery at `offset`.
     fn update<T>(
         &mut self,
@@ -908,9 +979,24 @@ impl ConsumerStates {
         let before_ms = consumer_state.next_deadlines_ms();
         let owner = consumer_state.delivery(queue_id, offset).and_then(Delivery::client_id);
         let owner = owner.filter(|owner| client_id.as_ref() != Some(owner)).cloned();
-        self.lite_subscription_count -= consumer_state.lite.subscription_count;
+        let counts = |state: &ConsumerState| {
+            (state.lite.subscription_count, state.delivery_count, state.receiver)
+        };
+        let (old_subscriptions, old_deliveries, old_receiver) = counts(consumer_state);
         let result = mutate(consumer_state);
-        self.lite_subscription_count += consumer_state.lite.subscription_count;
+        let (subscriptions, deliveries, receiver) = counts(consumer_state);
+        if subscriptions != old_subscriptions {
+            self.lite_subscription_count += subscriptions;
+            self.lite_subscription_count -= old_subscriptions;
+            let user = client_id.as_deref().map_or(0, user_hash_of_client);
+            self.lite_subscriptions_by_user.update(user, old_subscriptions, subscriptions);
+        }
+        self.deliveries_by_group.update(ids.group, old_deliveries, deliveries);
+        if receiver != old_receiver {
+            self.deliveries_by_user.update(old_receiver, old_deliveries, 0);
+            self.deliveries_by_user.update(receiver, 0, old_deliveries);
+        }
+        self.deliveries_by_user.update(receiver, old_deliveries, deliveries);
         let after_ms = consumer_state.next_deadlines_ms();
         if before_ms != after_ms {
             for time_ms in before_ms.into_iter().flatten() {

@@ -77,7 +77,7 @@ pub struct Inflight {
 pub struct PopContext<'a> {
     command: &'a wire::Pop,
     state: InflightState,
-    user_hash: u64,
+    pub(crate) user_hash: u64,
     client_hash: u32,
     nonce: u64,
     time_ms: u64,

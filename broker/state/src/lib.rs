@@ -63,7 +63,7 @@ pub use self::apply::{
     trim_candidates, trim_candidates_by_index,
 };
 pub use self::consumer_state::{
-    ConsumerState, ConsumerStates, CursorReset, QueueCursor, RENEWAL_LEAD_MS,
+    ConsumerState, ConsumerStates, Counts, CursorReset, QueueCursor, RENEWAL_LEAD_MS,
 };
 pub use self::counter::MessageCounter;
 pub use self::delivery::{Delivery, Inflight, PopContext, RENEWAL_MS};

@@ -1,6 +1,6 @@
 //! Reads the tables of requests, and generates hostile inputs.
 //!
-//! A row is `request type | start of the expected outcome | fields as JSON | body`. The last two
+//! A row is `request type | first words of the outcome | fields as JSON | body`. The last two
 //! columns are optional, an indented line continues a row, and these placeholders are expanded:
 //!
 //! | placeholder | expansion |
@@ -9,6 +9,11 @@
 //! | `$topic` | one row for each of [`TOPICS`] |
 //! | `$offset` | the physical offset of the first message of that topic |
 //! | `$zstd`, `$gzip` | a body that expands to 16 MiB, in Base64 |
+//! | `$n` | the number of the row, if the request type ends with `*COUNT` to repeat it |
+//! | `$receipt`, `$recall`, ... | a new valid handle at each occurrence; see `handles.rs` |
+//!
+//! An expected outcome such as `OK 100 KiB` also requires a response of at least that size, all of
+//! which counts against the budgets.
 //!
 //! A body is text, `base64:DATA`, or `batch:COUNT:BYTES` for a remoting batch.
 
@@ -22,6 +27,9 @@ use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, Met
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::record::{BatchMessage, encode_batch};
 use serde_json::{Value, json};
+
+use crate::cluster::Cluster;
+use crate::handles;
 
 /// The first topics that `setup.txt` creates. Each holds the messages that are the most expensive
 /// to read in one respect.
@@ -55,8 +63,10 @@ impl Row {
         self.name.split(' ').next().unwrap().parse().expect(&self.label)
     }
 
-    pub fn fields(&self) -> Value {
-        serde_json::from_str(&expand(&format!("{{{}}}", self.fields))).expect(&self.label)
+    /// Returns the fields, with new handles from `cluster` in place of their placeholders.
+    pub async fn fields(&self, cluster: &Cluster) -> Value {
+        let text = handles::fill(cluster, expand(&format!("{{{}}}", self.fields))).await;
+        serde_json::from_str(&text).expect(&self.label)
     }
 
     pub fn body(&self) -> Vec<u8> {
@@ -84,8 +94,14 @@ pub fn rows(file: &str) -> Vec<Row> {
             let mut columns = line.split('|').map(|column| column.trim().to_owned());
             let [name, expected, fields, body] =
                 [(); 4].map(|()| columns.next().unwrap_or_default());
-            let label = format!("{name} {topic} ({file}: {fields:.30})");
-            rows.push(Row { name, label, expected, fields, body });
+            let (name, count) = name.split_once('*').unwrap_or((&name, "1"));
+            rows.extend((0..count.parse().unwrap()).map(|number: usize| Row {
+                name: name.to_owned(),
+                label: format!("{name} {topic} ({file}: {fields:.30})"),
+                expected: expected.clone(),
+                fields: fields.replace("$n", &number.to_string()),
+                body: body.clone(),
+            }));
         }
     }
     rows
@@ -170,6 +186,9 @@ pub fn http_request(route: &str, fields: Value) -> (String, Vec<u8>) {
     let mut target = route.to_owned();
     for name in route.split(['{', '}']).skip(1).step_by(2) {
         target = target.replace(&format!("{{{name}}}"), &text(&fields.remove(name).expect(route)));
+    }
+    if fields.is_empty() {
+        return (target, Vec::new());
     }
     let Some(body) = fields.remove("body") else {
         return (target, Value::Object(fields).to_string().into_bytes());

@@ -6,6 +6,7 @@
 //!
 //! - The rows of `rpcs.txt` and `remoting.txt` are the most expensive requests that reach the
 //!   handler, with their expected outcome. A type without a row fails the test.
+//!   The rows of `listings.txt` run after `population.txt` has created much to list.
 //! - Generated inputs, with huge strings, lists and JSON trees, may have any outcome.
 //!
 //! Run with `--no-capture` to see the measurements.
@@ -14,6 +15,7 @@
 
 #[path = "../cluster/mod.rs"]
 mod cluster;
+mod handles;
 mod inputs;
 mod streams;
 mod wire;
@@ -21,6 +23,7 @@ mod wire;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use peak_alloc::PeakAlloc;
 use prost_reflect::MethodDescriptor;
 use serde_json::{Value, json};
@@ -28,12 +31,16 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use self::cluster::{Cluster, TEST_TIMEOUT};
 use self::inputs::Row;
+use self::wire::Outcome;
 
 /// The bytes that a request may allocate for each byte that it counts against the budgets.
 const FACTOR: usize = 5;
 /// The bytes that a request may allocate in addition. They also cover the buffers of its connection
 /// on both sides, and the background tasks of the node.
 const ALLOWANCE_BYTES: usize = 4 << 20;
+
+/// The outcome of a remoting request that missed its fixed deadline, as it can on a busy machine.
+const REMOTING_TIMEOUT: &str = "14 timed out";
 
 const CLIENT_SERVICE: &str = "apache.rocketmq.v2.MessagingService";
 const ADMIN_SERVICE: &str = "raftmq.v1.Admin";
@@ -64,13 +71,37 @@ impl Bench {
         bench
     }
 
+    /// Sends the rows of `population.txt` without measuring them. Each comes from its own client,
+    /// and consecutive rows of one type run concurrently.
+    async fn populate(&self) {
+        let (cluster, config) = (&self.cluster, &self.cluster.configs[0]);
+        let methods = &inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
+        for rows in inputs::rows("population.txt").chunk_by(|left, right| left.name == right.name) {
+            let requests = rows.iter().enumerate().map(|(number, row)| async move {
+                let fields = row.fields(cluster).await;
+                let (outcome, _) = match methods.iter().find(|method| method.name() == row.name) {
+                    Some(method) => {
+                        let frame = grpc_frame(&inputs::protobuf(method.input(), &fields));
+                        wire::grpc(config, method, &format!("{number:0500}"), frame).await
+                    }
+                    None => {
+                        let frame = inputs::remoting_frame(row.code(), &fields, &row.body());
+                        wire::remoting(&config.client_listen, &frame).await
+                    }
+                };
+                assert!(is_expected(&outcome, &row.expected), "{}: {outcome}", row.label);
+            });
+            futures::stream::iter(requests).buffer_unordered(32).collect::<()>().await;
+        }
+    }
+
     /// Runs `exchange`, which sends a prebuilt request and returns its outcome, and records a
-    /// failure if it allocates too much or its outcome does not start with `expected`.
+    /// failure if it allocates too much or its outcome is not `expected`.
     async fn measure(
         &mut self,
         label: &str,
         expected: &str,
-        exchange: impl Future<Output = String>,
+        exchange: impl Future<Output = Outcome>,
     ) {
         let memory = self.cluster.nodes[0].as_ref().unwrap().memory();
         let released = async {
@@ -82,36 +113,67 @@ impl Bench {
         memory.take_peak_bytes();
         ALLOCATOR.reset_peak_usage();
         let before = ALLOCATOR.peak_usage();
-        let outcome = tokio::time::timeout(TEST_TIMEOUT, exchange).await.expect(label);
+        let (outcome, bytes) = tokio::time::timeout(TEST_TIMEOUT, exchange).await.expect(label);
         let allocated = ALLOCATOR.peak_usage().saturating_sub(before);
         let accounted = memory.take_peak_bytes();
-        let (allocated_kib, accounted_kib) = (allocated >> 10, accounted >> 10);
+        let [allocated_kib, accounted_kib, kib] = [allocated, accounted, bytes].map(|n| n >> 10);
         let report = format!(
-            "{label}: allocated {allocated_kib} KiB, accounted {accounted_kib} KiB, {outcome:.160}"
+            "{label}: allocated {allocated_kib} KiB, accounted {accounted_kib} KiB, \
+             returned {kib} KiB, {outcome:.160}"
         );
         println!("{report}");
         if allocated > FACTOR * accounted + ALLOWANCE_BYTES {
             self.failures.push(format!("over the bound: {report}"));
         }
-        // Remoting requests have a fixed deadline, which a busy machine can miss.
-        if !outcome.starts_with(expected) && !outcome.starts_with("14 timed out") {
+        let is_met = match expected.strip_prefix("OK ").and_then(|size| size.strip_suffix(" KiB")) {
+            Some(kib_min) => {
+                // The extra KiB is for the headers of the response.
+                is_expected(&outcome, "OK")
+                    && (kib_min.parse().unwrap()..=accounted_kib + 1).contains(&kib)
+            }
+            None => is_expected(&outcome, expected),
+        };
+        if !is_met && !outcome.starts_with(REMOTING_TIMEOUT) {
             self.failures.push(format!("expected {expected}: {report}"));
         }
     }
 
     async fn grpc(&mut self, method: &MethodDescriptor, label: &str, expected: &str, body: &[u8]) {
-        let config = &self.cluster.configs[0];
-        let is_admin = method.parent_service().full_name() == ADMIN_SERVICE;
-        let address = if is_admin { &config.admin_listen } else { &config.client_listen }.clone();
-        let frame = [&[0], &(body.len() as u32).to_be_bytes()[..], body].concat();
+        let (config, frame) = (self.cluster.configs[0].clone(), grpc_frame(body));
         // The clone keeps the request allocated, so that freeing it cannot hide other allocations.
-        let frame = Bytes::from(frame);
-        self.measure(label, expected, wire::grpc(&address, method, is_admin, frame.clone())).await;
+        self.measure(label, expected, wire::grpc(&config, method, "c", frame.clone())).await;
     }
 
     async fn grpc_row(&mut self, method: &MethodDescriptor, row: &Row) {
-        let message = inputs::protobuf(method.input(), &row.fields());
+        let message = inputs::protobuf(method.input(), &row.fields(&self.cluster).await);
         self.grpc(method, &row.label, &row.expected, &message).await;
+    }
+
+    /// Returns every route of the HTTP port with the name of its rows. That is the method that the
+    /// route maps to, or else the route itself. The files of the console share one name.
+    async fn http_routes(&self) -> Vec<(String, String)> {
+        let response = self.cluster.http_get(0, "/v1/openapi.json").await;
+        let document: Value =
+            serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+        let with_name = |route: String| {
+            let (verb, path) = route.split_once(' ').unwrap();
+            let name = match document["paths"][path][verb.to_lowercase()]["operationId"].as_str() {
+                Some(method) => method,
+                None if route.starts_with("GET /console/") => "GET /console/",
+                None => &route,
+            };
+            (name.to_owned(), route)
+        };
+        raftmq_broker::http_routes().into_iter().map(with_name).collect()
+    }
+
+    /// Sends `row` to each of the `routes` that has its name.
+    async fn http_row(&mut self, routes: &[(String, String)], row: &Row) {
+        for (_, route) in routes.iter().filter(|(name, _)| *name == row.name) {
+            let (target, body) = inputs::http_request(route, row.fields(&self.cluster).await);
+            let label = format!("HTTP {}", row.label);
+            self.http(&label, &row.expected, &target, &[body, row.body()].concat()).await;
+        }
     }
 
     async fn http(&mut self, label: &str, expected: &str, target: &str, body: &[u8]) {
@@ -132,7 +194,8 @@ impl Bench {
     }
 
     async fn remoting_row(&mut self, row: &Row) {
-        self.remoting(&row.label, &row.expected, row.code(), (&row.fields(), &row.body())).await;
+        let fields = row.fields(&self.cluster).await;
+        self.remoting(&row.label, &row.expected, row.code(), (&fields, &row.body())).await;
     }
 
     fn require_row(&mut self, rows: &[Row], name: &str) {
@@ -144,6 +207,15 @@ impl Bench {
     fn finish(self) {
         assert!(self.failures.is_empty(), "{}", self.failures.join("\n"));
     }
+}
+
+/// Returns whether `outcome` starts with the words of `expected`. No words match any outcome.
+fn is_expected(outcome: &str, expected: &str) -> bool {
+    expected.is_empty() || format!("{outcome} ").starts_with(&format!("{expected} "))
+}
+
+fn grpc_frame(message: &[u8]) -> Bytes {
+    [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat().into()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,24 +242,9 @@ async fn grpc_requests_allocate_no_more_than_they_account_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn http_requests_allocate_no_more_than_they_account_for() {
     let mut bench = Bench::start().await;
-    let document = bench.cluster.http_get(0, "/v1/openapi.json").await;
-    let document: Value = serde_json::from_str(document.split_once("\r\n\r\n").unwrap().1).unwrap();
-    let mut routes = Vec::new();
-    for (path, operations) in document["paths"].as_object().unwrap() {
-        for (verb, operation) in operations.as_object().unwrap() {
-            let name = operation["operationId"].as_str().unwrap();
-            routes.push((name, format!("{} {path}", verb.to_uppercase())));
-        }
-    }
-    assert!(!routes.is_empty());
-    let rows = inputs::rows("rpcs.txt");
+    let (routes, rows) = (bench.http_routes().await, inputs::rows("rpcs.txt"));
     for row in &rows {
-        if let Some((_, route)) = routes.iter().find(|(name, _)| *name == row.name) {
-            let (target, body) = inputs::http_request(route, row.fields());
-            bench.http(&row.label, &row.expected, &target, &body).await;
-        } else if row.name.contains('/') {
-            bench.http(&row.label, &row.expected, &row.name, &row.body()).await;
-        }
+        bench.http_row(&routes, row).await;
     }
     let trees = inputs::json_trees();
     for (name, route) in &routes {
@@ -198,6 +255,22 @@ async fn http_requests_allocate_no_more_than_they_account_for() {
         }
         let query: String = (0..9000).map(|number| format!("k{number}&")).collect();
         bench.http(&format!("{name} with a huge query"), "", &format!("{path}?{query}"), &[]).await;
+    }
+    bench.finish();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listings_of_a_populated_node_allocate_no_more_than_they_account_for() {
+    let mut bench = Bench::start().await;
+    bench.populate().await;
+    let (methods, routes) = (inputs::methods(&[ADMIN_SERVICE]), bench.http_routes().await);
+    for row in &inputs::rows("listings.txt") {
+        if let Some(method) = methods.iter().find(|method| method.name() == row.name) {
+            bench.grpc_row(method, row).await;
+        } else if !routes.iter().any(|(name, _)| *name == row.name) {
+            bench.remoting_row(row).await;
+        }
+        bench.http_row(&routes, row).await;
     }
     bench.finish();
 }

@@ -10,12 +10,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use prost::Message;
 use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::{Code, Status};
-use raftmq_transport::{BytesByOwner, ConnectionInfo, Requester, Tenant, UserId};
+use raftmq_transport::{ConnectionInfo, Quota, Requester, Tenant, UserId};
 use tokio_stream::{Stream, StreamExt};
 use tonic::codegen::BoxStream;
 use tonic::metadata::{KeyRef, MetadataMap};
@@ -42,45 +41,12 @@ const STREAMS_MAX: usize = 1024;
 /// client reads.
 const WINDOW_BYTES: u32 = 64 << 10;
 
-/// An IP address gets no more permits once it holds this multiple of the free permits. A single
-/// address can therefore use at most four fifths of the limit.
-const HELD_TO_FREE_RATIO_MAX: usize = 4;
-
 /// The gRPC header that contains the client's timeout.
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 
 pub(crate) struct Forwarder {
-    requests: Arc<FairLimiter>,
-    streams: Arc<FairLimiter>,
-}
-
-/// A concurrency limit that is shared fairly among tenants.
-struct FairLimiter {
-    max: usize,
-    /// The permits held by each tenant. Each permit is counted as one byte.
-    in_use: Mutex<BytesByOwner<Tenant>>,
-}
-
-/// A permit for one in-flight request, released on drop.
-struct Permit {
-    limiter: Arc<FairLimiter>,
-    tenant: Tenant,
-}
-
-impl FairLimiter {
-    fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, in_use: Mutex::default() })
-    }
-
-    /// Acquires a permit. Returns `None` if no permit is free or `tenant` has used up its share.
-    fn try_acquire(self: &Arc<Self>, tenant: Tenant) -> Option<Permit> {
-        let mut in_use = self.in_use.lock();
-        if in_use.get(&tenant) >= HELD_TO_FREE_RATIO_MAX * (self.max - in_use.bytes) {
-            return None;
-        }
-        in_use.update(&tenant, 0, 1);
-        Some(Permit { limiter: self.clone(), tenant })
-    }
+    requests: Arc<Quota<Tenant>>,
+    streams: Arc<Quota<Tenant>>,
 }
 
 /// Returns the user that a request names, or else its IP address. The name server cannot verify the
@@ -91,15 +57,9 @@ fn tenant<T>(request: &Request<T>) -> Tenant {
     Requester { connection, user: signed.map(|signed| UserId::new(signed.access_key)) }.tenant()
 }
 
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.limiter.in_use.lock().update(&self.tenant, 1, 0);
-    }
-}
-
 impl Default for Forwarder {
     fn default() -> Self {
-        Self { requests: FairLimiter::new(REQUESTS_MAX), streams: FairLimiter::new(STREAMS_MAX) }
+        Self { requests: Quota::new(REQUESTS_MAX), streams: Quota::new(STREAMS_MAX) }
     }
 }
 
@@ -122,7 +82,7 @@ impl Forwarder {
         F: Fn(MessagingServiceClient<Channel>, Request<Req>) -> Fut,
         Fut: Future<Output = Result<Response<Res>, tonic::Status>>,
     {
-        let Some(_permit) = self.requests.try_acquire(tenant(&request)) else {
+        let Some(_permit) = self.requests.try_acquire(Some(tenant(&request))) else {
             let text = format!(
                 "too many forwarded requests (limit {REQUESTS_MAX} in total, lower per user or IP address)"
             );
@@ -151,7 +111,7 @@ impl Forwarder {
         Fut: Future<Output = Result<Response<Streaming<Res>>, tonic::Status>>,
     {
         let connection = request.extensions().get::<ConnectionInfo>().map(|caller| caller.address);
-        let Some(permit) = self.streams.try_acquire(tenant(&request)) else {
+        let Some(permit) = self.streams.try_acquire(Some(tenant(&request))) else {
             let text = format!(
                 "too many forwarded receive, pull and telemetry streams (limit {STREAMS_MAX} in \
                  total, lower per user or IP address)"
@@ -301,18 +261,6 @@ mod tests {
         assert!(pull(2).next().await.unwrap().is_ok());
         drop(unread);
         assert!(pull(1).next().await.unwrap().is_ok());
-    }
-
-    #[test]
-    fn one_address_cannot_take_all_permits() {
-        let limiter = FairLimiter::new(100);
-        let acquire =
-            |host: u8| limiter.try_acquire(Tenant::Address(Some([10, 0, 0, host].into())));
-        let greedy = std::iter::from_fn(|| acquire(1)).collect::<Vec<_>>();
-        let others: Vec<_> = (2..50).filter_map(acquire).collect();
-        assert_eq!((greedy.len(), others.len()), (80, 20));
-        drop(greedy);
-        assert!(acquire(1).is_some());
     }
 
     #[test]

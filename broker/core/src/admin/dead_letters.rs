@@ -157,7 +157,8 @@ async fn lite_queues(node: &Node, found: &[MatchedDeadLetter]) -> Result<LiteQue
     }
     let mut queues = LiteQueues::new();
     for (topic_id, names) in names {
-        let queue_ids = lite_topics::queue_ids(node, topic_id, &names).await;
+        // The empty client key charges the lite topics to no user.
+        let queue_ids = lite_topics::queue_ids(node, "", topic_id, &names).await;
         let queue_ids = queue_ids.map_err(|error| match error {
             HandleError::Rejected(error) => Status::failed_precondition(error.to_string()),
             HandleError::RetryOnLeader(error) => Status::unavailable(error.to_string()),

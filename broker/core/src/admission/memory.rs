@@ -20,6 +20,7 @@ use raftmq_transport::{BytesByOwner, MemoryUsage, RequestBudget, Requester, Stre
 use tokio::sync::Semaphore;
 
 use super::limits::MemoryLimits;
+use super::state::StateBudget;
 use crate::error::{Limit, RequestError};
 
 /// The request budget of one connection.
@@ -47,7 +48,10 @@ pub struct MemoryBudget {
     pub held_send_bytes: Arc<Semaphore>,
     /// One permit for each further queue whose remoting consumer may be tracked.
     pub tracked_queues: Arc<Semaphore>,
-    requests: Arc<RequestBudget>,
+    /// The budgets for the replicated state, which apply while this node is the leader.
+    pub(crate) state: StateBudget,
+    /// The budget for requests that are being received, queued or handled.
+    pub requests: Arc<RequestBudget>,
     responses: Mutex<ResponseUsage>,
     /// The budget for the first chunks of forwarded responses that wait for capacity.
     waiting: Arc<RequestBudget>,
@@ -80,6 +84,7 @@ impl MemoryBudget {
             streams: StreamBudget::new(limits.stream_bytes),
             held_send_bytes: Arc::new(Semaphore::new(limits.held_send_bytes)),
             tracked_queues: Arc::new(Semaphore::new(limits.tracked_queues)),
+            state: StateBudget::new(&limits),
             requests: RequestBudget::new(request_bytes, connection_bytes, small_request_bytes),
             responses: Mutex::default(),
             working: RequestBudget::new(0, 0, 0),

@@ -18,6 +18,9 @@ use raftmq_proto::raftmq::lite_start;
 use serde::{Deserialize, Serialize};
 
 use super::map_rejection;
+use crate::admission::state::{
+    CLIENT_RECORD_BYTES, CURSOR_BYTES, Item, LITE_TOPIC_BYTES, fits_share,
+};
 use crate::clients::notification::{Notification, Recipient};
 use crate::log::clock;
 use crate::node::Node;
@@ -26,6 +29,7 @@ use crate::request::{
     validate_label,
 };
 use raftmq_state as state;
+use raftmq_state::acl::user_hash_of_client;
 use raftmq_state::command::{CHANGES_MAX, Command};
 use raftmq_state::{ApplyError, CommandReply, State};
 
@@ -50,11 +54,12 @@ const NEW_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Returns the queue ids of the named lite topics, and creates any that do not exist.
 ///
 /// # Errors
-/// Returns `HandleError::Rejected` if the parent topic's quota would be exceeded. Returns
-/// `HandleError::RetryOnLeader` if a proposal fails; some lite topics may have been created by
-/// then, which is harmless.
+/// Returns `HandleError::Rejected` if the parent topic's quota or the memory budget would be
+/// exceeded. Returns `HandleError::RetryOnLeader` if a proposal fails; some lite topics may have
+/// been created by then, which is harmless.
 pub async fn queue_ids(
     node: &Node,
+    client_key: &str,
     topic_id: TopicId,
     names: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, QueueId>, HandleError> {
@@ -67,17 +72,25 @@ pub async fn queue_ids(
         if new.is_empty() {
             return Ok(existing);
         }
-        check_topic_quota(node, topic_id, new.len())?;
+        reserve_lite_topics(node, client_key, topic_id, new.len())?;
         new.truncate(CHANGES_MAX);
         let create = wire::CreateLiteTopics { topic_id: topic_id.get(), names: new };
         node.proposer.propose(&Command::CreateLiteTopics(create)).await?.into_result()?;
     }
 }
 
-/// Checks the quota for all new lite topics up front, so that a request that spans several commands
-/// is not partially applied.
-fn check_topic_quota(node: &Node, topic_id: TopicId, new: usize) -> Result<(), ApplyError> {
-    node.state.read().topics.get(&topic_id).map_or(Ok(()), |topic| topic.check_lite_quota(new))
+/// Checks the quota and reserves the memory for all new lite topics up front, so that a request
+/// that spans several commands is not partially applied.
+fn reserve_lite_topics(
+    node: &Node,
+    client_key: &str,
+    topic_id: TopicId,
+    new: usize,
+) -> Result<(), RequestError> {
+    let state = node.state.read();
+    state.topics.get(&topic_id).map_or(Ok(()), |topic| topic.check_lite_quota(new))?;
+    let item = Item::LiteTopics(topic_id);
+    node.memory.state.reserve(&state, client_key, item, new * LITE_TOPIC_BYTES)
 }
 
 fn partition_existing(
@@ -221,22 +234,21 @@ fn diff_subscriptions(
             id_of(state, name).filter(|queue_id| is_subscribed(state, *queue_id))
         })
     });
-    let mut new = BTreeSet::new();
+    let (mut new, mut missing_cursors) = (BTreeSet::new(), 0);
     let added = node.state.flat_map_in_steps(&request.added, |state, name| {
         let Some(queue_id) = id_of(state, name) else {
             new.insert(name.clone());
             return None;
         };
         to_remove.remove(&queue_id);
+        let consumer = state.consumer_states.get(&ids);
+        missing_cursors += usize::from(consumer.and_then(|one| one.cursor(queue_id)).is_none());
         // In an exclusive consumer group, only the latest subscriber of a lite topic receives from
         // it. A full sync must not take the lite topic back, because the client may not yet know
         // that another client has taken it over.
         let is_taken = is_exclusive
             && request.complete
-            && state
-                .consumer_states
-                .get(&ids)
-                .is_some_and(|consumer| consumer.lite.subscriber_count(queue_id) > 0);
+            && consumer.is_some_and(|consumer| consumer.lite.subscriber_count(queue_id) > 0);
         (!is_taken && !is_subscribed(state, queue_id)).then(|| name.clone())
     });
     let new_count = new.len();
@@ -245,12 +257,19 @@ fn diff_subscriptions(
     if count > before.max(quota as usize) {
         return Err(ApplyError::TooManyLiteSubscriptions { count, quota }.into());
     }
-    let total = node.state.read().consumer_states.lite_subscription_count;
     let max = node.memory.limits.lite_subscriptions;
-    if count > before && total + count - before > max {
+    let fits = |all: &state::ConsumerStates| {
+        let (pool, user) = ((all.lite_subscription_count, max), user_hash_of_client(client_id));
+        fits_share(pool, &all.lite_subscriptions_by_user, user, count - before)
+    };
+    if count > before && !fits(&node.state.read().consumer_states) {
         return Err(RequestError::over_limit(Limit::LiteSubscriptions { max }));
     }
-    check_topic_quota(node, ids.topic, new_count)?;
+    reserve_lite_topics(node, client_id, ids.topic, new_count)?;
+    let is_new_member = before == 0 && count > 0;
+    let bytes = (new_count + missing_cursors) * CURSOR_BYTES
+        + usize::from(is_new_member) * CLIENT_RECORD_BYTES;
+    node.memory.state.reserve(&node.state.read(), client_id, Item::Consumer(ids), bytes)?;
     Ok(wire::SubscribeLite {
         added: Vec::from_iter(added),
         start: request.start.map(Into::into),
@@ -428,9 +447,9 @@ mod tests {
     async fn lite_topics_are_created_and_expired_in_batches() {
         let (node, raft, _directory) = single_node_fixture().await;
         create_parent(&node).await;
-        assert!(queue_ids(&node, TopicId(1), &named(0..1001)).await.is_err());
+        assert!(queue_ids(&node, "c", TopicId(1), &named(0..1001)).await.is_err());
         assert_eq!(node.state.read().topics[&TopicId(1)].lite.len(), 0);
-        let created = queue_ids(&node, TopicId(1), &named(0..600)).await;
+        let created = queue_ids(&node, "c", TopicId(1), &named(0..600)).await;
         assert!(created.is_ok_and(|ids| ids.len() == 600));
         tokio::time::sleep(Duration::from_millis(10)).await;
         assert_eq!(

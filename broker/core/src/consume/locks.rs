@@ -7,7 +7,7 @@
 //! connection and stays away, as it does when its process has ended. A client that is silent, or
 //! whose node has failed, may still be consuming the messages that it has buffered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -17,6 +17,7 @@ use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 
+use crate::admission::state::{CLIENT_RECORD_BYTES, Item};
 use crate::clients::connections::{ConnectionId, QueueKey};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
@@ -93,6 +94,9 @@ impl BrokerRequest for LockQueues {
             };
             self.queues.iter().map(id).collect()
         };
+        if !self.release {
+            self.reserve_locks(node, group_id, &mut queues);
+        }
         let mut previous_connection_ids = Vec::new();
         for (held_on, held, process) in self.other_connections(node, group_id, &queues).await {
             match process {
@@ -130,6 +134,33 @@ enum Process {
 }
 
 impl LockQueues {
+    /// Reserves the memory for the locks that have no record yet. Those that exceed the budget fail
+    /// like the locks of an unknown topic, so that the client can still renew the others.
+    fn reserve_locks(&self, node: &Node, group_id: GroupId, queues: &mut [wire::QueueId]) {
+        let mut new = node.state.flat_map_in_steps(queues, |state, queue| {
+            let (ids, queue_id) = (GroupTopic::new(group_id, queue.topic_id()), queue.queue_id());
+            state.topics.get(&ids.topic)?.queue(queue_id)?;
+            let consumer = state.consumer_states.get(&ids);
+            let is_new = consumer.is_none_or(|consumer| !consumer.locks.contains_key(&queue_id));
+            is_new.then_some((ids, queue_id))
+        });
+        new.sort_unstable();
+        new.dedup();
+        let mut refused = BTreeSet::new();
+        for locks in new.chunk_by(|one, other| one.0 == other.0) {
+            let (item, bytes) = (Item::Consumer(locks[0].0), locks.len() * CLIENT_RECORD_BYTES);
+            if node.memory.state.reserve(&node.state.read(), &self.client_id, item, bytes).is_err()
+            {
+                refused.extend(locks.iter().copied());
+            }
+        }
+        for queue in queues {
+            if refused.contains(&(GroupTopic::new(group_id, queue.topic_id()), queue.queue_id())) {
+                queue.topic_id = 0;
+            }
+        }
+    }
+
     /// Compares the sender of this request with the process behind `held_on`, the connection of a
     /// lock with the same client ID.
     ///

@@ -26,6 +26,8 @@ mod receive;
 mod send_back;
 mod shared_filters;
 mod start;
+#[cfg(test)]
+mod state_budget_test;
 
 use std::time::Duration;
 

@@ -11,6 +11,7 @@ use super::find_consumer;
 use super::queue::{ResolvedQueue, find_queue};
 use super::reader::{GroupPosition, Reader};
 use super::start::starts_at_first;
+use crate::admission::state::{CURSOR_BYTES, Item};
 use crate::clients::ConsumeFrom;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::log::clock;
@@ -116,6 +117,7 @@ impl GetOffset {
         // Acquiring fails only if the semaphore is closed, which never happens.
         let _permit = dispatcher.index_read_permit.acquire().await;
         if let Some((ids, queues)) = self.unstarted_queues(node) {
+            reserve_cursors(node, caller, ids, queues.iter().map(|(queue_id, _)| *queue_id))?;
             let from_first = starts_at_first(node, ids, Some(start), queues.clone()).await;
             let initial =
                 queues.into_iter().zip(from_first).map(|((queue_id, queue), from_first)| {
@@ -195,6 +197,7 @@ impl BrokerRequest for CommitOffset {
         let group_pulls = || self.has_joined && node.clients.uses_client_rebalance(&self.group);
         let command = commit_command(node, &position, &found, offset, group_pulls);
         let Some(command) = command else { return Ok(()) };
+        reserve_cursors(node, caller, position.ids, [found.queue_id])?;
         match node.proposer.propose(&command).await? {
             CommandReply::Rejected(rejection) => Err(rejection.into()),
             _ => Ok(()),
@@ -259,6 +262,20 @@ fn commit_command(
     Some(Command::SetOffsets(set))
 }
 
+/// Reserves the memory for a group's cursors in those of `queue_ids` in which it has none yet.
+fn reserve_cursors(
+    node: &Node,
+    caller: &RequestContext,
+    ids: GroupTopic,
+    queue_ids: impl IntoIterator<Item = QueueId>,
+) -> Result<(), RequestError> {
+    let state = node.state.read();
+    let consumer = state.consumer_states.get(&ids);
+    let is_new = |id: &QueueId| consumer.is_none_or(|consumer| consumer.cursor(*id).is_none());
+    let bytes = queue_ids.into_iter().filter(is_new).count() * CURSOR_BYTES;
+    node.memory.state.reserve(&state, &caller.client_key, Item::Consumer(ids), bytes)
+}
+
 /// Builds the command that advances a group's offsets. It has no effect on a queue with a pending
 /// reset, unless `confirms` is the log index of that reset.
 pub(super) fn advance_command(
@@ -278,6 +295,7 @@ pub(super) fn advance_command(
 /// the queue would start at the end.
 pub(super) async fn buffer_commit(
     node: &Node,
+    caller: &RequestContext,
     group_id: GroupId,
     found: &ResolvedQueue,
     offset: QueueOffset,
@@ -296,6 +314,7 @@ pub(super) async fn buffer_commit(
         Some((true, _)) => (),
         Some((false, reset_at)) => node.pull_commits.record(ids, reset_at, queue_id, offset),
         None => {
+            reserve_cursors(node, caller, ids, [queue_id])?;
             let first = advance_command(ids, vec![wire::QueueOffset::new(queue_id, offset)], None);
             node.proposer.propose(&first).await?;
         }

@@ -498,10 +498,10 @@ impl Pull {
                     .propose(&offsets::advance_command(ids, queues, Some(reset_index)))
                     .await?;
             }
-            store_filters(node, ids, (&self.group, &self.topic), live).await?;
+            store_filters(node, &caller.client_key, ids, (&self.group, &self.topic), live).await?;
         }
         if let Some(offset) = self.offset_to_commit(node, caller, position) {
-            offsets::buffer_commit(node, ids.group, found, offset).await?;
+            offsets::buffer_commit(node, caller, ids.group, found, offset).await?;
         }
         Ok(())
     }

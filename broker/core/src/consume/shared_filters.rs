@@ -101,6 +101,7 @@ impl OtherFilters {
 /// `known` is the caller's list of these filters, which may be incomplete after an election.
 pub(super) async fn store_filters(
     node: &Node,
+    client_key: &str,
     ids: GroupTopic,
     (group, topic): (&str, &str),
     known: &[wire::Subscription],
@@ -132,6 +133,10 @@ pub(super) async fn store_filters(
     }
     // Subscribing would create the missing cursors, whose offsets the members must choose.
     for added in live.into_iter().filter(|live| has_all_cursors && !stored.contains(live)) {
+        // The stored filters matter only after a restart, so the pull succeeds without them.
+        if node.memory.state.reserve_filter(&node.state.read(), client_key, ids, &added).is_err() {
+            break;
+        }
         let subscription = Some(added);
         let subscribe = wire::Subscribe { group_id, topic_id, subscription, from_first: true };
         commands.push(Command::Subscribe(subscribe));

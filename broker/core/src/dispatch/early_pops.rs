@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use super::queues::INFLIGHT_MAX;
 use super::selection::RESPONSE_BYTES_MAX;
 use crate::admission::memory::ResponsePermit;
+use crate::admission::state::may_add_deliveries;
 use crate::error::Restriction;
 use crate::log::proposer::{self, Extension, ProposeResult};
 
@@ -62,6 +63,8 @@ pub(crate) struct EarlyRequest {
     /// The hash of the attempt id, or 0 if the request has none.
     pub(crate) attempt_hash: u64,
     pub(crate) one_per_message_group: bool,
+    /// The number of deliveries that the state may hold.
+    pub(crate) delivery_capacity: usize,
     pub(crate) response_permit: Arc<ResponsePermit>,
 }
 
@@ -176,6 +179,10 @@ impl EarlyPops {
             let Some(mut tails) = tails else { continue };
             let requests = registry.requests[&(ids.topic, ids.group)].iter().take(REQUESTS_MAX);
             let pops = requests.filter_map(|(key, (request, _))| {
+                let capacity = request.delivery_capacity;
+                if !may_add_deliveries(&state, capacity, ids.group, &request.client_id) {
+                    return None;
+                }
                 let pop = tails.assign(key.0, request, time_ms, changes_max)?;
                 let pop = command::encode(&Command::Pop(pop));
                 changes_max -= pop.changes;
@@ -402,6 +409,7 @@ mod tests {
             attempt_hash: 0,
             one_per_message_group: false,
             taken_bytes: 0,
+            delivery_capacity: usize::MAX,
             response_permit: node.memory.response_permit("c", ""),
         }
     }

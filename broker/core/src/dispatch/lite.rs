@@ -378,7 +378,8 @@ impl Deliverable {
         } else {
             Range::default()
         };
-        let has_messages = !redeliveries.is_empty() || !new.is_empty();
+        let has_messages =
+            !redeliveries.is_empty() || request.may_add_deliveries && !new.is_empty();
         has_messages.then_some(Self { queue_id, redeliveries, new })
     }
 }
@@ -479,6 +480,7 @@ mod tests {
             by_priority: false,
             one_lite_topic: true,
             one_per_message_group: false,
+            may_add_deliveries: true,
             filter_results: &filter_results,
             index_cache: &index_cache,
         };

@@ -36,5 +36,4 @@ pub(crate) use self::index_cache::IndexCache;
 #[cfg(test)]
 pub(crate) use self::queues::tests::{new_pop, take_new};
 pub use self::registry::Dispatchers;
-pub(crate) use self::registry::long_filter_bytes;
 pub(crate) use self::selection::{IndexEntries, PendingPop, SelectOutcome, SelectQuery};

@@ -8,7 +8,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
@@ -20,8 +19,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::dispatcher::Dispatcher;
 use super::early_pops::EarlyPops;
 use super::filter_eval::SLOW_EVALUATIONS_MAX;
-use crate::error::{Limit, RequestError};
-use raftmq_filter::SHORT_BYTES_MAX;
 use raftmq_raft_store::Member;
 use raftmq_state::command::COMMANDS_MAX;
 use raftmq_state::{Delivery, Inflight, SharedState};
@@ -32,12 +29,6 @@ const READ_AHEAD_MAX: usize = 131_072;
 /// The maximum number of tracked deliveries that await their first renewal, at 48 bytes each. The
 /// oldest are evicted first, and are then renewed shortly before their invisible time expires.
 const AWAITING_RENEWAL_MAX: usize = 65_536;
-
-/// Returns the bytes that a subscription counts against the filter budget, or 0 for a short
-/// filter.
-pub(crate) fn long_filter_bytes(subscription: &wire::Subscription) -> usize {
-    Some(subscription.expression.len()).filter(|bytes| *bytes > SHORT_BYTES_MAX).unwrap_or(0)
-}
 
 /// All dispatchers of the current leader term, and the budgets that they share.
 pub struct Dispatchers {
@@ -53,24 +44,14 @@ pub struct Dispatchers {
     /// queued, oldest first. A follower also records the deliveries that it passes to its clients,
     /// so that it can report them to the next leader.
     awaiting_renewal: Mutex<VecDeque<(Instant, wire::Receipt)>>,
-    /// The sum of [`long_filter_bytes`] over all subscriptions, maintained while this node is the
-    /// leader. A new subscription adds to it, and a periodic task recomputes it from the state.
-    pub(crate) filter_bytes: AtomicUsize,
 }
 
 impl Default for Dispatchers {
     fn default() -> Self {
         let [filter_permits, read_ahead_budget] =
             [SLOW_EVALUATIONS_MAX, READ_AHEAD_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        let (registry, early_pops, awaiting_renewal, filter_bytes) = Default::default();
-        Self {
-            registry,
-            early_pops,
-            filter_permits,
-            read_ahead_budget,
-            awaiting_renewal,
-            filter_bytes,
-        }
+        let (registry, early_pops, awaiting_renewal) = Default::default();
+        Self { registry, early_pops, filter_permits, read_ahead_budget, awaiting_renewal }
     }
 }
 
@@ -92,23 +73,6 @@ impl Dispatchers {
         }
         let by_group = registry.by_topic.entry(ids.topic).or_default();
         by_group.entry(ids.group).or_insert_with(|| Arc::new(Dispatcher::new())).clone()
-    }
-
-    /// Checks that the filter budget can hold another subscription.
-    ///
-    /// # Errors
-    /// Returns `Limit::FilterBytes` if the filter is long and would exceed `max_bytes`.
-    pub(crate) fn check_filter_budget(
-        &self,
-        subscription: &wire::Subscription,
-        max_bytes: usize,
-    ) -> Result<(), RequestError> {
-        let bytes = long_filter_bytes(subscription);
-        if bytes > 0 && self.filter_bytes.load(Ordering::Relaxed) + bytes > max_bytes {
-            let short_bytes = SHORT_BYTES_MAX;
-            return Err(RequestError::over_limit(Limit::FilterBytes { max_bytes, short_bytes }));
-        }
-        Ok(())
     }
 
     /// Returns the dispatchers that were used in `term`, each with its group and topic.
@@ -284,22 +248,6 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-
-    #[test]
-    fn filter_budget_limits_only_long_filters() {
-        const FILTER_BYTES_MAX: usize = 64 << 20;
-        let dispatchers = Dispatchers::default();
-        let check = |bytes: usize| {
-            let expression = "a".repeat(bytes);
-            let subscription = wire::Subscription { expression, ..Default::default() };
-            dispatchers.check_filter_budget(&subscription, FILTER_BYTES_MAX)
-        };
-        dispatchers.filter_bytes.store(FILTER_BYTES_MAX - 1000, Ordering::Relaxed);
-        assert_eq!(check(1000), Ok(()));
-        assert!(check(1001).unwrap_err().to_string().contains("64 MiB"));
-        dispatchers.filter_bytes.store(2 * FILTER_BYTES_MAX, Ordering::Relaxed);
-        assert_eq!(check(SHORT_BYTES_MAX), Ok(()));
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn confirmation_is_kept_until_its_pop_is_applied() {

@@ -50,6 +50,9 @@ pub(crate) struct SelectQuery<'a> {
     pub(crate) one_lite_topic: bool,
     /// Whether the response may contain only one message per message group.
     pub one_per_message_group: bool,
+    /// Whether the memory budget admits further deliveries. If not, only the expired and deferred
+    /// messages that are already in memory are selected.
+    pub(crate) may_add_deliveries: bool,
     /// The results of the SQL92 filters that were evaluated for this request.
     pub(crate) filter_results: &'a FilterResults,
     /// The index entries that were read for this request.
@@ -81,6 +84,8 @@ pub(crate) struct PendingPop {
     pub(super) submitted: Submitted,
     pub entries: IndexEntries,
     pub(super) reservation: Reservation,
+    /// The number of new messages that the pop delivers or defers.
+    pub(crate) new_count: usize,
     /// Whether more messages could have been selected.
     pub(crate) has_more: bool,
     /// Whether the messages were selected in FIFO order.
@@ -206,6 +211,7 @@ impl Selection {
             redeliveries: redeliveries.collect(),
             attempt_hash,
         };
+        let new_count = queues.iter().map(|queue| queue.taken.len() + queue.held.len()).sum();
         let renew_client_id = if request.renew { request.client_id } else { "" };
         let command = Command::Pop(wire::Pop {
             group_id: request.ids.group.get(),
@@ -222,6 +228,7 @@ impl Selection {
             submitted: slot.submit(&command),
             entries: self.entries,
             reservation,
+            new_count,
             has_more: self.has_more,
             fifo: request.fifo,
             by_priority: request.by_priority,

@@ -9,8 +9,6 @@
 mod lag;
 mod timers;
 
-use std::sync::atomic::Ordering;
-
 use raftmq_proto::raftmq as wire;
 
 pub use self::lag::Lag;
@@ -51,7 +49,7 @@ fn write_process(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
         ("requests", node.memory.request_bytes() as u64),
         ("answers", node.memory.response_bytes() as u64),
         ("clients", node.clients.bytes() as u64),
-        ("filters", node.dispatchers.filter_bytes.load(Ordering::Relaxed) as u64),
+        ("filters", node.memory.state.filter_bytes() as u64),
     ];
     for (component, bytes) in components.into_iter().chain(node.raft.memory_usage()) {
         page.add_gauge("raftmq_memory_bytes", &[("component", component)], bytes);

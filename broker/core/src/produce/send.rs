@@ -142,13 +142,17 @@ impl BrokerRequest for SendMessages {
         Ok(())
     }
 
-    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Vec<Stored>, HandleError> {
+    async fn handle(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<Vec<Stored>, HandleError> {
         let started = Instant::now();
         let sizes: Vec<usize> = self.messages.iter().map(|message| message.bytes().len()).collect();
         let _reservation = node.disk_budget.reserve(&sizes)?;
         let topic = check_topic(node, self)?;
         let topic_id = topic.id();
-        let messages = choose_queues(node, self, &topic).await?;
+        let messages = choose_queues(node, caller, self, &topic).await?;
         let (mut sent, rest) = store(node, topic_id, messages).await?;
         let mut new_ids = Vec::new();
         if !rest.is_empty() {
@@ -200,13 +204,14 @@ impl SendMessages {
 /// Assigns each message to a queue and converts it to its form in the log.
 async fn choose_queues(
     node: &Node,
+    caller: &RequestContext,
     send: &SendMessages,
     topic: &wire::TopicRecord,
 ) -> Result<Vec<NewMessage>, HandleError> {
     let is_ordered = route::is_ordered(&topic.message_types, topic.compacted);
     let names: BTreeSet<String> =
         send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
-    let lite_ids = lite_topics::queue_ids(node, topic.id(), &names).await?;
+    let lite_ids = lite_topics::queue_ids(node, &caller.client_key, topic.id(), &names).await?;
     let now_ms = lazy_now_ms(node);
     let messages = send.messages.iter().enumerate().map(|(index, record)| {
         let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Service;
 use crate::admin::groups::ATTEMPTS_DEFAULT;
+use crate::admission::state::{GROUP_BYTES, Item, TOPIC_BYTES};
 use crate::consume;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources};
@@ -47,12 +48,12 @@ impl BrokerRequest for AutoCreate {
         Resources { topic: self.topic.as_deref(), group: self.group.as_deref() }
     }
 
-    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
         if let Some(topic) = &self.topic {
-            ensure_topic(node, topic, self.queue_count).await?;
+            ensure_topic(node, &caller.client_key, topic, self.queue_count).await?;
         }
         if let Some(group) = &self.group {
-            ensure_group(node, group).await?;
+            ensure_group(node, &caller.client_key, group).await?;
         }
         Ok(())
     }
@@ -147,9 +148,11 @@ fn check_count(topics: usize, groups: usize) -> Result<(), RequestError> {
     Err(RequestError::over_limit(Limit::Topics { topics, groups }))
 }
 
-fn check_capacity(node: &Node) -> Result<(), RequestError> {
+/// Checks the count, and reserves `bytes` for a new topic or consumer group.
+fn check_capacity(node: &Node, client_key: &str, bytes: usize) -> Result<(), RequestError> {
     let state = node.state.read();
-    check_count(state.topics.len(), state.groups.len())
+    check_count(state.topics.len(), state.groups.len())?;
+    node.memory.state.reserve(&state, client_key, Item::Metadata, bytes)
 }
 
 /// Creates a topic unless it exists, with `queue_count` queues or the default number. Must run on
@@ -160,6 +163,7 @@ fn check_capacity(node: &Node) -> Result<(), RequestError> {
 /// [`HandleError::RetryOnLeader`] if it may or may not have been created.
 pub(super) async fn ensure_topic(
     node: &Node,
+    client_key: &str,
     name: &str,
     queue_count: Option<u32>,
 ) -> Result<(), HandleError> {
@@ -172,7 +176,7 @@ pub(super) async fn ensure_topic(
     if !node.config.auto_create_topics || names::validate_new_topic(name).is_err() {
         return Err(RequestError::TopicNotFound(name.to_owned()).into());
     }
-    check_capacity(node)?;
+    check_capacity(node, client_key, TOPIC_BYTES)?;
     // Clients reach this group with the template route or a synthesized route while the only broker
     // group of an ordered topic is down. A second topic with that name would break the order.
     if let Some(owner) = Box::pin(node.ordered_topic_owner(name)).await {
@@ -199,7 +203,11 @@ pub(super) async fn ensure_topic(
 ///
 /// # Errors
 /// Fails under the same conditions as [`ensure_topic`].
-pub(super) async fn ensure_group(node: &Node, name: &str) -> Result<(), HandleError> {
+pub(super) async fn ensure_group(
+    node: &Node,
+    client_key: &str,
+    name: &str,
+) -> Result<(), HandleError> {
     if node.state.read().group(name).is_some() {
         return Ok(());
     }
@@ -208,7 +216,7 @@ pub(super) async fn ensure_group(node: &Node, name: &str) -> Result<(), HandleEr
     if !node.config.auto_create_groups && name != names::TOOLS_GROUP {
         return Err(RequestError::GroupNotFound(name.to_owned()).into());
     }
-    check_capacity(node)?;
+    check_capacity(node, client_key, GROUP_BYTES)?;
     let command = Command::CreateGroup(wire::CreateGroup {
         name: name.to_owned(),
         max_attempts: ATTEMPTS_DEFAULT,
@@ -231,20 +239,42 @@ async fn create(node: &Node, kind: &str, name: &str, command: Command) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::test_util::single_node_fixture;
+    use crate::node::test_util::{single_node_fixture, single_node_fixture_with};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn groups_with_reserved_topic_prefixes_are_not_auto_created() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        assert!(ensure_group(&node, "readers").await.is_ok());
+        assert!(ensure_group(&node, "c", "readers").await.is_ok());
         for name in ["%DLQ%readers", "%RETRY%readers"] {
-            let result = ensure_group(&node, name).await;
+            let result = ensure_group(&node, "c", name).await;
             assert!(
                 matches!(result, Err(HandleError::Rejected(RequestError::GroupName(_)))),
                 "{name}"
             );
         }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn auto_creation_stops_at_the_memory_share_of_the_user() {
+        let (node, raft, _directory) =
+            single_node_fixture_with(|config| config.auto_create_topics = true).await;
+        node.wait_for_leadership().await;
+        let (filler, bytes) =
+            (Item::LiteTopics(Default::default()), node.memory.limits.state_bytes);
+        node.memory
+            .state
+            .reserve(&node.state.read(), "", filler, bytes - 10 * GROUP_BYTES)
+            .unwrap();
+        let [greedy, other] = ["a", "b"].map(|user| raftmq_proto::ClientKey::new(Some(user), "c"));
+        for number in 0..10 {
+            let created = ensure_group(&node, &greedy, &format!("g{number}")).await;
+            assert_eq!(created.is_ok(), number < 8);
+        }
+        let refused = ensure_topic(&node, &greedy, "t", None).await;
+        assert!(matches!(refused, Err(HandleError::Rejected(RequestError::OverLimit(_)))));
+        ensure_topic(&node, &other, "t", None).await.unwrap();
         raft.shutdown().await;
     }
 

@@ -314,10 +314,10 @@ async fn handle_unconfirmed<C: BrokerRequest>(
             {
                 return Err(RequestError::TopicNotFound(topic.to_owned()).into());
             }
-            Box::pin(create::ensure_topic(node, topic, None)).await?;
+            Box::pin(create::ensure_topic(node, &context.client_key, topic, None)).await?;
         }
         if let Some(group) = group {
-            Box::pin(create::ensure_group(node, group)).await?;
+            Box::pin(create::ensure_group(node, &context.client_key, group)).await?;
         }
     }
     proposer::for_client(&context.address, request.handle(node, context)).await

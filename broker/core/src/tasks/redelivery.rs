@@ -11,7 +11,6 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -22,7 +21,7 @@ use raftmq_raft_store::timer::sleep_aligned;
 use tokio_util::sync::CancellationToken;
 
 use crate::consume::{ack, flush_buffered_commits, lite_topics};
-use crate::dispatch::{DeliveryProgress, long_filter_bytes};
+use crate::dispatch::DeliveryProgress;
 use crate::log::clock;
 use crate::node::Node;
 use raftmq_state::command::Command;
@@ -85,6 +84,7 @@ pub async fn run(node: Node, stop: CancellationToken) {
         () = run_deliveries(&node) => (),
         () = renew_before_leader_transfers(&node) => (),
         () = sweep(&node) => (),
+        () = recount_state(&node) => (),
     }
 }
 
@@ -171,6 +171,19 @@ async fn renew(
     outcomes.iter().all(Result::is_ok)
 }
 
+/// Keeps the budgets for the replicated state up to date, from the start of each term as leader.
+async fn recount_state(node: &Node) {
+    loop {
+        let term = node.wait_for_leadership().await;
+        // Joining fails only if the node is shutting down.
+        let _ = node.spawn_blocking(|node| node.memory.state.recount(&node.state)).await;
+        tokio::select! {
+            () = sleep_aligned(SWEEP_INTERVAL) => (),
+            () = node.wait_for_leadership_loss(term) => node.memory.state.clear(),
+        }
+    }
+}
+
 async fn sweep(node: &Node) {
     let (mut leading, mut reported) = ((0, Instant::now()), 0);
     loop {
@@ -195,8 +208,6 @@ async fn sweep(node: &Node) {
             }
             lite_topics::sweep(node, since.elapsed()).await;
             purge_topics(node, clock::now_ms()).await;
-        } else {
-            node.dispatchers.filter_bytes.store(0, Ordering::Relaxed);
         }
     }
 }
@@ -276,14 +287,10 @@ async fn report_messages_out(node: &Node, reported: &mut u64) {
 fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
     let subscribed =
         node.state.flat_map_in_steps(&node.state.consumer_state_ids(), |state, ids| {
-            let subscriptions = &state.consumer_states.get(ids)?.subscriptions;
-            let bytes: usize = subscriptions.iter().map(long_filter_bytes).sum();
-            Some((*ids, subscriptions.len(), bytes))
+            (state.consumer_states.get(ids)?.subscriptions.len() > 1).then_some(*ids)
         });
-    let filter_bytes = subscribed.iter().map(|(_, _, bytes)| bytes).sum();
-    node.dispatchers.filter_bytes.store(filter_bytes, Ordering::Relaxed);
     // Include filters from previous terms, because they may use up a consumer group's filter limit.
-    for (ids, ..) in subscribed.into_iter().filter(|(_, count, _)| *count > 1) {
+    for ids in subscribed {
         node.dispatchers.get_or_create(term, ids).queues.refresh_filters(&node.state, ids);
     }
     let mut unused = Vec::new();
@@ -575,7 +582,8 @@ pub(crate) mod tests {
             node.proposer.propose(&Command::Subscribe(subscribe)).await.unwrap();
         }
         assert!(sweep_dispatchers(&node, term).is_empty());
-        assert_eq!(node.dispatchers.filter_bytes.load(Ordering::Relaxed), 2000);
+        node.memory.state.recount(&node.state);
+        assert_eq!(node.memory.state.filter_bytes(), 2000);
         let unseen = node
             .dispatchers
             .get_or_create(term, GroupTopic::new(GroupId(1), TopicId(1)))

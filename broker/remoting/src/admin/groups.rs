@@ -231,14 +231,11 @@ pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, Remot
         // revision and fetches them again.
         let revision = node.state.read().revision;
         let groups = node.state.map_groups(Clone::clone);
-        let groups = groups.iter().map(|group| (group.name.clone(), group_config_json(group)));
-        let groups: serde_json::Map<String, Value> = groups.collect();
-        let body = json!({
-            "dataVersion": data_version(revision),
-            "forbiddenTable": {},
-            "subscriptionGroupTable": groups,
-        });
-        Ok(body.to_string())
+        let groups = groups.iter().map(|group| (json!(group.name), group_config_json(group)));
+        let (version, groups) = (data_version(revision), object_keyed_map(groups));
+        Ok(format!(
+            r#"{{"dataVersion":{version},"forbiddenTable":{{}},"subscriptionGroupTable":{groups}}}"#
+        ))
     });
     Ok(body.await?)
 }

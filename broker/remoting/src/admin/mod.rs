@@ -184,11 +184,28 @@ fn message_queue_json(node: &Node, topic: &str, queue_id: QueueId) -> Value {
     json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
 }
 
-/// Formats a map whose keys are JSON objects. This is not valid JSON, but it is the Fastjson format
-/// that the tools use.
+/// Formats a list one item at a time, because the tree of a whole listing is many times as large as
+/// its text.
+fn json_list(items: impl Iterator<Item = Value>) -> String {
+    join_between('[', items.map(|item| item.to_string()), ']')
+}
+
+/// Joins `items` with commas. The result has no spare capacity, which no budget would count.
+fn join_between(open: char, items: impl Iterator<Item = String>, close: char) -> String {
+    let mut text = String::from(open);
+    for (index, item) in items.enumerate() {
+        text.extend([if index == 0 { "" } else { "," }, &item]);
+    }
+    text.push(close);
+    text.shrink_to_fit();
+    text
+}
+
+/// Formats a map one entry at a time. Its keys may be JSON objects, which is not valid JSON, but is
+/// the Fastjson format that the tools use.
 fn object_keyed_map(entries: impl IntoIterator<Item = (Value, Value)>) -> String {
     let entries = entries.into_iter().map(|(key, value)| format!("{key}:{value}"));
-    format!("{{{}}}", entries.collect::<Vec<_>>().join(","))
+    join_between('{', entries, '}')
 }
 
 /// Returns the admin service, acting with the requesting client's permissions.

@@ -263,10 +263,9 @@ pub(super) async fn configs(
     let body = run_blocking(request.node(), move |_| {
         let configs = topics
             .iter()
-            .map(|(topic, count)| (topic.name.clone(), topic_config_json(topic, *count)));
-        let configs: serde_json::Map<String, Value> = configs.collect();
-        Ok(json!({ "dataVersion": data_version(revision), "topicConfigTable": configs })
-            .to_string())
+            .map(|(topic, count)| (json!(topic.name), topic_config_json(topic, *count)));
+        let (version, configs) = (data_version(revision), object_keyed_map(configs));
+        Ok(format!(r#"{{"dataVersion":{version},"topicConfigTable":{configs}}}"#))
     });
     Ok(body.await?)
 }

@@ -163,7 +163,7 @@ pub(super) fn get(request: &ClientRequest<'_>) -> Result<String, RemotingError> 
 pub(super) fn list(request: &ClientRequest<'_>) -> String {
     let rules = rules(request);
     let users = rules.users().filter(|user| user.name.contains(request.field("filter")));
-    users.map(|user| user_json(user)).collect::<Value>().to_string()
+    super::json_list(users.map(|user| user_json(user)))
 }
 
 /// Returns the JSON form of a user, which never includes the secret key.
@@ -241,7 +241,7 @@ pub(super) fn all_policies(request: &ClientRequest<'_>) -> String {
             && user.policies.iter().any(|policy| policy.resource.contains(resource))
     };
     let users = rules.users().filter(matches_filters);
-    users.map(|user| acl_json(user, resource)).collect::<Value>().to_string()
+    super::json_list(users.map(|user| acl_json(user, resource)))
 }
 
 /// Returns a user's `AclInfo`, restricted to the resources whose names contain `resource`.

@@ -21,6 +21,9 @@ impl ApplyContext<'_> {
         self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
         self.init_cursors(ids, false);
         let context = &PopContext::new(command, self.nonce(), self.time_ms);
+        if context.user_hash != 0 {
+            self.state.consumer_states.set_receiver(ids, context.user_hash);
+        }
         let mut popped = Vec::new();
         for part in &command.queues {
             if self.state.cursor(ids, part.queue_id()).is_none() {

@@ -326,6 +326,51 @@ async fn guessing_is_throttled_without_locking_out_the_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unfinished_frames_do_not_block_new_connections_from_their_address() {
+    let cluster = start_with(1, |config| config.memory_limit_bytes = Some(1 << 30)).await;
+    allow(&cluster, "app", "Topic:t", Some("Pub")).await;
+    let mut held = Vec::new();
+    for bytes in [[1_u32 << 20; 60], [128 << 10; 60]].concat() {
+        let mut stream = TcpStream::connect(cluster.address(0)).await.unwrap();
+        let mut frame = vec![0; bytes as usize];
+        frame[..4].copy_from_slice(&bytes.to_be_bytes());
+        // The broker closes some of these connections.
+        let _ = stream.write_all(&frame).await;
+        held.push(stream);
+    }
+    let memory = cluster.nodes[0].as_ref().unwrap().memory();
+    wait_for(async || memory.request_bytes() > memory.limits.request_bytes / 3).await;
+    let send = Frame::request(codes::SEND_MESSAGE_V2).with("a", "p").with("b", "t").with("e", 0);
+    let response = invoke(&cluster, "app", send.with_body(vec![0; 3 << 20])).await;
+    assert_eq!(response.code, codes::SUCCESS, "{response:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsigned_streams_do_not_block_new_connections_from_their_address() {
+    let cluster = start_with(1, |config| config.memory_limit_bytes = Some(1 << 29)).await;
+    // The admin port authenticates a request after its body has arrived, which these never do.
+    let socket =
+        TcpStream::connect(cluster.nodes[0].as_ref().unwrap().admin_address()).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+    tokio::spawn(connection);
+    let mut responses = futures::stream::FuturesUnordered::new();
+    let mut bodies = Vec::new();
+    for _ in 0..4000 {
+        client = client.ready().await.unwrap();
+        let request = http::Request::post("http://broker/raftmq.v1.Admin/ListTopics");
+        let request = request.header("content-type", "application/grpc").body(()).unwrap();
+        let (response, body) = client.send_request(request, false).unwrap();
+        responses.push(response);
+        bodies.push(body);
+    }
+    let rejection = futures::StreamExt::next(&mut responses).await.unwrap().unwrap();
+    let status = tonic::Status::from_header_map(rejection.headers()).unwrap();
+    assert_eq!(status.code(), Grpc::ResourceExhausted);
+    let list = signed_by("admin", wire::ListUsersRequest::default());
+    cluster.admin(0).await.list_users(list).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_user_cannot_fill_the_client_port() {
     // With so few file descriptors, a port accepts only 16 connections.
     let cluster = start_with(1, |config| config.descriptors = 1).await;

@@ -19,7 +19,6 @@ mod retries;
 mod wait;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::ids::GroupTopic;
@@ -32,9 +31,7 @@ use tokio::time::Instant;
 use self::wait::Wakeup;
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::ClientKind;
-use crate::dispatch::{
-    DeliveryProgress, Demand, Dispatcher, FilterResults, Selector, long_filter_bytes,
-};
+use crate::dispatch::{DeliveryProgress, Demand, Dispatcher, FilterResults, Selector};
 use crate::node::Node;
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle,
@@ -138,7 +135,7 @@ impl BrokerRequest for Receive {
                 filter_results = FilterResults::default();
             }
             if !target.is_subscribed {
-                subscribe(node, ids, &subscription, target.is_newer_topic).await?;
+                subscribe(node, caller, ids, &subscription, target.is_newer_topic).await?;
             }
             let dispatcher = &*node.dispatchers.get_or_create(term, ids);
             let selector = &*guard.selector.insert(dispatcher.selector(target.is_lite));
@@ -299,11 +296,12 @@ impl Receive {
 /// otherwise skip the messages that match only this filter.
 async fn subscribe(
     node: &Node,
+    caller: &RequestContext,
     ids: GroupTopic,
     subscription: &wire::Subscription,
     is_newer_topic: bool,
 ) -> Result<(), HandleError> {
-    node.dispatchers.check_filter_budget(subscription, node.memory.limits.filter_bytes)?;
+    node.memory.state.reserve_filter(&node.state.read(), &caller.client_key, ids, subscription)?;
     let command = Command::Subscribe(wire::Subscribe {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),
@@ -315,7 +313,6 @@ async fn subscribe(
         node.state.read().topics.get(&ids.topic).map_or(1, |topic| topic.queues.len());
     let command = command::encode(&command).with_changes(queue_count);
     node.proposer.propose_encoded(command).await?.into_result()?;
-    node.dispatchers.filter_bytes.fetch_add(long_filter_bytes(subscription), Ordering::Relaxed);
     Ok(())
 }
 

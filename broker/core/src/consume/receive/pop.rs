@@ -8,6 +8,7 @@
 use raftmq_raft_store::state::StateStore;
 
 use super::{Delivered, PopAttempt};
+use crate::admission::state::may_add_deliveries;
 use crate::consume::map_rejection;
 use crate::dispatch::{
     Demand, FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery,
@@ -44,7 +45,9 @@ impl PopAttempt<'_> {
         let first = pending.entries.keys().min().filter(|_| room > 0 && !has_more && !fifo);
         let demand = first.map(|(queue_id, offset)| Demand::AfterPop(*queue_id, *offset));
         let registration = demand.and_then(|demand| self.register(demand, room, bytes));
+        let pending_deliveries = self.node.memory.state.add_pending(pending.new_count);
         let (mut entries, outcome) = selector.wait_for_outcome(pending).await;
+        drop(pending_deliveries);
         let mut popped = self.granted(outcome)?;
         if let Some(mut registration) = registration
             && !registration.withdraw()
@@ -147,6 +150,7 @@ impl PopAttempt<'_> {
         let state = node.state.read();
         let now_ms = clock::not_before(state.time_ms);
         let group = state.groups.get(&target.ids.group)?;
+        let capacity = node.memory.state.delivery_capacity();
         Some(SelectQuery {
             ids: target.ids,
             filter: &receive.filter,
@@ -162,6 +166,12 @@ impl PopAttempt<'_> {
             by_priority: state.topics.get(&target.ids.topic).is_some_and(Topic::is_priority_topic),
             one_lite_topic: target.one_lite_topic,
             one_per_message_group: receive.one_per_message_group,
+            may_add_deliveries: may_add_deliveries(
+                &state,
+                capacity,
+                group.id(),
+                &caller.client_key,
+            ),
             filter_results,
             index_cache,
         })

@@ -18,6 +18,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use raftmq_filter::Filter;
+use raftmq_proto::ClientKey;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
@@ -26,6 +27,7 @@ use raftmq_raft_store::state::StateStore;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{Delivered, PopAttempt, Receive, ReceiveTarget};
+use crate::admission::state::may_add_deliveries;
 use crate::dispatch::{Dispatcher, FilterResults, IndexEntries, evaluate_all, is_quick};
 use crate::log::clock;
 use crate::node::Node;
@@ -86,7 +88,8 @@ impl PopAttempt<'_> {
         let dispatcher = self.node.dispatchers.get_or_create(term, ids);
         if has_new && let Ok(permit) = dispatcher.import_permit.clone().try_acquire_owned() {
             // An import may wait for the object store, which must not delay this request.
-            raftmq_env::task::spawn(import(self.node.clone(), ids, permit));
+            let client_key = self.caller.client_key.clone();
+            raftmq_env::task::spawn(import(self.node.clone(), ids, client_key, permit));
         }
         // Boxing keeps the future of every other receive request small.
         Box::pin(self.pop_retries(&dispatcher, ids, count)).await
@@ -214,8 +217,15 @@ fn importable(state: &State, ids: GroupTopic) -> Option<Range<QueueOffset>> {
 }
 
 /// Imports the new messages of the retry topic, and wakes the receive requests that wait for them.
-async fn import(node: Node, ids: GroupTopic, _permit: OwnedSemaphorePermit) {
-    while let Some(origins) = import_batch(&node, ids).await {
+/// It stops when the memory budget admits no further deliveries for `client_key`.
+async fn import(node: Node, ids: GroupTopic, client_key: ClientKey, _permit: OwnedSemaphorePermit) {
+    let has_capacity = || {
+        let capacity = node.memory.state.delivery_capacity();
+        may_add_deliveries(&node.state.read(), capacity, ids.group, &client_key)
+    };
+    while has_capacity()
+        && let Some(origins) = import_batch(&node, ids).await
+    {
         let topic_ids = origins.iter().filter_map(|topic| node.topic_id(topic).ok());
         for topic_id in topic_ids.chain([ids.topic]) {
             node.dispatchers.wake_dispatcher(GroupTopic::new(ids.group, topic_id));

@@ -77,6 +77,7 @@ impl PopAttempt<'_> {
             renew: receive.renew,
             attempt_hash: receive.attempt_hash,
             one_per_message_group: receive.one_per_message_group,
+            delivery_capacity: node.memory.state.delivery_capacity(),
             response_permit: caller.response_permit.clone(),
         };
         Some(node.dispatchers.early_pops.register(target.ids, demand, request))

@@ -436,6 +436,7 @@ pub(crate) mod tests {
             by_priority: false,
             one_lite_topic: false,
             one_per_message_group: false,
+            may_add_deliveries: true,
             filter_results,
             index_cache,
         };

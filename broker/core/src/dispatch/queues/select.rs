@@ -416,7 +416,7 @@ impl Reservations {
         let Some((successors, has_behind)) = state.successors(position, message_group_hash) else {
             return;
         };
-        let behind = if has_behind {
+        let behind = if has_behind && request.may_add_deliveries {
             request.index_cache.deferred_behind(&mut selection.misses, position, message_group_hash)
         } else {
             Some(&[][..])
@@ -556,7 +556,7 @@ impl Reservations {
             InflightCounts::new(cursor, from, request.now_ms, request.filter_hash)
         };
         let counts = view.state.with_cursor(id, compute_counts).unwrap_or_default();
-        if counts.is_full() {
+        if counts.is_full() || !request.may_add_deliveries {
             metrics::counter!("raftmq_inflight_limit_reached_total").increment(1);
             return;
         }

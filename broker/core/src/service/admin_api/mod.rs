@@ -29,7 +29,6 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 pub use self::server::AdminGrpcServer;
-use crate::admin::MESSAGE_BYTES_MAX;
 use crate::admission::audit;
 use crate::admission::memory::{ResponsePermit, response_budget_exceeded};
 use crate::node::Node;
@@ -42,7 +41,10 @@ use raftmq_state::metadata::Kind;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum wait for a leader before a request is rejected.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum wait for the memory of a response that carries messages.
+/// The bytes that a read reserves while the size of its response is unknown. The reservation limits
+/// the number of listings that one client can have under construction.
+const READ_BYTES: usize = 1 << 20;
+/// The maximum wait for the memory that a request reserves.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The header of a forwarded request that names its user.
 const USER_HEADER: &str = "x-raftmq-user";
@@ -109,15 +111,18 @@ struct MethodSpec<R, A> {
     /// Forwards the request to another node.
     forward: fn(PeerAdminClient, Request<R>) -> BoxFuture<'static, AdminResult<A>>,
     handler: Handler<R, A>,
-    /// Returns the size of a response, if the responses of this method carry messages.
-    response_bytes: Option<fn(&A) -> usize>,
+    /// The bytes of the response budget that a request waits for before it is executed.
+    reserved_bytes: usize,
+    /// Returns the bytes that a response is charged until it has been sent.
+    response_bytes: fn(&A) -> usize,
     /// The kind and name of the resource to sync to other broker groups after the request succeeds.
     syncs: Option<(Kind, String)>,
 }
 
 impl<R, A> MethodSpec<R, A> {
-    /// Creates a row that runs locally, names no resources and syncs nothing.
-    fn new(name: &'static str, handler: Handler<R, A>) -> Self {
+    /// Creates a row that runs locally, names no resources and syncs nothing. An audited request
+    /// reserves no memory, so that an operator can still remove the cause of an exhausted budget.
+    fn new(name: &'static str, response_bytes: fn(&A) -> usize, handler: Handler<R, A>) -> Self {
         Self {
             name,
             resources: |_| Resources::default(),
@@ -125,7 +130,8 @@ impl<R, A> MethodSpec<R, A> {
             target: Target::Anywhere,
             forward: |_, _| unreachable!("a request that runs locally is never forwarded"),
             handler,
-            response_bytes: None,
+            reserved_bytes: if RequestName::Method(name).is_audited() { 0 } else { READ_BYTES },
+            response_bytes,
             syncs: None,
         }
     }
@@ -270,23 +276,24 @@ impl AdminService {
         self.node.memory.response_permit_on(address, &key)
     }
 
-    /// Executes a request. If its response carries messages, their size is not known in advance, so
-    /// the maximum is reserved until it is.
+    /// Executes a request and charges its response to `permit`. The size of the response is not
+    /// known in advance, so [`MethodSpec::reserved_bytes`] stands in for it until it is.
     async fn execute_within_budget<R, A>(
         &self,
         spec: MethodSpec<R, A>,
         request: Request<R>,
         permit: Arc<ResponsePermit>,
     ) -> AdminResult<A> {
-        let Some(response_bytes) = spec.response_bytes else {
-            return self.execute(spec, request, permit).await;
-        };
-        let reserved =
-            tokio::time::timeout(MEMORY_TIMEOUT, permit.reserve(MESSAGE_BYTES_MAX)).await;
-        reserved.map_err(|_| Status::resource_exhausted(response_budget_exceeded().to_string()))?;
+        let MethodSpec { reserved_bytes, response_bytes, .. } = spec;
+        // The internal requests of all clients share one account, so they must not wait for it.
+        if reserved_bytes > 0 && !matches!(self.origin, AdminOrigin::ThisNode) {
+            let exceeded = |_| Status::resource_exhausted(response_budget_exceeded().to_string());
+            let reserved = tokio::time::timeout(MEMORY_TIMEOUT, permit.reserve(reserved_bytes));
+            reserved.await.map_err(exceeded)?;
+        }
         let mut response = self.execute(spec, request, permit.clone()).await?;
         let bytes = response_bytes(response.get_ref());
-        permit.resize(bytes);
+        permit.resize_unless_small(bytes);
         response.extensions_mut().insert(permit);
         // Encoding copies the response.
         response.extensions_mut().insert(Arc::new(self.node.memory.working_permit(bytes)));

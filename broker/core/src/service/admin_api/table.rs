@@ -5,7 +5,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use tonic::Request;
 
-use super::{AdminResult, AdminService, MethodSpec, Target};
+use super::{AdminResult, AdminService, MethodSpec, READ_BYTES, Target};
 use crate::admin;
 use crate::admin::MESSAGE_BYTES_MAX;
 use crate::admin::backups::ResponseStream;
@@ -21,22 +21,22 @@ use raftmq_state::metadata::Kind;
 ///
 /// - `about`: the request fields that name the topic and consumer group, for access control.
 /// - `also`: a function that returns a second resource to authorize ([`MethodSpec::source`]).
-/// - `with permit`: the response carries messages, so it is charged to a memory permit, which the
-///   handler gets as its third argument.
-/// - `reads messages`: the handler reads messages without returning them, and is charged likewise.
+/// - `with permit`: the handler gets the permit of the response as its third argument.
+/// - `reserves`: the bytes that a request reserves instead of the default of [`MethodSpec::new`].
+///   Every response is then charged with its encoded size.
 /// - `syncs`: the kind of resource to copy to the other broker groups after the request succeeds,
 ///   and the request field that names it.
 ///
-/// The row of a stream may end with `holds`: the bytes that are charged for its buffered chunks.
+/// The row of a stream ends with `holds`: the bytes that are charged for its buffered chunks.
 macro_rules! admin_methods {
     (
         $($call:ident($request:ident) -> $response:ident {
             $file:ident::$function:ident, $at:ident $(($which:ident))?
             $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))?
-            $(, with $permit:ident)? $(, reads $messages:ident)?
+            $(, with $permit:ident)? $(, reserves $reserved:tt)?
             $(, syncs $kind:ident($name:ident))?
         })*
-        [$($read:ident($read_request:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident $(, holds $bytes:ident)? })*]
+        [$($read:ident($read_request:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident, holds $bytes:tt })*]
     ) => {
         impl AdminService {
             $(
@@ -48,8 +48,8 @@ macro_rules! admin_methods {
                     target: Target::$at $((request.get_ref().$which))?,
                     forward: |mut other, request| Box::pin(async move { other.$call(request).await }),
                     $(syncs: Some((Kind::$kind, request.get_ref().$name.clone())),)?
-                    response_bytes: (!stringify!($($permit)? $($messages)?).is_empty()).then_some(prost::Message::encoded_len),
-                    ..MethodSpec::new(stringify!($call), |node, message, _permit| {
+                    $(reserved_bytes: $reserved,)?
+                    ..MethodSpec::new(stringify!($call), prost::Message::encoded_len, |node, message, _permit| {
                         $(let $permit = _permit;)?
                         Box::pin(admin::$file::$function(node, message $(, $permit)?))
                     })
@@ -60,8 +60,8 @@ macro_rules! admin_methods {
             $(
             /// Authorizes the streaming `Admin` method of this name and runs it on this node.
             pub fn $read(&self, request: Request<wire::$read_request>) -> BoxFuture<'_, AdminResult<ResponseStream<wire::$part>>> {
-                let spec = MethodSpec::new(stringify!($read), |node, message, _| Box::pin(admin::$in_file::$reader(node, message)));
-                self.call(MethodSpec { target: Target::Here, $(response_bytes: Some(|_| $bytes),)? ..spec }, request)
+                let spec = MethodSpec::new(stringify!($read), |_| $bytes, |node, message, _| Box::pin(admin::$in_file::$reader(node, message)));
+                self.call(MethodSpec { target: Target::Here, reserved_bytes: $bytes, ..spec }, request)
             })*
         }
 
@@ -121,9 +121,9 @@ admin_methods! {
 
     list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse { dead_letters::list, ConfirmedLeader }
     redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-        { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group), reads messages }
+        { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group), reserves MESSAGE_BYTES_MAX }
     purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-        { dead_letters::purge, ConfirmedLeader, about group(group), reads messages }
+        { dead_letters::purge, ConfirmedLeader, about group(group), reserves MESSAGE_BYTES_MAX }
     // An empty topic name lists the transactions of all topics, which requires a policy
     // that covers all topics.
     list_transactions(ListTransactionsRequest) -> ListTransactionsResponse
@@ -131,13 +131,14 @@ admin_methods! {
     resolve_transaction(ResolveTransactionRequest) -> ResolveTransactionResponse
         { transactions::resolve, Leader, about topic(topic) }
     peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
-        { messages::peek, HereIf(this_node), about topic(topic), with permit }
+        { messages::peek, HereIf(this_node), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX }
     find_messages(FindMessagesRequest) -> FindMessagesResponse
-        { find::find, HereIf(this_node), about topic(topic), with permit }
+        { find::find, HereIf(this_node), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX }
     message_history(MessageHistoryRequest) -> MessageHistoryResponse
         { history::history, HereIf(this_node), about topic(topic) }
 
-    cluster_status(ClusterStatusRequest) -> ClusterStatusResponse { cluster::status, AnyMember }
+    // The status is small, and operators need it most when the node is overloaded.
+    cluster_status(ClusterStatusRequest) -> ClusterStatusResponse { cluster::status, AnyMember, reserves 0 }
     list_settings(ListSettingsRequest) -> ListSettingsResponse { cluster::settings, Member(node_id) }
     list_missing_topics(ListMissingTopicsRequest) -> ListMissingTopicsResponse
         { cluster::missing_topics, Member(node_id) }
@@ -154,13 +155,13 @@ admin_methods! {
     create_user(CreateUserRequest) -> User { users::create, Leader, syncs User(name) }
     update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name) }
     delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, syncs User(name) }
-    list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node) }
+    list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node), reserves READ_BYTES }
     update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }
 
     note_backup(NoteBackupRequest) -> NoteBackupResponse { backups::record, Leader }
     // Server-streaming methods, which run on the node that receives the request.
     [
-        begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin }
+        begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin, holds 0 }
         read_backup_file(ReadSnapshotFileRequest) -> ReadBackupFileStream(SnapshotFileChunk) { backups::read_file, holds MESSAGE_BYTES_MAX }
         read_backup_log(ReadLogRequest) -> ReadBackupLogStream(LogChunk) { backups::read_log, holds MESSAGE_BYTES_MAX }
     ]
