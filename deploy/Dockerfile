@@ -1,5 +1,5 @@
 # Builds the image that deploy/image.sh assembles:
-#   docker build -f deploy/Dockerfile -t raftmq:latest .
+#   docker build -f deploy/Dockerfile -t raftmq:0.1.0 .
 # The project's tests do not build this file, because the test machines cannot pull the base image.
 FROM rust:1-bookworm AS build
 RUN apt-get update \

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Renders and checks the chart with $HELM: check_chart.py check|write DIRECTORY
 
-Checks that invalid values are rejected, and that adding a broker group restarts no existing pod. The rendered profiles
-are written to DIRECTORY. `check` compares deploy/kubernetes/ with the rendered chart, and `write` regenerates it.
+Checks that invalid values are rejected, that each option takes effect, and that adding a broker group restarts no
+existing pod. The rendered profiles are written to DIRECTORY. `check` compares deploy/kubernetes/ with the rendered
+chart, and `write` regenerates it.
 """
 
 import json
@@ -16,22 +17,63 @@ import yaml
 
 HERE = pathlib.Path(__file__).parent
 # A helm binary built by `go install` has no default Kubernetes version.
-RENDER = [os.environ["HELM"], "template", "raftmq", HERE / "helm", "--namespace=raftmq", "--kube-version=1.28.0"]
+RENDER = [os.environ["HELM"], "template", "--namespace=raftmq", "--kube-version=1.28.0"]
 DEV = HERE / "helm/profiles/dev.yaml"
 # The part of the schema validation error that all Helm versions have in common.
 SCHEMA = "the specifications of the schema"
+COMPONENT = "app.kubernetes.io/component"
 WRONG = [
     ({"broker": {"nodes": 2}}, SCHEMA),
     ({"broker": {"node": 3}}, SCHEMA),
-    ({"broker": {"env": {"RAFTMQ_RETENTION_MS": 3600000}}}, SCHEMA),
+    ({"broker": {"env": {"RAFTMQ_RETENTION": 3600000}}}, SCHEMA),
     ({"broker": {"env": {"RAFTMQ_NODE_ID": "1"}}}, "env must not set RAFTMQ_NODE_ID"),
-    ({"groups": {"broker-1": {}}}, "invalid group name broker-1"),
-    ({"groups": {"broker-" + 52 * "x": {}}}, "choose a shorter name"),
+    ({"brokerGroups": {"broker-1": {}}}, "invalid broker group name broker-1"),
+    ({"brokerGroups": {"broker-" + 52 * "x": {}}}, "choose a shorter name"),
     ({"spread": "zone"}, SCHEMA),
     ({"security": {"tls": False}}, "security.users requires security.tls"),
     ({"external": {"access": "nodePorts"}}, "external.access requires external.domain"),
-    ({"external": {"access": "nodePorts", "domain": "a"}, "groups": {"broker-b": {}}}, "have the same node ports"),
+    ({"external": {"access": "nodePorts", "domain": "a"}, "brokerGroups": {"broker-b": {}}}, "have the same node ports"),
+    ({"broker": {"storage": {"size": "10"}}}, SCHEMA),
+    ({"namesrv": {"env": {"RAFTMQ_ALLOW_PLAINTEXT": "all"}}}, "use the values under security"),
+    ({"pod": {"labels": {"app.kubernetes.io/name": "x"}}}, "is set by the chart"),
+    ({"pod": {"serviceAccountName": "x"}, "serviceAccount": {"annotations": {"a": "b"}}}, "has no effect"),
+    ({"definitions": {"file": "definitions.toml"}}, "use --set-file"),
+    ({"definitions": {"file": "[topics.t]", "existingConfigMap": "x"}}, "not both"),
+    ({"backup": {"enabled": True}}, "is not on a volume"),
+    ({"backup": {"enabled": True, "existingClaim": "x", "location": "/backups2"}}, "is not on a volume"),
+    ({"ingress": {"enabled": True}}, "requires ingress.host"),
+    ({"ingress": {"enabled": True, "host": "a"}, "security": {"users": False}}, "requires security.users"),
+    ({"ingress": {"enabled": True, "host": "a"}, "networkPolicy": {"metrics": [{}]}}, "would block the ingress"),
 ]
+EXTRAS = {
+    "env": {"RUST_LOG": "debug", "KEY": {"secretKeyRef": {"name": "keys", "key": "key"}}},
+    "extraVolumes": [{"name": "extra", "emptyDir": {}}],
+    "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
+}
+CONTROLLER = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "ingress"}}}
+# Used together with prod.yaml.
+ALL_OPTIONS = {
+    "image": {"repository": "registry.example.com:5000/raftmq", "tag": "1.2.3", "pullPolicy": "Always"},
+    "brokerGroups": {"broker-b": {"storage": {"size": "1Ti"}, "env": {"RAFTMQ_RETENTION_SIZE": "800Gi"}}},
+    "broker": EXTRAS,
+    "namesrv": {"replicas": 3, **EXTRAS},
+    "security": {"existingSecret": "certificates"},
+    "objectStore": {"existingSecret": "bucket"},
+    "serviceAccount": {"annotations": {"example.com/role": "bucket"}},
+    "definitions": {"file": "[topics.orders]\n", "existingSecret": "users", "extraArgs": ["--execute"], **EXTRAS},
+    "backup": {"enabled": True, "existingClaim": "backups", **EXTRAS},
+    "ingress": {"enabled": True, "className": "nginx", "host": "mq.example.com", "tlsSecret": "console"},
+    "networkPolicy": {"console": [CONTROLLER]},
+    "monitoring": {"runbookUrl": "https://wiki.example.com/runbooks", "labels": {"release": "prometheus"}},
+    "pod": {
+        "annotations": {"example.com/team": "mq"},
+        "labels": {"team": "mq"},
+        "imagePullSecrets": [{"name": "registry"}],
+        "nodeSelector": {"pool": "mq"},
+        "tolerations": [{"key": "mq", "operator": "Exists"}],
+        "priorityClassName": "high",
+    },
+}
 
 
 def main():
@@ -43,18 +85,26 @@ def main():
         rendered = render(f"--set=external.access={access},external.domain=mq.example.com,security.issuer.name=ca")
         (directory / f"{access}.yaml").write_text(rendered)
 
+    rendered = render(f"--values={HERE}/helm/profiles/prod.yaml", "--values=-", input=json.dumps(ALL_OPTIONS))
+    (directory / "all-options.yaml").write_text(rendered)
+    check_options(objects(rendered))
+    check_defaults(objects(render()))
+
     for plain in (HERE / "kubernetes").iterdir():
         rendered = render(f"--values={DEV}", f"--show-only=templates/{plain.name}")
+        # Helm does not manage the objects that kubectl creates.
+        rendered = re.sub(r" +(app.kubernetes.io/managed-by|helm.sh/chart): .*\n", "", rendered)
         if what == "write":
             plain.write_text(without_sources(rendered))
         elif objects(plain.read_text()) != objects(rendered):
             sys.exit(f"{plain} differs from the rendered chart; run {HERE}/check.sh write")
 
     one = objects(render("--show-only=templates/broker.yaml"))
-    two = objects(render("--show-only=templates/broker.yaml", "--set=groups.broker-b.nodes=3"))
+    two = objects(render("--show-only=templates/broker.yaml", "--set=brokerGroups.broker-b.nodes=3"))
     changed = [name for name, found in one.items() if two.get(name) != found]
-    if changed or len(two) != 2 * len(one):
-        sys.exit(f"adding a second group changes {changed}")
+    # The broker groups share only the service account.
+    if changed or len(two) != 2 * len(one) - 1:
+        sys.exit(f"adding a second broker group changes {changed}")
 
     probe = one["StatefulSet", "raftmq-broker"]["spec"]["template"]["spec"]["containers"][0]["startupProbe"]
     if probe["periodSeconds"] * probe["failureThreshold"] < 7 * 86400:
@@ -73,6 +123,63 @@ def main():
         refused = run("--values=-", input=json.dumps(values))
         if refused.returncode == 0 or expected not in refused.stderr:
             sys.exit(f"{values} was not rejected with {expected!r}: {refused.stderr}")
+
+
+def check_defaults(rendered):
+    version = re.search(r'^version = "(.*)"', (HERE.parent / "Cargo.toml").read_text(), re.MULTILINE)[1]
+    for name, pod in pods(rendered).items():
+        (container,) = pod["spec"]["containers"]
+        require(container["image"] == f"raftmq:{version}", f"set appVersion in Chart.yaml to {version}")
+        require("RAFTMQ_RETENTION_SIZE" not in variables(pod), f"{name} would delete unconsumed messages by size")
+    existing = objects(render("--set=pod.serviceAccountName=mq"))
+    require(all(kind != "ServiceAccount" for kind, _ in existing), "the chart creates an unused service account")
+    require({it["spec"]["serviceAccountName"] for it in pods(existing).values()} == {"mq"}, "pod.serviceAccountName is ignored")
+    removed = objects(render("--set=brokerGroups.broker-b=null,broker.env.RUST_LOG=null"))
+    require(removed == rendered, "null must remove a broker group or a variable")
+    other = pods(objects(render(release="other")))
+    for (_, name), it in rendered.items():
+        selector = it.get("spec", {}).get("podSelector") or it.get("spec", {}).get("selector")
+        if selector:
+            selector = selector if "matchLabels" in selector else {"matchLabels": selector}
+            require(not any(selects(selector, pod["metadata"]["labels"]) for pod in other.values()), f"{name} selects another release")
+            require("app.kubernetes.io/version" not in selector["matchLabels"], f"the selector of {name} changes with the version")
+
+
+def check_options(rendered):
+    """`rendered` has the objects for ALL_OPTIONS."""
+    standard = {"name": "raftmq", "instance": "raftmq", "version": "1.2.3", "managed-by": "Helm"}
+    for it in [*rendered.values(), *pods(rendered).values()]:
+        labels = it["metadata"].get("labels", {})
+        require(all(labels.get(f"app.kubernetes.io/{key}") == value for key, value in standard.items()), f"{it['metadata']} lacks a standard label")
+
+    for name, pod in pods(rendered).items():
+        spec, env, component = pod["spec"], variables(pod), pod["metadata"]["labels"][COMPONENT]
+        (container,) = spec["containers"]
+        require(container["image"] == "registry.example.com:5000/raftmq:1.2.3", f"{name} ignores the image")
+        require(len(env) == len(container["env"]), f"{name} sets a variable twice")
+        require(spec["enableServiceLinks"] is False, f"{name} would get unknown RAFTMQ_ variables")
+        require("RAFTMQ_ADMIN" not in env, f"{name} must need only the address of the name servers")
+        for field, value in ALL_OPTIONS["pod"].items():
+            applied = value.items() <= pod["metadata"][field].items() if field in ("annotations", "labels") else spec[field] == value
+            require(applied, f"{name} ignores pod.{field}")
+        require("certificates" in json.dumps(spec["volumes"]), f"{name} ignores security.existingSecret")
+        account = rendered["ServiceAccount", spec["serviceAccountName"]]["metadata"]
+        require(("annotations" in account) == (component != "namesrv"), f"{name} has the wrong cloud identity")
+        has_bucket = {"secretRef": {"name": "bucket", "optional": False}} in container["envFrom"]
+        require(has_bucket == (component in ("broker", "backup")), f"{name} has the wrong object store credentials")
+        if component != "test":
+            require(EXTRAS["env"].items() <= env.items(), f"{name} ignores env")
+            require(EXTRAS["extraVolumes"][0] in spec["volumes"], f"{name} ignores extraVolumes")
+            require(EXTRAS["extraVolumeMounts"][0] in container["volumeMounts"], f"{name} ignores extraVolumeMounts")
+        if component == "broker":
+            hosts = [address.partition(":")[0] for address in env["RAFTMQ_NAME_SERVERS"].split(",")]
+            require(len(hosts) == 3 and all(("Service", host) in rendered for host in hosts), f"{name} ignores namesrv.replicas")
+            require(("RAFTMQ_RETENTION_SIZE" in env) == (name == "raftmq-broker-b"), f"{name} has the settings of another broker group")
+
+    for rules in rendered["PrometheusRule", "raftmq"]["spec"]["groups"]:
+        for rule in filter(lambda rule: "alert" in rule, rules["rules"]):
+            expected = f"https://wiki.example.com/runbooks#{rule['alert'].lower()}"
+            require(rule["annotations"]["runbook_url"] == expected, f"{rule['alert']} ignores monitoring.runbookUrl")
 
 
 def check_security(rendered):
@@ -96,14 +203,17 @@ def check_security(rendered):
         if {"raftmq-broker", "raftmq-namesrv"} & set(rendered["nodePorts"]["Certificate", name]["spec"]["dnsNames"]) != {role}:
             sys.exit(f"{name} must have the role {role} and no other")
 
-    no_name_server = {"key": "app.kubernetes.io/component", "operator": "NotIn", "values": ["namesrv"]}
-    for port in ("peer", "admin"):
-        if any(no_name_server not in it["podSelector"].get("matchExpressions", []) for it in sources("prod", "raftmq-broker", port)):
-            sys.exit(f"name servers must not reach the {port} port")
+    everything = rendered["all-options"]
+    for port, expected in (("peer", {"broker"}), ("admin", {"broker", "definitions", "backup", "test"})):
+        peers = sources("all-options", "raftmq-broker", port)
+        labels = [it["metadata"]["labels"] for it in pods(everything).values()]
+        admitted = {it[COMPONENT] for it in labels if any(selects(peer["podSelector"], it) for peer in peers)}
+        require(admitted == expected, f"the {port} port admits {admitted} instead of {expected}")
+    require(CONTROLLER in sources("all-options", "raftmq-broker", "http"), "the ingress controller cannot reach the console")
 
     for profile in ("prod", "prod-zones"):
         for name in ("raftmq-broker", "raftmq-namesrv"):
-            if {"name": "RAFTMQ_PLAINTEXT", "value": "nobody"} not in pod(profile, name)["containers"][0]["env"]:
+            if {"name": "RAFTMQ_ALLOW_PLAINTEXT", "value": "none"} not in pod(profile, name)["containers"][0]["env"]:
                 sys.exit(f"with {profile}.yaml, {name} must require TLS")
             if not sources(profile, name, "http"):
                 sys.exit(f"with {profile}.yaml, the metrics port of {name} must be restricted")
@@ -114,12 +224,38 @@ def check_security(rendered):
             sys.exit(f"with {access}, the externalTrafficPolicy of all external Services must be {policy}")
 
 
-def run(*options, **more):
-    return subprocess.run([*RENDER, *options], capture_output=True, text=True, **more)
+def require(condition, problem):
+    if not condition:
+        sys.exit(problem)
 
 
-def render(*options):
-    rendered = run(*options)
+def pods(rendered):
+    """Returns the pods and pod templates, by the name of their object."""
+    found = {}
+    for (kind, name), it in rendered.items():
+        if kind == "CronJob":
+            it = it["spec"]["jobTemplate"]
+        if kind in ("StatefulSet", "Job", "CronJob", "Pod"):
+            found[name] = it if kind == "Pod" else it["spec"]["template"]
+    return found
+
+
+def variables(pod):
+    return {it["name"]: it.get("value") or it.get("valueFrom") for it in pod["spec"]["containers"][0]["env"]}
+
+
+def selects(selector, labels):
+    return selector["matchLabels"].items() <= labels.items() and all(
+        (labels.get(it["key"]) in it["values"]) == (it["operator"] == "In") for it in selector.get("matchExpressions", [])
+    )
+
+
+def run(*options, release="raftmq", **more):
+    return subprocess.run([*RENDER, release, HERE / "helm", *options], capture_output=True, text=True, **more)
+
+
+def render(*options, **more):
+    rendered = run(*options, **more)
     if rendered.returncode != 0:
         sys.exit(rendered.stderr)
     return rendered.stdout

@@ -5,31 +5,102 @@
 # relative to the checkout). Exit code 3 means that a prerequisite is missing.
 #
 #   PARTS=    the part_* functions to run, such as "install scale" (default: all)
+#   JOBS=     the number of parts that run at the same time (default: 3); "disks" always runs alone
 #   BINARY=   a release binary (default: built with Cargo)
 #   OLD=      the binary of the previous version, for the part "upgrade"
+#   BENCH_S=  the duration of each measurement of the part "disks", in seconds (default: 15)
 #   HELM=     the path of helm, if it is not in PATH
 #   KEEP=1    after a failure, keep the cluster and the client logs
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 lab=${K8S_LAB:-$here/../../shared/k8s}
-target=${CARGO_TARGET_DIR:-$here/../target}
+target=$(realpath -m "${CARGO_TARGET_DIR:-$here/../target}")
 binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
-parts=${PARTS:-install kill restart upgrade addresses balancer scale volume drain groups disks}
+# The longest parts start first.
+parts=${PARTS:-scale upgrade groups kill backup addresses balancer install volume drain disks}
 domain=mq.example.com
+clients="java go classic-java classic-go"
+servers='app.kubernetes.io/component in (broker, namesrv)'
 
-# `helm test` passes with a user id other than the image's. Adding a second group restarts no pod.
+# `helm test` passes with a user id other than the image's and a Secret with another name. The
+# definitions Job applies its file. Adding a second broker group restarts no pod.
 part_install() {
-    install --set userId=1000680000
+    cat > definitions.toml << 'TOML'
+[topics.orders]
+retention = "12h"
+[groups.billing]
+[users.shop]
+secret_key_file = "/etc/raftmq/secrets/shop"
+[[users.shop.policies]]
+resource = "Topic:orders"
+actions = ["Pub"]
+[users.audit]
+secret_key_env = "AUDIT_SECRET_KEY"
+TOML
+    local before secret=certificates
+    prepare
+    k create secret generic users "--from-literal=shop=shop-$namespace" "--from-literal=audit=audit-$namespace" > /dev/null
+    install --set "userId=1000680000,security.existingSecret=$secret,namesrv.replicas=3,broker.env.RUST_LOG=info" \
+        --set-file definitions.file=definitions.toml --set definitions.existingSecret=users \
+        --set-json 'definitions.env.AUDIT_SECRET_KEY={"secretKeyRef": {"name": "users", "key": "audit"}}'
+    await "shop sends with the key from the Secret" k exec admin -- \
+        sh -c "RAFTMQ_ACCESS_KEY=shop RAFTMQ_SECRET_KEY=shop-$namespace raftmq message send orders hello"
+    raftmq user list | grep audit
     helm test raftmq --timeout 5m > /dev/null
+    k exec raftmq-broker-1 -- raftmq cluster status
     k exec raftmq-broker-1 -- sh -c 'echo > /tmp/file || true' 2>&1 | grep 'Read-only file system'
     k exec raftmq-broker-1 -- sh -c 'while read -r line; do echo "$line"; done < /proc/1/status' | grep 'Uid:.1000680000'
-    local before
+    same "unknown variables" "" "$(k logs --selector "$servers" --tail -1 | grep 'unknown environment variable')"
+
+    sed -i s/12h/1h/ definitions.toml
+    if change --set-file definitions.file=definitions.toml; then fail "the Job lowered the retention without --execute"; fi
+    k logs job/raftmq-definitions | grep -e --execute
+    change --set-file definitions.file=definitions.toml --set 'definitions.extraArgs={--execute}'
+    k logs job/raftmq-definitions | grep 'applied 1 change'
+
     before=$(processes)
-    change --set groups.broker-b.nodes=3
+    change --set brokerGroups.broker-b.nodes=3
+    k logs job/raftmq-definitions | grep 'already matches'
     settle
-    helm test raftmq --timeout 5m --logs | grep 'delivered the test message'
+    same "broker groups that deliver" 2 "$(helm test raftmq --timeout 5m --logs | grep -c '^broker group .* delivered')"
     same "pods and their restarts" "$before" "$(processes | grep -v broker-b)"
+}
+
+# The CronJob backs up two broker groups. One then loses all of its volumes, and is restored.
+part_backup() {
+    install --set brokerGroups.broker-b.nodes=3,backup.enabled=true,backup.existingClaim=raftmq-backups
+    k create --filename - > /dev/null << YAML
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: raftmq-backups}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+YAML
+    raftmq topic create early --type fifo --broker-group broker-a > /dev/null
+    raftmq group create late > /dev/null
+    await "a message is stored" raftmq message send early "sent before the backup" --message-group one
+    k create job backup --from cronjob/raftmq-backup > /dev/null
+    k wait --for condition=Complete job/backup --timeout 5m > /dev/null
+    k logs job/backup | tee backup.out
+    grep -q broker-a backup.out && grep -q broker-b backup.out || fail "the backup omits a broker group"
+
+    k delete statefulset raftmq-broker --cascade=orphan
+    k delete pods --selector raftmq/broker-group=broker-a --grace-period=1
+    k delete pvc data-raftmq-broker-{1,2,3}
+    local code=0
+    raftmq cluster status &> status.out || code=$?
+    same "exit code of cluster status" 4 $code
+    grep broker-a status.out
+
+    sed "s#REGISTRY/raftmq:.*#raftmq:$tag#" "$here/restore.yaml" | k create --filename -
+    k wait --for jsonpath='{.status.phase}'=Succeeded pod/raftmq-restore --timeout 5m > /dev/null
+    k delete pod raftmq-restore
+    change --no-hooks
+    await "node 2 is added" raftmq cluster add-node raftmq-broker-2:8082 --broker-group broker-a
+    await "node 3 is added" raftmq cluster add-node raftmq-broker-3:8082 --broker-group broker-a
+    settle
+    await "the message is received" raftmq message receive early --group late
+    grep "sent before the backup" await.out
 }
 
 # Stops the leader in two ways, neither of which gives clients time to move to another node.
@@ -54,35 +125,32 @@ part_kill() {
     end_load fifo
 }
 
-# Deletes a name server pod and restarts all brokers.
-part_restart() {
-    install
+# Deletes a name server pod, then replaces the image of two broker groups in a rolling update. With
+# OLD, it upgrades from that binary at its feature level, and rolls back.
+part_upgrade() {
+    local next tags=("$tag") options=()
+    if [ -n "$old_binary" ]; then
+        load_image "$old_binary" "$tag-old"
+        tags+=("$tag-old")
+        options=(--set-string "broker.env.RAFTMQ_FEATURE_LEVEL=$("$old_binary" broker --help |
+            grep -A 3 -e --feature-level | grep -oP 'default: \K[0-9]+')")
+    else
+        ctr_ image tag "docker.io/library/raftmq:$tag"{,-old} > /dev/null
+    fi
+    install --set "image.tag=$tag-old,brokerGroups.broker-b.nodes=3" "${options[@]}"
     start_load
     k delete pod raftmq-namesrv-0 > /dev/null
-    k rollout restart statefulset/raftmq-broker > /dev/null
     settle
+    for next in "${tags[@]}"; do
+        change --set "image.tag=$next"
+        settle
+        same images "raftmq:$next" "$(k get pods --selector "$servers" \
+            --output jsonpath='{range .items[*]}{.spec.containers[0].image}{"\n"}{end}' | sort -u)"
+    done
     end_load
     same "failed preStop hooks" "" "$(k get events --field-selector reason=FailedPreStopHook --output name)"
     same "messages stored" "$(awk '$1 == "java-normal" {print $3 + 0}' load.out)" \
         "$(raftmq topic describe java-normal --output json | json 'sum(queue["max_offset"] for queue in it["queues"])')"
-}
-
-# Upgrades from OLD to this version and rolls back, at the feature level of OLD.
-part_upgrade() {
-    [ -n "$old_binary" ] || { note "SKIPPED: set OLD=path/to/raftmq"; return; }
-    local level next
-    level=$("$old_binary" broker --help | grep -A 3 -e --feature-level | grep -oP 'default: \K[0-9]+')
-    load_image "$old_binary" "$image-old"
-    install --set "image=$image-old" --set-string "broker.env.RAFTMQ_FEATURE_LEVEL=$level"
-    start_load
-    for next in "$image" "$image-old"; do
-        change --set "image=$next"
-        settle
-        same images "$next" "$(k get pods --selector app.kubernetes.io/name=raftmq \
-            --output jsonpath='{range .items[*]}{.spec.containers[0].image}{"\n"}{end}' | sort -u)"
-        pause_for_routes
-    done
-    end_load
 }
 
 # Deletes the leader's pod while external clients connect through one load balancer per node.
@@ -111,10 +179,9 @@ part_scale() {
     await "node 5 is added" raftmq cluster add-node raftmq-broker-5:8082
     settle
     same voters "1 2 3 4 5" "$(voters)"
-    pause_for_routes
     raftmq cluster transfer-leader --to 1
-    raftmq cluster remove-node 5
-    raftmq cluster remove-node 4
+    raftmq cluster remove-node 5 --execute
+    raftmq cluster remove-node 4 --execute
     pause_for_routes
     change --set broker.nodes=3
     k delete pvc data-raftmq-broker-4 data-raftmq-broker-5
@@ -147,26 +214,27 @@ part_volume() {
 part_drain() {
     install
     start_load
-    k label pods --selector app.kubernetes.io/name=raftmq "test=$namespace" > /dev/null
+    k label pods --selector "$servers" "test=$namespace" > /dev/null
     undo+=("kubectl uncordon $K8S_NODE")
     kubectl cordon "$K8S_NODE"
-    if kubectl drain "$K8S_NODE" --ignore-daemonsets --pod-selector "test=$namespace" --timeout 70s &> drain.out; then
-        fail "all pods were evicted"
-    fi
+    local drain=(kubectl drain "$K8S_NODE" --ignore-daemonsets --pod-selector "test=$namespace" --timeout 6s)
+    "${drain[@]}" &> drain.out || true
+    await "two pods are evicted" are_pending "broker namesrv"
+    if "${drain[@]}" &> drain.out; then fail "all pods were evicted"; fi
     grep -m 1 "raftmq-broker.*violate the pod's disruption budget" drain.out
-    same "pending pods" "broker namesrv" "$(k get pods --field-selector status.phase=Pending \
-        --output jsonpath='{.items[*].spec.containers[0].name}')"
+    are_pending "broker namesrv" || fail "the disruption budgets allowed another eviction"
+    same "terminating pods" "" "$(k get pods --output jsonpath='{.items[*].metadata.deletionTimestamp}')"
     kubectl uncordon "$K8S_NODE"
     settle
     same voters "1 2 3" "$(voters)"
     end_load
 }
 
-# Scales from one broker group to three, then removes the first group, which hosts the FIFO topics.
+# Scales from one broker group to three, then removes the first one, which hosts the FIFO topics.
 part_groups() {
     install
     start_load
-    change --set groups.broker-b.nodes=3,groups.broker-c.nodes=3
+    change --set brokerGroups.broker-b.nodes=3,brokerGroups.broker-c.nodes=3
     settle
     local group client
     for group in broker-b broker-c; do
@@ -175,16 +243,17 @@ part_groups() {
     # The Go gRPC client keeps sending to a draining group, and can hang after the group is removed
     # (docs/scaling.md).
     touch stop-go-normal
-    timeout 10m kubectl --namespace "$namespace" exec raftmq-broker-1 -- raftmq cluster drain-group broker-a
+    timeout 10m kubectl --namespace "$namespace" exec admin -- raftmq cluster drain-broker-group broker-a
     touch stop-go-fifo
-    change --set groups.broker-a=null
-    k delete pvc --selector app.kubernetes.io/component=broker
+    change --set brokerGroups.broker-a=null
+    k delete pvc --selector raftmq/broker-group=broker-a
     pause_for_routes
+    raftmq cluster status
     end_load
 }
 
-# Each node has a dedicated disk limited to 1 MiB/s of writes. N groups must reach at least 0.8 * N
-# times the throughput of one group.
+# Each node has a dedicated disk limited to 1 MiB/s of writes. N broker groups must reach at least
+# 0.8 * N times the throughput of one.
 part_disks() {
     local count=0 group node one rate
     for node in 1 2 3; do make_disk "broker-a-$node"; done
@@ -193,16 +262,16 @@ part_disks() {
     for group in broker-a broker-b broker-c; do
         if [ $((count += 1)) -gt 1 ]; then
             for node in 1 2 3; do make_disk "$group-$node"; done
-            change --set "groups.$group.nodes=3"
+            change --set "brokerGroups.$group.nodes=3"
             settle
         fi
         for node in 1 2 3; do limit_writes "raftmq-${group%-a}-$node"; done
         await "$group has the topic" raftmq topic describe bench --broker-group "$group"
-        k exec raftmq-broker-1 -- raftmq bench send --body-bytes 16384 --concurrency $((count * 32)) \
-            --warmup-seconds 10 --seconds 30 --output json | tee bench.out
+        raftmq bench send --body-bytes 16384 --concurrency $((count * 32)) \
+            --warmup-seconds 5 --seconds "${BENCH_S:-15}" --output json | tee bench.out
         rate=$(json 'round(it["messages_per_s"])' < bench.out)
-        note "$count groups: $rate sends/s"
-        [ $((rate * 10)) -ge $((${one:=$rate} * count * 8)) ] || fail "throughput is below 0.8 * $count times the throughput of one group"
+        note "$count broker groups: $rate sends/s"
+        [ $((rate * 10)) -ge $((${one:=$rate} * count * 8)) ] || fail "throughput is below 0.8 * $count times the throughput of one broker group"
     done
 }
 
@@ -211,12 +280,12 @@ fail() { note "FAILED: $*" >&2; exit 1; }
 same() { [ "$2" = "$3" ] || fail "$1: expected '$2', found '$3'"; }
 json() { python3 -c "import json, sys; it = json.loads(sys.stdin.readline()); print($1)"; }
 k() { kubectl --namespace "$namespace" "$@"; }
-helm() { command "${HELM:-helm}" --namespace "$namespace" "$@" 2> >(grep -v 'symbolic link' >&2); }
-raftmq() { k exec "$(k get pods --output name | grep -m 1 broker)" -- raftmq "$@"; }
+helm() { command "${HELM:-helm}" --namespace "$namespace" "$@"; }
+raftmq() { k exec admin -- raftmq "$@"; }
 leader() { raftmq cluster status --output json | json 'it[0]["leader_id"]'; }
 voters() {
     raftmq cluster status --output json |
-        json '*(m["node_id"] for m in it[0]["members"] if m["membership"] == "voter" and not m["trouble"])'
+        json '*(m["node_id"] for m in it[0]["members"] if m["membership"] == "voter" and not m["warnings"])'
 }
 has_messages() {
     raftmq topic describe "$1" --broker-group "$2" --output json | json 'any(q["max_offset"] for q in it["queues"])' | grep True
@@ -225,8 +294,11 @@ container() { k get pod "$1" --output jsonpath='{.status.containerStatuses[0].co
 pid() { ctr_ task list | awk -v id="$(container "$1")" '$1 == id {print $2}'; }
 volume() { k get pvc data-raftmq-broker-2 --output jsonpath='{.spec.volumeName}'; }
 is_back() { [ "$(container "$1")" != "$2" ] && k wait --for condition=Ready "pod/$1" --timeout 1s; }
+are_pending() {
+    [ "$1" = "$(k get pods --field-selector status.phase=Pending --output jsonpath='{.items[*].spec.containers[0].name}')" ]
+}
 processes() {
-    k get pods --selector 'app.kubernetes.io/component!=test' \
+    k get pods --selector "$servers" \
         --output 'custom-columns=:metadata.name,:metadata.uid,:status.containerStatuses[0].restartCount' | tr -s ' '
 }
 # Clients refresh their routes every 30 s, and the refresh cannot be observed.
@@ -241,31 +313,63 @@ await() {
     done
 }
 
+# load_image BINARY TAG
 load_image() {
     "$here/image.sh" "$1" "$work/image"
-    "$lab/load-image.sh" "$work/image" "$2" --entrypoint /usr/bin/raftmq --user 10001
+    "$lab/load-image.sh" "$work/image" "raftmq:$2" --entrypoint /usr/bin/raftmq --user 10001
 }
 
-# Installs the chart as README.md describes, with requests low enough for one small machine.
-install() {
+# Creates the namespace, the Secret, and the pod in which commands run. That pod knows only the
+# address of the name servers.
+prepare() {
     kubectl create namespace "$namespace" > /dev/null
     undo+=(uninstall)
     "$binary" init-security "broker,*.$namespace.svc,*.$domain" \
         "namesrv,raftmq-namesrv.$namespace.svc,raftmq-namesrv.$domain" > /dev/null
-    k create secret generic raftmq-security --from-file=ca.crt=security/ca.crt --from-file=tls.crt=security/broker.crt \
-        --from-file=tls.key=security/broker.key --from-file=security/first-user \
+    k create secret generic "$secret" --from-file=ca.crt=security/ca.crt --from-file=tls.crt=security/broker.crt \
+        --from-file=tls.key=security/broker.key --from-file=security/bootstrap-user \
         --from-file=security/namesrv.crt --from-file=security/namesrv.key > /dev/null
-    helm install raftmq "$here/helm" --set "image=$image,spread=preferred" \
-        --set broker.resources.requests.cpu=10m,namesrv.resources.requests.cpu=10m "$@" > /dev/null
-    settle
+    k create secret generic admin --from-file=security/{ca.crt,operator.crt,operator.key} > /dev/null
+    await "the namespace has a service account" k get serviceaccount default
+    k create --filename - > /dev/null << YAML
+apiVersion: v1
+kind: Pod
+metadata: {name: admin}
+spec:
+  enableServiceLinks: false
+  containers:
+    - name: admin
+      image: raftmq:$tag
+      command: [sh]
+      stdin: true
+      env:
+        - {name: RAFTMQ_ENDPOINT, value: "raftmq-namesrv:8081"}
+        - {name: RAFTMQ_TLS_CA, value: /security/ca.crt}
+        - {name: RAFTMQ_TLS_CERTIFICATE, value: /security/operator.crt}
+        - {name: RAFTMQ_TLS_KEY, value: /security/operator.key}
+        - {name: RAFTMQ_ACCESS_KEY, value: admin}
+        - {name: RAFTMQ_SECRET_KEY, value: "$(cut -d : -f 2 security/bootstrap-user)"}
+      volumeMounts: [{name: security, mountPath: /security}]
+  volumes: [{name: security, secret: {secretName: admin}}]
+YAML
 }
 
-# Deletes the pods with a short grace period, because the last pods of a group would otherwise wait
-# for their peers until the drain timeout.
+# Installs the chart as README.md describes, with requests low enough for one small machine.
+install() {
+    [ -d security ] || prepare
+    helm install raftmq "$here/helm" --set "image.tag=$tag,spread=preferred" \
+        --set={broker,namesrv,definitions,backup}.resources.requests.cpu=10m \
+        --set broker.resources.requests.memory=128Mi "$@" > /dev/null
+    settle
+    k wait --for condition=Ready pod/admin --timeout 5m > /dev/null
+}
+
+# Deletes the pods with a short grace period, because the last pods of a broker group would otherwise
+# wait for their peers until the drain timeout.
 uninstall() {
     k delete statefulsets --all --cascade=orphan
     k delete pods --all --grace-period=1
-    kubectl delete namespace "$namespace"
+    kubectl delete namespace "$namespace" --wait=false
 }
 
 change() {
@@ -274,7 +378,7 @@ change() {
 }
 
 settle() {
-    k rollout status statefulset --selector app.kubernetes.io/name=raftmq --timeout 15m > /dev/null
+    k rollout status statefulset --selector app.kubernetes.io/instance=raftmq --timeout 15m > /dev/null
     note "all pods are ready"
 }
 
@@ -315,7 +419,7 @@ YAML
 # replaces external-dns. A firewall rejects all other addresses, including the DNS server.
 start_load() {
     local host=${1:-raftmq-namesrv.$namespace.svc} pid
-    k exec raftmq-broker-1 -- sh -ec "
+    k exec admin -- sh -ec "
         raftmq user create app --secret-key $namespace
         raftmq policy create app --resources 'Topic:*,Group:*' --actions Pub,Sub
         for client in $clients; do
@@ -323,7 +427,7 @@ start_load() {
             raftmq group create \$client-normal
             raftmq group create \$client-fifo --fifo
         done" > /dev/null
-    k run clients --image "$image" --stdin --attach=false --command -- sh > /dev/null
+    k run clients --image "raftmq:$tag" --stdin --attach=false --command -- sh > /dev/null
     k wait --for condition=Ready pod/clients --timeout 5m > /dev/null
     pid=$(pid clients)
     cp "/proc/$pid/root/etc/resolv.conf" .
@@ -363,15 +467,31 @@ end_part() {
         tail -n 20 load.err 2> /dev/null | cut -c 1-500 || true
         k get pods,pvc || true
         k get events --field-selector type=Warning | tail || true
+        k logs --selector 'app.kubernetes.io/component in (definitions, backup, test)' --prefix || true
         if [ -n "${KEEP:-}" ]; then exit $code; fi
     fi
     for ((step = ${#undo[@]} - 1; step >= 0; step--)); do eval "${undo[step]}" &> /dev/null || true; done
 }
 
 finish() {
-    if [ $? != 0 ] && [ -n "${KEEP:-}" ]; then note "kept the cluster and $work"; return; fi
+    local code=$?
+    jobs -pr | xargs --no-run-if-empty kill
+    wait
+    if [ $code != 0 ] && [ -n "${KEEP:-}" ]; then note "kept the cluster and $work"; return; fi
     if [ -n "$started_lab" ]; then "$lab/down.sh" > /dev/null; fi
     rm -rf "$work"
+}
+
+# run_part NAME: must run in a subshell. Creates the file "passed" if the part succeeds.
+run_part() {
+    exec > >(sed --unbuffered "s/^/$(printf '%-10s' "$1")/") 2>&1
+    SECONDS=0 namespace=raftmq-$1-$$ secret=raftmq-security undo=()
+    mkdir "$work/$1"
+    cd "$work/$1"
+    trap end_part EXIT
+    "part_$1"
+    touch passed
+    note "$1 is done"
 }
 
 cannot() { echo "k8s-test cannot run here: $*" >&2; exit 3; }
@@ -382,9 +502,9 @@ main() {
     # In a subshell, because common.sh changes the directory.
     (
         source "$here/../scripts/common.sh"
-        scripts/setup.sh build
-        [ -n "${BINARY:-}" ] || build_release
-        build_client_drivers
+        [ -n "${BINARY:-}" ] || { scripts/setup.sh build; build_release; }
+        scripts/setup.sh java go python
+        for client in $clients; do DRIVER_OUT=$target/clients/$client chaos-tests/clients/driver.sh build "$client"; done
     )
     [ -x "$binary" ] || cannot "$binary is not an executable"
     for part in $parts; do declare -F "part_$part" > /dev/null || cannot "unknown part $part"; done
@@ -393,26 +513,28 @@ main() {
     . "$lab/env.sh"
     type -P "${HELM:-helm}" > /dev/null || cannot "helm is missing (set HELM)"
 
-    clients="java go classic-java classic-go" old_binary=${OLD:+$(realpath "$OLD")} target=$(realpath "$target")
+    old_binary=${OLD:+$(realpath "$OLD")}
     # The image tag is unique per run, so that no pod runs the image of an earlier run.
-    work=$(mktemp -d) image=raftmq:test-$$-$(date +%s) started_lab=
+    work=$(mktemp -d) tag=test-$$-$(date +%s) started_lab=
     trap finish EXIT
     if ! kubectl get --raw /readyz &> /dev/null; then
         started_lab=yes
         "$lab/up.sh"
     fi
-    load_image "$binary" "$image"
+    load_image "$binary" "$tag"
     for part in $parts; do
-        (
-            SECONDS=0 namespace=raftmq-$part-$$ undo=()
-            echo "=== $part"
-            mkdir "$work/$part"
-            cd "$work/$part"
-            trap end_part EXIT
-            "part_$part"
-            note "$part is done"
-        )
+        [ "$part" != disks ] || continue
+        while [ "$(jobs -pr | wc -l)" -ge "${JOBS:-3}" ]; do wait -n || true; done
+        run_part "$part" &
     done
+    wait
+    # The other parts would take processor time from this measurement.
+    if [[ " $parts " = *" disks "* ]]; then run_part disks & fi
+    wait
+    local failed=
+    for part in $parts; do [ -e "$work/$part/passed" ] || failed+=" $part"; done
+    [ -z "$failed" ] || fail "parts:$failed"
+    note "all parts passed: $parts"
 }
 
 main; exit

@@ -3,108 +3,123 @@
 # The thresholds assume the defaults: three nodes, and an election within two seconds. The `for`
 # durations are long enough that a rolling restart triggers no alert. Only the leader reports the
 # metrics for consumer lag, followers, timers and half messages.
+#
+# In RocketMQ's metrics, node_id is the broker group. The rules copy it to broker_group, so that all
+# alerts have the same labels. README.md shows how to set the base of runbook_url.
 groups:
-  - name: raftmq-group
+  - name: raftmq-replication
     rules:
       - alert: RaftmqNoLeader
-        expr: sum by (cluster, node_id) (max by (cluster, node_id, member_id) (raftmq_raft_is_leader)) == 0
+        expr: sum by (cluster, broker_group) (max by (cluster, broker_group, node_id) (raftmq_raft_is_leader)) == 0
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "Broker group {{ $labels.node_id }} has no leader and cannot serve sends or receives."
-          runbook: docs/runbooks.md#raftmqnoleader
+          summary: "Broker group {{ $labels.broker_group }} has no leader and cannot serve sends or receives."
+          runbook_url: docs/runbooks.md#raftmqnoleader
       - alert: RaftmqTwoLeaders
-        expr: sum by (cluster, node_id) (max by (cluster, node_id, member_id) (raftmq_raft_is_leader)) > 1
+        expr: sum by (cluster, broker_group) (max by (cluster, broker_group, node_id) (raftmq_raft_is_leader)) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "More than one node of broker group {{ $labels.node_id }} claims to be the leader."
-          runbook: docs/runbooks.md#raftmqtwoleaders
+          summary: "More than one node of broker group {{ $labels.broker_group }} claims to be the leader."
+          runbook_url: docs/runbooks.md#raftmqtwoleaders
       - alert: RaftmqMemberMissing
         # The second condition covers a node that Prometheus can reach but the leader cannot.
         expr: |
-          count by (cluster, node_id) (max by (cluster, node_id, member_id) (raftmq_raft_term))
-            < max by (cluster, node_id) (raftmq_raft_voters)
-          or max by (cluster, node_id) (raftmq_raft_failures_survivable + floor(raftmq_raft_voters / 2) + 1)
-            < max by (cluster, node_id) (raftmq_raft_voters)
+          count by (cluster, broker_group) (max by (cluster, broker_group, node_id) (raftmq_raft_term))
+            < max by (cluster, broker_group) (raftmq_raft_voters)
+          or max by (cluster, broker_group) (raftmq_raft_failures_survivable + floor(raftmq_raft_voters / 2) + 1)
+            < max by (cluster, broker_group) (raftmq_raft_voters)
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Only {{ $value }} members of broker group {{ $labels.node_id }} are reachable; one more failure may cost it its quorum."
-          runbook: docs/runbooks.md#raftmqmembermissing
-      - alert: RaftmqGroupMissing
-        # Drained groups are excluded, because they may be removed on purpose.
+          summary: "Only {{ $value }} members of broker group {{ $labels.broker_group }} are reachable; one more failure may cost it its quorum."
+          runbook_url: docs/runbooks.md#raftmqmembermissing
+      - alert: RaftmqBrokerGroupDown
+        # Each node reports all broker groups of its cluster, so this alert also covers a broker
+        # group that Prometheus has never scraped, and it does not end after a day.
         expr: |
-          group by (cluster, node_id) (last_over_time(raftmq_raft_term[1d]))
-          unless on (cluster, node_id) raftmq_raft_term
-          unless on (cluster, node_id) last_over_time(raftmq_draining[1d]) == 1
+          max by (cluster, broker_group) (
+            label_replace(raftmq_broker_group_up, "broker_group", "$1", "target_broker_group", "(.*)")
+          ) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Broker group {{ $labels.broker_group }} is down, so its messages cannot be consumed."
+          runbook_url: docs/runbooks.md#raftmqbrokergroupdown
+      - alert: RaftmqGroupMissing
+        # Drained broker groups are excluded, because they may be removed on purpose.
+        expr: |
+          group by (cluster, broker_group) (last_over_time(raftmq_raft_term[1d]))
+          unless on (cluster, broker_group) raftmq_raft_term
+          unless on (cluster, broker_group) last_over_time(raftmq_draining[1d]) == 1
           or absent_over_time(raftmq_raft_term[1d])
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ with $labels.node_id }}No node of broker group {{ . }} is scraped any more.{{ else }}No broker is scraped at all.{{ end }}"
-          runbook: docs/runbooks.md#raftmqgroupmissing
+          summary: "{{ with $labels.broker_group }}No node of broker group {{ . }} is scraped any more.{{ else }}No broker is scraped at all.{{ end }}"
+          runbook_url: docs/runbooks.md#raftmqgroupmissing
       - alert: RaftmqMemberLagging
-        expr: max by (cluster, node_id, follower_id) (raftmq_raft_follower_lag) > 10000
+        expr: max by (cluster, broker_group, follower_id) (raftmq_raft_follower_lag) > 10000
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.follower_id }} of group {{ $labels.node_id }} is {{ $value }} log entries behind its leader."
-          runbook: docs/runbooks.md#raftmqmemberlagging
+          summary: "Node {{ $labels.follower_id }} of broker group {{ $labels.broker_group }} is {{ $value }} log entries behind its leader."
+          runbook_url: docs/runbooks.md#raftmqmemberlagging
       - alert: RaftmqApplyBehind
-        expr: max by (cluster, node_id, member_id) (raftmq_raft_commit_index - raftmq_raft_applied_index) > 10000
+        expr: max by (cluster, broker_group, node_id) (raftmq_raft_commit_index - raftmq_raft_applied_index) > 10000
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} has {{ $value }} committed entries that are not applied yet."
-          runbook: docs/runbooks.md#raftmqapplybehind
+          summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} has {{ $value }} committed entries that are not applied yet."
+          runbook_url: docs/runbooks.md#raftmqapplybehind
       - alert: RaftmqLeaderFlapping
-        expr: max by (cluster, node_id) (max_over_time(raftmq_raft_term[10m]) - min_over_time(raftmq_raft_term[10m])) > 5
+        expr: max by (cluster, broker_group) (max_over_time(raftmq_raft_term[10m]) - min_over_time(raftmq_raft_term[10m])) > 5
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.node_id }} had {{ $value }} elections in ten minutes."
-          runbook: docs/runbooks.md#raftmqleaderflapping
+          summary: "Broker group {{ $labels.broker_group }} had {{ $value }} elections in ten minutes."
+          runbook_url: docs/runbooks.md#raftmqleaderflapping
       - alert: RaftmqNodeInTrouble
-        expr: max by (cluster, node_id, member_id) (raftmq_healthy) == 0
+        expr: max by (cluster, broker_group, node_id) (raftmq_healthy) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} is unhealthy."
-          runbook: docs/runbooks.md#raftmqnodeintrouble
+          summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} is unhealthy."
+          runbook_url: docs/runbooks.md#raftmqnodeintrouble
       - alert: RaftmqRestartLoop
-        expr: max by (cluster, node_id, member_id) (resets(raftmq_uptime_seconds[15m])) >= 3
+        expr: max by (cluster, broker_group, node_id) (resets(raftmq_uptime_seconds[15m])) >= 3
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} restarted {{ $value }} times in 15 minutes."
-          runbook: docs/runbooks.md#raftmqrestartloop
+          summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} restarted {{ $value }} times in 15 minutes."
+          runbook_url: docs/runbooks.md#raftmqrestartloop
       - alert: RaftmqClockSkew
-        expr: max by (cluster, node_id, member_id) (abs(timestamp(raftmq_clock_seconds) - raftmq_clock_seconds)) > 5
+        expr: max by (cluster, broker_group, node_id) (abs(timestamp(raftmq_clock_seconds) - raftmq_clock_seconds)) > 5
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of node {{ $labels.member_id }} of group {{ $labels.node_id }} differs from the Prometheus clock by {{ $value | printf \"%.0f\" }} s."
-          runbook: docs/runbooks.md#raftmqclockskew
+          summary: "The clock of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} differs from the Prometheus clock by {{ $value | printf \"%.0f\" }} s."
+          runbook_url: docs/runbooks.md#raftmqclockskew
       - alert: RaftmqVersionSkew
         expr: count by (cluster) (count by (cluster, version) (raftmq_build_info)) > 1
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "The brokers of cluster {{ $labels.cluster }} have been running {{ $value }} different versions for an hour."
-          runbook: docs/runbooks.md#raftmqversionskew
+          runbook_url: docs/runbooks.md#raftmqversionskew
       - alert: RaftmqFlushAsync
-        expr: min by (cluster, node_id, member_id) (raftmq_flush_sync) == 0
+        expr: min by (cluster, broker_group, node_id) (raftmq_flush_sync) == 0
         for: 1m
         labels: {severity: info}
         annotations:
-          summary: "Node {{ $labels.member_id }} of group {{ $labels.node_id }} acknowledges messages before flushing them to disk."
-          runbook: docs/runbooks.md#raftmqflushasync
+          summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} acknowledges messages before flushing them to disk."
+          runbook_url: docs/runbooks.md#raftmqflushasync
       - alert: RaftmqBackupOld
-        expr: min by (cluster, node_id) (raftmq_backup_age_seconds) > 2 * 86400
+        expr: min by (cluster, broker_group) (raftmq_backup_age_seconds) > 2 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The newest backup of broker group {{ $labels.node_id }} is {{ $value | humanizeDuration }} old."
-          runbook: docs/runbooks.md#raftmqbackupold
+          summary: "The newest backup of broker group {{ $labels.broker_group }} is {{ $value | humanizeDuration }} old."
+          runbook_url: docs/runbooks.md#raftmqbackupold
   - name: raftmq-certificates
     rules:
       - alert: RaftmqCertificateExpires
@@ -112,7 +127,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the certificate in {{ $labels.file }} expires in {{ $value | humanizeDuration }}."
-          runbook: docs/runbooks.md#raftmqcertificateexpires
+          runbook_url: docs/runbooks.md#raftmqcertificateexpires
   - name: raftmq-disk
     rules:
       - alert: RaftmqFlushSlow
@@ -121,31 +136,31 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the p99 flush latency is {{ $value | printf \"%.2f\" }} s, which delays sends."
-          runbook: docs/runbooks.md#raftmqflushslow
+          runbook_url: docs/runbooks.md#raftmqflushslow
       - alert: RaftmqDiskStall
         expr: max by (job, instance) (raftmq_log_oldest_unflushed_seconds) > 1 or sum by (job, instance) (increase(raftmq_disk_stalls_total[5m])) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: commit log writes are stalled on the disk."
-          runbook: docs/runbooks.md#raftmqdiskstall
+          runbook_url: docs/runbooks.md#raftmqdiskstall
       - alert: RaftmqDiskFull
-        expr: min by (cluster, node_id, member_id) (raftmq_disk_free_bytes / (raftmq_disk_reserve_bytes > 0)) < 1
+        expr: min by (cluster, broker_group, node_id) (raftmq_disk_free_bytes / (raftmq_disk_reserve_bytes > 0)) < 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The disk of node {{ $labels.member_id }} of group {{ $labels.node_id }} is nearly full; sends are being rejected or soon will be."
-          runbook: docs/runbooks.md#raftmqdiskfull
+          summary: "The disk of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} is nearly full; sends are being rejected or soon will be."
+          runbook_url: docs/runbooks.md#raftmqdiskfull
       - alert: RaftmqDiskFillsUp
         expr: |
-          min by (cluster, node_id, member_id) (
+          min by (cluster, broker_group, node_id) (
             (raftmq_disk_free_bytes - raftmq_disk_reserve_bytes > 0)
             / clamp_min(-deriv(raftmq_disk_free_bytes[1h]), 1) / 3600
           ) < 24
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "At the current rate, the disk of node {{ $labels.member_id }} of group {{ $labels.node_id }} will be nearly full in {{ $value | printf \"%.0f\" }} hours, and sends will be rejected."
-          runbook: docs/runbooks.md#raftmqdiskfillsup
+          summary: "At the current rate, the disk of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} will be nearly full in {{ $value | printf \"%.0f\" }} hours, and sends will be rejected."
+          runbook_url: docs/runbooks.md#raftmqdiskfillsup
       - alert: RaftmqLogDamaged
         # Corruption is often detected at startup. If the process has a new address, its series
         # starts above zero and increase() misses it.
@@ -157,8 +172,8 @@ groups:
           ) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} detected corruption in its commit log, and repairs it if the group has other nodes."
-          runbook: docs/runbooks.md#raftmqlogdamaged
+          summary: "{{ $labels.instance }} detected corruption in its commit log, and repairs it if the broker group has other nodes."
+          runbook_url: docs/runbooks.md#raftmqlogdamaged
       - alert: RaftmqStateDiffers
         # The counter catches a rebuild that starts and finishes between two scrapes.
         expr: |
@@ -167,79 +182,88 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The state store of {{ $labels.instance }} has diverged from its peers, or was rebuilt."
-          runbook: docs/runbooks.md#raftmqstatediffers
+          runbook_url: docs/runbooks.md#raftmqstatediffers
       - alert: RaftmqUnreadableMessages
         expr: sum by (job, instance) (increase(raftmq_unreadable_messages_total[10m])) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} failed to read stored messages."
-          runbook: docs/runbooks.md#raftmqunreadablemessages
+          runbook_url: docs/runbooks.md#raftmqunreadablemessages
   - name: raftmq-messages
     rules:
       - alert: RaftmqConsumerLagGrowing
-        expr: max by (cluster, node_id, consumer_group, topic) (rocketmq_consumer_lag_messages > 1000 and deriv(rocketmq_consumer_lag_messages[10m]) > 0)
+        expr: |
+          max by (cluster, broker_group, consumer_group, topic) (label_replace(
+            rocketmq_consumer_lag_messages > 1000 and deriv(rocketmq_consumer_lag_messages[10m]) > 0,
+            "broker_group", "$1", "node_id", "(.*)"
+          ))
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "The lag of consumer group {{ $labels.consumer_group }} on topic {{ $labels.topic }} is growing: {{ $value }} messages."
-          runbook: docs/runbooks.md#raftmqconsumerlaggrowing
+          runbook_url: docs/runbooks.md#raftmqconsumerlaggrowing
       - alert: RaftmqConsumerStuck
-        expr: max by (cluster, node_id, consumer_group, topic) (rocketmq_consumer_lag_latency_milliseconds) > 3600e3
+        expr: |
+          max by (cluster, broker_group, consumer_group, topic) (
+            label_replace(rocketmq_consumer_lag_latency_milliseconds, "broker_group", "$1", "node_id", "(.*)")
+          ) > 3600e3
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Consumer group {{ $labels.consumer_group }} has not acknowledged the oldest message of topic {{ $labels.topic }} for an hour."
-          runbook: docs/runbooks.md#raftmqconsumerstuck
+          runbook_url: docs/runbooks.md#raftmqconsumerstuck
       - alert: RaftmqGroupWithoutConsumers
         expr: |
-          max by (cluster, node_id, consumer_group, topic) (
+          max by (cluster, broker_group, consumer_group, topic) (label_replace(
             rocketmq_consumer_lag_messages and rocketmq_consumer_lag_latency_milliseconds > 60e3
-          )
-          unless on (cluster, node_id, consumer_group) rocketmq_consumer_connections
-          unless on (cluster, node_id) raftmq_metrics_cut{metric="rocketmq_consumer_connections"} == 1
+            unless on (cluster, node_id, consumer_group) rocketmq_consumer_connections,
+            "broker_group", "$1", "node_id", "(.*)"
+          ))
+          unless on (cluster, broker_group) raftmq_metrics_cut{metric="rocketmq_consumer_connections"} == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} messages of topic {{ $labels.topic }} are waiting for consumer group {{ $labels.consumer_group }}, which has no consumer."
-          runbook: docs/runbooks.md#raftmqgroupwithoutconsumers
+          runbook_url: docs/runbooks.md#raftmqgroupwithoutconsumers
       - alert: RaftmqDeadLetters
         # The series starts with the first dead letter, which increase() misses.
         expr: |
-          sum by (cluster, node_id, consumer_group, topic) (
+          sum by (cluster, broker_group, consumer_group, topic) (label_replace(
             increase(rocketmq_send_to_dlq_messages_total[10m]) > 0
-            or (rocketmq_send_to_dlq_messages_total unless rocketmq_send_to_dlq_messages_total offset 10m)
-          ) > 0
+            or (rocketmq_send_to_dlq_messages_total unless rocketmq_send_to_dlq_messages_total offset 10m),
+            "broker_group", "$1", "node_id", "(.*)"
+          )) > 0
         labels: {severity: warning}
         annotations:
           summary: "Consumer group {{ $labels.consumer_group }} dead-lettered messages of topic {{ $labels.topic }}."
-          runbook: docs/runbooks.md#raftmqdeadletters
+          runbook_url: docs/runbooks.md#raftmqdeadletters
       - alert: RaftmqMessagesExpired
-        expr: sum by (cluster, node_id, consumer_group, topic) (increase(raftmq_expired_unconsumed_messages_total[10m])) > 0
+        expr: sum by (cluster, broker_group, consumer_group, topic) (increase(raftmq_expired_unconsumed_messages_total[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Messages of topic {{ $labels.topic }} expired before consumer group {{ $labels.consumer_group }} consumed them."
-          runbook: docs/runbooks.md#raftmqmessagesexpired
+          runbook_url: docs/runbooks.md#raftmqmessagesexpired
       - alert: RaftmqTimersLate
-        expr: max by (cluster, node_id) (raftmq_timer_late_seconds) > 5
+        expr: max by (cluster, broker_group) (raftmq_timer_late_seconds) > 5
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Delayed messages in broker group {{ $labels.node_id }} are {{ $value }} s overdue."
-          runbook: docs/runbooks.md#raftmqtimerslate
+          summary: "Delayed messages in broker group {{ $labels.broker_group }} are {{ $value }} s overdue."
+          runbook_url: docs/runbooks.md#raftmqtimerslate
       - alert: RaftmqHalfMessagesStuck
-        expr: max by (cluster, node_id, topic) (raftmq_half_message_age_seconds) > 300
+        expr: max by (cluster, broker_group, topic) (raftmq_half_message_age_seconds) > 300
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "A transaction on topic {{ $labels.topic }} has been unresolved for {{ $value }} s."
-          runbook: docs/runbooks.md#raftmqhalfmessagesstuck
+          runbook_url: docs/runbooks.md#raftmqhalfmessagesstuck
       - alert: RaftmqMetricsCut
-        expr: max by (cluster, node_id, metric) (raftmq_metrics_cut) == 1
+        expr: max by (cluster, broker_group, metric) (raftmq_metrics_cut) == 1
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.metric }} of broker group {{ $labels.node_id }} has reached its series limit; alerts may miss some topics or consumer groups."
-          runbook: docs/runbooks.md#raftmqmetricscut
+          summary: "{{ $labels.metric }} of broker group {{ $labels.broker_group }} has reached its series limit; alerts may miss some topics or consumer groups."
+          runbook_url: docs/runbooks.md#raftmqmetricscut
   - name: raftmq-clients
     rules:
       # The fraction of sends that failed with a server-side error. It is absent while there are no
@@ -256,31 +280,31 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the sends to {{ $labels.job }} failed in the last hour."
-          runbook: docs/runbooks.md#raftmqerrorbudget
+          runbook_url: docs/runbooks.md#raftmqerrorbudget
       - alert: RaftmqRequestsRefused
         expr: sum by (job, instance, cause) (rate(raftmq_requests_refused_total{cause!~"send_rate|disk_full"}[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is rejecting {{ $value }} requests per second (cause: {{ $labels.cause }})."
-          runbook: docs/runbooks.md#raftmqrequestsrefused
+          runbook_url: docs/runbooks.md#raftmqrequestsrefused
       - alert: RaftmqRequestsWithoutLeader
         expr: sum by (job, instance) (increase(raftmq_requests_without_leader_total[5m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Requests on {{ $labels.instance }} timed out waiting for a leader."
-          runbook: docs/runbooks.md#raftmqrequestswithoutleader
+          runbook_url: docs/runbooks.md#raftmqrequestswithoutleader
       - alert: RaftmqConnectionsRefused
         expr: sum by (job, instance, port) (rate(raftmq_connections_refused_total{reason="too_many_connections"}[5m])) > 0 or sum by (job, instance, port) (rate(raftmq_accept_errors_total[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has too many connections on its {{ $labels.port }} port, and is closing some."
-          runbook: docs/runbooks.md#raftmqconnectionsrefused
+          runbook_url: docs/runbooks.md#raftmqconnectionsrefused
       - alert: RaftmqNameServerWithoutRoutes
         expr: max by (job, instance) (raftmq_namesrv_groups) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "No broker group is registered with name server {{ $labels.instance }}, so new clients cannot get routes."
-          runbook: docs/runbooks.md#raftmqnameserverwithoutroutes
+          runbook_url: docs/runbooks.md#raftmqnameserverwithoutroutes

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # check.sh: runs every dashboard and alert query on a real Prometheus that scrapes a cluster under
 # load. It fails if Prometheus rejects a query, a metric has no series, or a panel stays empty.
+# It then stops the cluster, and checks that the stat panels show the broker group as down.
 # queries.py lists the exempt metrics, which appear only after rare events.
 #
 #   RAFTMQ=     the raftmq binary
@@ -13,8 +14,8 @@ raftmq=${RAFTMQ:?set RAFTMQ to the raftmq binary}
 port=$((10000 + RANDOM % 9000))
 prometheus_port=$((port + 9))
 nodes=(127.0.0.1:$((port + 103)) 127.0.0.1:$((port + 203)) 127.0.0.1:$((port + 303)))
-export RAFTMQ_ADMIN=127.0.0.1:$((port + 102)),127.0.0.1:$((port + 202)),127.0.0.1:$((port + 302))
 export RAFTMQ_ENDPOINT=127.0.0.1:$port
+export XDG_CONFIG_HOME=/nonexistent # Ignore the profiles of the user.
 
 promtool check rules "$here/alerts.yml" > /dev/null
 promtool test rules "$here/alerts_test.yml" > /dev/null || { promtool test rules "$here/alerts_test.yml"; exit 1; }
@@ -28,7 +29,7 @@ finish() {
         kill "${pids[@]}" 2> /dev/null || true
         wait "${pids[@]}" 2> /dev/null || true
     fi
-    if [ "$code" -ne 0 ]; then tail -5 "$work"/*.log >&2 || true; fi
+    if [ "$code" -ne 0 ]; then tail -n 5 "$work"/*.log >&2 || true; fi
     rm -rf "$work"
     exit "$code"
 }
@@ -38,7 +39,7 @@ trap finish EXIT
 pids+=($!)
 # Waits for the log line instead of probing a port, which another cluster may have taken.
 SECONDS=0
-until grep --quiet 'is ready' "$work/dev.log"; do
+until grep --quiet 'RaftMQ is ready' "$work/dev.log"; do
     kill -0 "${pids[0]}"
     [ "$SECONDS" -lt 120 ]
     sleep 0.2
@@ -91,3 +92,5 @@ sleep 8
 sleep 3
 kill -0 "${pids[1]}" # Fails if Prometheus exited because its port was taken.
 python3 "$here/queries.py" run "$here" "http://127.0.0.1:$prometheus_port"
+kill "${pids[0]}"
+python3 "$here/queries.py" down "$here" "http://127.0.0.1:$prometheus_port"

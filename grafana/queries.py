@@ -1,9 +1,11 @@
 #!/usr/bin/env python3
 """Checks the queries of the dashboards and of alerts.yml.
 
-    queries.py sources REPOSITORY   checks that every queried metric occurs in the source code, and that every
-                                    alert has a section in docs/runbooks.md, a firing test and a non-firing test
+    queries.py sources REPOSITORY   checks that every queried metric occurs in the source code, that stat panels use
+                                    instant queries, and that every alert has a runbook_url, a section in
+                                    docs/runbooks.md, a firing test and a non-firing test
     queries.py run DIRECTORY URL    runs every query on the Prometheus server at URL, over real series
+    queries.py down DIRECTORY URL   checks that the stat panels show a failure after all brokers have stopped
 """
 
 import json
@@ -37,14 +39,35 @@ RARE = {
 }
 # The suffixes that Prometheus appends to a histogram's name.
 SUFFIXES = ("_bucket", "_sum", "_count")
-METRIC = re.compile(r"\b((?:raftmq|rocketmq)_[a-z0-9_]+)")
+METRIC = re.compile(r"\b((?:raftmq|rocketmq|process)_[a-z0-9_]+)")
+# A value for each dashboard variable that check.sh produces series for.
+VARIABLES = {"cluster": "DefaultCluster", "broker_group": "broker-a", "job": "raftmq", "topic": ".*", "consumer_group": "bench"}
+# The value that stat panels display as "Down".
+DOWN = "-1"
+
+
+def dashboards(directory):
+    for path in sorted((directory / "dashboards").glob("*.json")):
+        yield path.stem, json.loads(path.read_text())
+
+
+def panels(directory):
+    for name, dashboard in dashboards(directory):
+        for panel in dashboard["panels"]:
+            yield f"{name}: panel {panel['title']!r}", panel
 
 
 def dashboard_queries(directory):
-    for path in sorted((directory / "dashboards").glob("*.json")):
-        for panel in json.loads(path.read_text())["panels"]:
-            for target in panel["targets"]:
-                yield f"{path.stem}: panel {panel['title']!r}", target["expr"]
+    for where, panel in panels(directory):
+        for target in panel["targets"]:
+            yield where, target["expr"]
+
+
+def broker_group_stats(directory):
+    """Yields the stat panels that have a value for each broker group or node."""
+    for where, panel in panels(directory):
+        if panel["type"] == "stat" and "$job" not in panel["targets"][0]["expr"]:
+            yield where, panel
 
 
 def alert_queries(directory):
@@ -89,20 +112,42 @@ def check_sources(repository):
     directory = repository / "grafana"
     for where, query in [*dashboard_queries(directory), *alert_queries(directory)]:
         for metric in metrics(query):
-            if metric not in known and base(metric) not in known:
+            # A library defines the process metrics.
+            if not metric.startswith("process_") and metric not in known and base(metric) not in known:
                 wrong.append(f"{where}: metric {metric} is not in the source code")
     for metric in RARE.keys() - known:
         wrong.append(f"queries.py: metric {metric} is not in the source code")
-    return wrong + check_alerts(repository)
+    return wrong + check_dashboards(directory) + check_alerts(repository)
+
+
+def check_dashboards(directory):
+    wrong = []
+    for name, dashboard in dashboards(directory):
+        defined = {variable["name"] for variable in dashboard["templating"]["list"]}
+        used = set(re.findall(r"\$\{?([a-z]\w*)", json.dumps(dashboard["panels"])))
+        if used != defined:
+            wrong.append(f"{name}: the variables {sorted(used ^ defined)} are undefined or unused")
+    for where, panel in panels(directory):
+        # With a range query, a stat panel would keep the last value of a node that is down.
+        if panel["type"] == "stat" and not all(target.get("instant") for target in panel["targets"]):
+            wrong.append(f"{where}: a stat panel must use instant queries")
+    for where, panel in broker_group_stats(directory):
+        mappings = panel["fieldConfig"]["defaults"].get("mappings", [])
+        if not any(mapping["options"].get(DOWN) == {"text": "Down", "color": "red"} for mapping in mappings):
+            wrong.append(f"{where}: the value {DOWN} must be displayed as a red Down")
+    return wrong
 
 
 def check_alerts(repository):
     wrong = []
-    alerts = re.findall(r"- alert: (\w+)", (repository / "grafana/alerts.yml").read_text())
+    rules = (repository / "grafana/alerts.yml").read_text()
+    alerts = re.findall(r"- alert: (\w+)", rules)
     tests = (repository / "grafana/alerts_test.yml").read_text()
     runbooks = (repository / "docs/runbooks.md").read_text()
     sections = dict(re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", runbooks, re.DOTALL | re.MULTILINE))
     for alert in alerts:
+        if f"runbook_url: docs/runbooks.md#{alert.lower()}\n" not in rules:
+            wrong.append(f"alerts.yml: no runbook_url for {alert}")
         if "\n    raftmq " not in sections.get(alert, ""):
             wrong.append(f"docs/runbooks.md: no section with a raftmq command for {alert}")
         if f"alertname: {alert}, exp_alerts: []" not in tests:
@@ -120,25 +165,57 @@ def ask(url, path, **parameters):
         return json.load(answer)["data"]
 
 
+def evaluate(url, query, **overrides):
+    for name, value in {"__rate_interval": "10s", **VARIABLES, **overrides}.items():
+        query = query.replace(f"${name}", value)
+    return ask(url, "/api/v1/query", query=query)["result"]
+
+
+def unknown_labels(url, query):
+    """Returns the labels that the query groups or joins by, but that none of its series has."""
+    known = set(re.findall(r'"(\w+)", "\$1"', query))
+    for metric in metrics(query):
+        known |= set(ask(url, "/api/v1/labels", **{"match[]": metric}))
+    used = re.findall(r"\w+", " ".join(re.findall(r"\b(?:by|on) \((.*?)\)", query)))
+    return sorted(set(used) - known)
+
+
+def check_down(directory, url):
+    wrong = []
+    for where, panel in broker_group_stats(directory):
+        values = [series["value"][1] for target in panel["targets"] for series in evaluate(url, target["expr"])]
+        if values != [DOWN]:
+            wrong.append(f"{where}: shows {values} for a broker group that is down")
+    return wrong
+
+
 def check_run(directory, url):
     wrong = []
     count = 0
     names = set(ask(url, "/api/v1/label/__name__/values"))
-    panels, alerts = list(dashboard_queries(directory)), list(alert_queries(directory))
-    for where, query in panels + alerts:
+    queries, alerts = list(dashboard_queries(directory)), list(alert_queries(directory))
+    down = {panel["targets"][-1]["expr"] for _, panel in broker_group_stats(directory)}
+    for where, query in queries + alerts:
         count += 1
-        query = query.replace("$__rate_interval", "10s")
-        query = query.replace("$cluster", ".*").replace("$job", ".*")
-        expected = {metric for metric in metrics(query) if base(metric) not in RARE}
-        for metric in sorted(expected - names):
+        rare = {metric for metric in metrics(query) if base(metric) in RARE}
+        for metric in sorted(metrics(query) - rare - names):
             wrong.append(f"{where}: {metric} has no series")
         try:
-            result = ask(url, "/api/v1/query", query=query)["result"]
+            result = evaluate(url, query)
         except urllib.error.HTTPError as error:
             wrong.append(f"{where}: {json.load(error)['error']}\n    {query}")
             continue
-        if "panel" in where and expected and not result:
+        if not rare and (labels := unknown_labels(url, query)):
+            wrong.append(f"{where}: no series has the labels {labels}")
+        if query in down:
+            if result:
+                wrong.append(f"{where}: shows a healthy broker group as down")
+        elif "panel" in where and not rare and not result:
             wrong.append(f"{where}: empty\n    {query}")
+        # Name servers belong to no broker group, so the variable does not hide their series.
+        for variable in ("topic", "consumer_group") if "$job" in query else ("broker_group", "topic", "consumer_group"):
+            if f"${variable}" in query and evaluate(url, query, **{variable: "unknown"}):
+                wrong.append(f"{where}: ignores the variable {variable}")
     # Also checks the results of Prometheus's own rule evaluation.
     for group in ask(url, "/api/v1/rules")["groups"]:
         for rule in group["rules"]:
@@ -146,9 +223,9 @@ def check_run(directory, url):
                 wrong.append(f"alert {rule['name']}: {rule['lastError']}")
             if rule.get("state") == "firing":
                 wrong.append(f"alert {rule['name']} fires on a healthy cluster: {rule['alerts']}")
-    if not alerts or not panels:
+    if not alerts or not queries:
         wrong.append("no queries were found")
-    print(f"ran {count} queries: {len(panels)} from panels and {len(alerts)} from alerts")
+    print(f"ran {count} queries: {len(queries)} from panels and {len(alerts)} from alerts")
     return wrong
 
 
@@ -157,11 +234,11 @@ def main():
     if what == "sources":
         wrong = check_sources(pathlib.Path(arguments[0]))
     else:
-        # On a slow machine series take longer to appear.
+        # On a slow machine, series take longer to appear and to disappear.
         deadline = time.monotonic() + 60
         while True:
-            wrong = check_run(pathlib.Path(arguments[0]), arguments[1])
-            is_early = any("has no series" in text or ": empty\n" in text for text in wrong)
+            wrong = {"run": check_run, "down": check_down}[what](pathlib.Path(arguments[0]), arguments[1])
+            is_early = any(re.search("has no series|: empty\n|: shows ", text) for text in wrong)
             if not is_early or time.monotonic() > deadline:
                 break
             time.sleep(1)

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
+use raftmq_core::service::discovery;
 use raftmq_env::net;
+use raftmq_proto::raftmq::PortKind;
 use raftmq_proto::remoting::route::PORT_STEP;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
@@ -52,6 +54,8 @@ const REFLECTION_STREAM_BYTES: usize = 1 << 20;
 const VIP_PORT_DISTANCE: u32 = 2;
 /// The time that a stopping node waits for in-flight requests to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which a starting node checks whether it is ready.
+const READINESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +102,7 @@ impl Broker {
     }
 
     async fn open(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
-        describe_metrics();
+        initialize_counters();
         let config = Arc::new(config);
         let stop = CancellationToken::new();
         // Load the certificates before connecting to any peer, which may require mutual TLS.
@@ -116,7 +120,13 @@ impl Broker {
         let peers = net::Listener::bind(&config.peer_listen)
             .map_err(|source| listen_error(&config.peer_listen, source))?;
         let (limit_bytes, limits) = (config.memory_limit_bytes, node.memory.limits);
-        tracing::info!(limit_bytes, ?limits, "derived the memory budgets");
+        tracing::info!(
+            limit_bytes,
+            request_bytes = limits.request_bytes,
+            response_bytes = limits.response_bytes,
+            connections = limits.connections,
+            "derived the memory budgets"
+        );
         let by_descriptors = ConnectionBudget::from_descriptor_limit(config.descriptors);
         let connection_budget = ConnectionBudget {
             clients: by_descriptors.clients.min(limits.connections),
@@ -145,7 +155,9 @@ impl Broker {
         let remoting = remoting_listeners(&config, tls, &client).await?;
         let addresses = (client.local_addr(), admin.local_addr(), http_listener.local_addr());
 
-        raft.serve_peers(peers, connection_budget.peers, peer_routes(&node))
+        let service = Service::new(node.clone());
+        let console = Console::new(service.clone());
+        raft.serve_peers(peers, connection_budget.peers, console.serve_part(peer_routes(&node)))
             .map_err(|source| listen_error(&config.peer_listen, source))?;
         let tasks = TaskTracker::new();
         tasks.spawn(redelivery::run(node.clone(), stop.clone()));
@@ -161,12 +173,10 @@ impl Broker {
         for name_server in &config.name_servers {
             tasks.spawn(registrar::run(node.clone(), name_server.clone(), stop.clone()));
         }
-        let service = Service::new(node.clone());
         tasks.spawn(members::run(service.clone(), stop.clone()));
         for (name, listener) in remoting {
             tasks.spawn(remoting::serve(service.clone(), listener, name, stop.clone()));
         }
-        let console = Console::new(service.clone());
         tasks.spawn(console.clone().run_sampler(stop.clone()));
         let http_routes = console.router(http::router(node.clone(), metrics));
         tasks.spawn(serve_http(http_listener, http_routes, stop.clone()));
@@ -178,16 +188,22 @@ impl Broker {
         tasks.spawn(serve_clients(service, client, stop.clone()));
         let admin_router = server().add_routes(grpc::admin::routes(node.clone()));
         tasks.spawn(serve_grpc(admin_router, admin, "admin", stop));
-        tasks.close();
         let address_error = |source| listen_error(&config.client_listen, source);
-        Ok(Self {
-            node,
-            raft,
-            tasks,
-            client_address: addresses.0.map_err(address_error)?,
-            admin_address: addresses.1.map_err(address_error)?,
-            http_address: addresses.2.map_err(address_error)?,
-        })
+        let client_address = addresses.0.map_err(address_error)?;
+        let admin_address = addresses.1.map_err(address_error)?;
+        let http_address = addresses.2.map_err(address_error)?;
+        tracing::info!(
+            broker = %config.broker_name(),
+            %client_address,
+            remoting_address = config.remoting_listen.as_deref().map(tracing::field::display),
+            peer_address = %config.peer_listen,
+            %admin_address,
+            %http_address,
+            "broker is listening"
+        );
+        tasks.spawn(log_readiness(node.clone()));
+        tasks.close();
+        Ok(Self { node, raft, tasks, client_address, admin_address, http_address })
     }
 
     /// Returns the bound address of the client port.
@@ -245,6 +261,7 @@ impl Broker {
             );
         }
         self.raft.shutdown().await;
+        tracing::info!(broker = %self.node.config.broker_name(), "broker has stopped");
     }
 }
 
@@ -302,12 +319,14 @@ async fn serve_clients(service: Service, listener: Listener, stop: CancellationT
     let (health, health_service) = tonic_health::server::health_reporter();
     let node = service.node.clone();
     let health_service = health_service.max_decoding_message_size(INTROSPECTION_BYTES_MAX);
+    let discovery = discovery::server(&node, PortKind::Client);
     let messaging = AdmissionLayer::new(MessagingService::new(service));
     health.set_serving::<MessagingServiceServer<MessagingService>>().await;
     let mut server = server()
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(16 << 20)
         .add_service(messaging)
+        .add_service(grpc::admin::budgeted(discovery, &node, grpc::STREAM_BYTES))
         .add_service(grpc::admin::budgeted(health_service, &node, grpc::STREAM_BYTES));
     if let Ok(reflection) = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(raftmq_proto::DESCRIPTORS)
@@ -325,37 +344,24 @@ async fn serve_grpc(router: Router, listener: Listener, port: &str, stop: Cancel
     let served =
         router.serve_with_incoming_shutdown(listener.into_incoming(), stop.cancelled_owned());
     if let Err(error) = served.await {
-        tracing::error!(%error, "gRPC server on the {port} port failed");
+        tracing::error!(%error, port, "gRPC server failed");
     }
 }
 
-fn describe_metrics() {
-    metrics::describe_histogram!("raftmq_log_flush_seconds", "duration of one fdatasync call");
-    metrics::describe_histogram!(
-        "raftmq_apply_seconds",
-        "time to apply one log entry, including the wait for readers of the state"
-    );
-    metrics::describe_histogram!(
-        "raftmq_checkpoint_seconds",
-        "time to write the state store's write-back cache to RocksDB"
-    );
-    metrics::describe_histogram!(
-        "raftmq_state_lock_seconds",
-        "time for which the state lock was held, by source file; holds under 1 ms are omitted"
-    );
-    metrics::describe_histogram!(
-        "raftmq_delay_lateness_seconds",
-        "time from the due time of a delayed message until it was enqueued"
-    );
-    metrics::describe_histogram!(
-        "raftmq_replicate_seconds",
-        "time from proposing a log entry until the leader has committed and applied it"
-    );
-    metrics::describe_histogram!("raftmq_commands_per_entry", "commands batched per log entry");
-    metrics::describe_histogram!("raftmq_log_appends_per_flush", "log appends batched per flush");
-    metrics::describe_counter!("raftmq_leader_changes_total", "leader changes seen by this node");
-    // Initialize rare counters to zero. Alerts miss the first increase of a series that does not
-    // exist before its first event.
+/// Logs once that the node is ready, which is when `/readyz` first succeeds.
+async fn log_readiness(node: Node) {
+    while !node.raft.is_ready() || *node.leadership.borrow() == Leadership::None {
+        if node.stop.run_until_cancelled(tokio::time::sleep(READINESS_INTERVAL)).await.is_none() {
+            return;
+        }
+    }
+    let (broker, client_address) = (node.config.broker_name(), &node.config.client_advertise);
+    tracing::info!(%broker, %client_address, "broker is ready");
+}
+
+/// Initializes rare counters to zero. Alerts miss the first increase of a series that does not
+/// exist before its first event.
+fn initialize_counters() {
     for name in [
         "raftmq_disk_stalls_total",
         "raftmq_log_damaged_segments_total",

@@ -25,10 +25,6 @@ use raftmq_core::node::Node;
 #[derive(Clone)]
 struct HttpState {
     node: Node,
-    metrics: PrometheusHandle,
-    /// The cached counts of pending timers, which are expensive to compute. The lock also
-    /// serializes scrapes, so that they take little CPU time from client requests.
-    timers: Arc<Mutex<TimerCache>>,
 }
 
 fn routes() -> [HttpRoute<HttpState>; 4] {
@@ -46,25 +42,41 @@ pub fn http_routes() -> Vec<String> {
     public.iter().map(HttpRoute::name).chain(console.iter().map(HttpRoute::name)).collect()
 }
 
-/// Returns the router for the metrics and probe endpoints of `node`.
+/// Returns the router for the metrics and probe endpoints of `node`. Also installs the renderer of
+/// the metrics, which the admin service shares with `/metrics`.
 pub(crate) fn router(node: Node, metrics: PrometheusHandle) -> Router {
-    HttpRoute::router(routes()).with_state(HttpState { node, metrics, timers: Arc::default() })
+    // The cached counts of pending timers, which are expensive to compute. The lock also serializes
+    // scrapes, so that they take little CPU time from client requests.
+    let timers = Arc::new(Mutex::new(TimerCache::default()));
+    node.metrics_renderer.get_or_init(|| {
+        Box::new(move |node| Box::pin(metrics_text(node, metrics.clone(), timers.clone())))
+    });
+    HttpRoute::router(routes()).with_state(HttpState { node })
 }
 
-async fn render_metrics(
-    State(state): State<HttpState>,
-    request: Request,
-) -> Result<Response, StatusCode> {
-    let HttpState { node, metrics, timers } = state;
-    let caller = request.extensions().get::<ConnectionInfo>();
-    let address = caller.map_or_else(String::new, |caller| caller.address.to_string());
+async fn metrics_text(
+    node: Node,
+    metrics: PrometheusHandle,
+    timers: Arc<Mutex<TimerCache>>,
+) -> Option<String> {
     // The blocking task owns the guard, so the lock stays held even if the client disconnects.
     let mut timers = timers.lock_owned().await;
     let text = node.spawn_blocking(move |node| {
         let gauge_text = gauges::collect(node, &mut timers);
         metrics.render() + &gauge_text
     });
-    let text = text.await.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+    text.await
+}
+
+async fn render_metrics(
+    State(state): State<HttpState>,
+    request: Request,
+) -> Result<Response, StatusCode> {
+    let node = state.node;
+    let caller = request.extensions().get::<ConnectionInfo>();
+    let address = caller.map_or_else(String::new, |caller| caller.address.to_string());
+    let render = node.metrics_renderer.get().ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+    let text = render(node.clone()).await.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
     let permit = node.memory.response_permit(&address, &address);
     if !permit.try_reserve(text.len()) {
         return Err(StatusCode::SERVICE_UNAVAILABLE);

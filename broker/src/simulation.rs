@@ -120,7 +120,9 @@ impl SimulatedBroker {
     /// Fails if this node is not the leader, or has not found that the entries lack an intact copy.
     pub async fn accept_loss(&self, entries: Range<u64>) -> Result<(), Status> {
         let ranges = vec![wire::IndexRange { first_index: entries.start, next_index: entries.end }];
-        losses::accept(&self.node, wire::AcceptLossRequest { ranges }).await.map(drop)
+        losses::accept(&self.node, wire::AcceptLossRequest { ranges, execute: true })
+            .await
+            .map(drop)
     }
 
     /// Creates a consumer group. Succeeds only on the leader. With `fifo`, the messages of each

@@ -603,17 +603,17 @@ impl Cluster {
     /// retention has deleted any.
     pub async fn messages(&self, topic: &str) -> anyhow::Result<Vec<raftmq_proto::v2::Message>> {
         let mut stored = Vec::new();
-        for mut admin in self.admins(Some(topic)).await? {
-            let request = wire::DescribeTopicRequest { name: topic.into(), ..Default::default() };
-            for queue in admin.describe_topic(request).await?.into_inner().queues {
-                ensure!(queue.min_offset == 0, "retention has trimmed queue {}", queue.queue_id);
-                let request = wire::PeekMessagesRequest {
-                    topic: topic.into(),
-                    queue_id: Some(queue.queue_id),
-                    ..Default::default()
-                };
-                stored.extend(read_queue(&mut admin, request, 0..queue.max_offset).await?);
-            }
+        let mut admin = self.admin().await?;
+        let request = wire::DescribeTopicRequest { name: topic.into(), ..Default::default() };
+        for queue in admin.describe_topic(request).await?.into_inner().queues {
+            ensure!(queue.min_offset == 0, "retention has trimmed queue {}", queue.queue_id);
+            let request = wire::PeekMessagesRequest {
+                topic: topic.into(),
+                queue_id: Some(queue.queue_id),
+                ..Default::default()
+            };
+            let offsets = 0..queue.max_offset;
+            stored.extend(read_queue(&mut admin, &queue.broker_group, request, offsets).await?);
         }
         Ok(stored)
     }
@@ -623,10 +623,7 @@ impl Cluster {
     /// acknowledged.
     pub async fn unconsumed(&self, group: &str) -> anyhow::Result<u64> {
         let request = wire::DescribeGroupRequest { name: group.into(), ..Default::default() };
-        let mut progress = Vec::new();
-        for mut admin in self.admins(None).await? {
-            progress.extend(admin.describe_group(request.clone()).await?.into_inner().progress);
-        }
+        let progress = self.admin().await?.describe_group(request).await?.into_inner().progress;
         let backlog = |queue: &wire::QueueProgress| match queue.lite_topic_count {
             0 => queue.max_offset - queue.commit_offset,
             // Lite topics (small named queues within a topic) are reported together, as message
@@ -640,25 +637,6 @@ impl Cluster {
     pub fn log_tails(&self) -> String {
         let running = self.name_servers.iter().chain(&self.brokers);
         running.filter_map(|node| node.process.as_ref()).map(Process::log_tail).collect()
-    }
-
-    /// Connects to the admin service of each broker group. If there are several, `topic` selects
-    /// those whose route lists it.
-    async fn admins(&self, topic: Option<&str>) -> anyhow::Result<Vec<AdminClient<Channel>>> {
-        if self.other_groups.is_empty() {
-            return Ok(vec![self.admin().await?]);
-        }
-        let mut admins = Vec::new();
-        for route in self.name_servers[0].routes().await? {
-            if topic.is_some_and(|topic| !has_topic(&route, topic)) {
-                continue;
-            }
-            admins.push(match self.other_groups.iter().find(|(name, _)| *name == route.group) {
-                Some((_, node)) => AdminClient::new(connect(&node.address(node.admin_port)).await?),
-                None => self.admin().await?,
-            });
-        }
-        Ok(admins)
     }
 
     /// Connects to the admin service of any running broker.
@@ -820,9 +798,10 @@ fn find_leader(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatu
 
 /// Reads a range of offsets from a queue without consuming the messages. The last page may add
 /// messages beyond the end of the range. Fails with [`ClusterFailure::Assertion`] if the offsets
-/// have a gap.
+/// have a gap. An empty `broker_group` selects that of `node`.
 pub(crate) async fn read_queue(
     node: &mut AdminClient<Channel>,
+    broker_group: &str,
     mut request: wire::PeekMessagesRequest,
     offsets: Range<u64>,
 ) -> anyhow::Result<Vec<raftmq_proto::v2::Message>> {
@@ -830,7 +809,10 @@ pub(crate) async fn read_queue(
     let mut next = offsets.start;
     while next < offsets.end {
         (request.offset, request.count) = (Some(next), PEEK_COUNT);
-        let messages = node.peek_messages(request.clone()).await?.into_inner().messages;
+        let mut page = tonic::Request::new(request.clone());
+        let header = raftmq_proto::route::BROKER_GROUP_HEADER;
+        page.metadata_mut().insert(header, broker_group.parse()?);
+        let messages = node.peek_messages(page).await?.into_inner().messages;
         must!(!messages.is_empty(), "a queue of {} has a gap at offset {next}", request.topic);
         for message in messages {
             let offset =

@@ -46,6 +46,14 @@ pub fn binary() -> anyhow::Result<&'static Path> {
     found.as_deref().map_err(|error| anyhow::Error::msg(error.clone()))
 }
 
+/// Returns a command that runs [`binary`] without the user's profiles, which may refer to another
+/// cluster.
+pub fn command() -> anyhow::Result<Command> {
+    let mut command = Command::new(binary()?);
+    command.env("XDG_CONFIG_HOME", "/nonexistent").env_remove("RAFTMQ_PROFILE");
+    Ok(command)
+}
+
 /// Returns the path of an earlier release of the `raftmq` binary, from `RAFTMQ_OLD`.
 pub fn older_binary() -> anyhow::Result<PathBuf> {
     let path = PathBuf::from(std::env::var_os("RAFTMQ_OLD").context("RAFTMQ_OLD is not set")?);

@@ -4,7 +4,6 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 use std::io::Write;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -37,7 +36,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     cluster.create_topics_and_groups(&["topic".to_owned()], &[]).await.unwrap();
     let (admin, endpoint) = (cluster.admin_addresses().join(","), cluster.endpoint());
     let raftmq = |arguments: &[&str]| {
-        let mut command = Command::new(paths::binary().unwrap());
+        let mut command = paths::command().unwrap();
         let output =
             command.args(arguments).args(["--admin", &admin, "--endpoint", &endpoint]).output();
         String::from_utf8_lossy(&output.unwrap().stdout).into_owned()

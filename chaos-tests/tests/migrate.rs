@@ -50,7 +50,7 @@ async fn send(driver: &Driver, topic: &str, numbers: std::ops::Range<usize>) -> 
 }
 
 fn migrate_command(from: &str, to: &str, topic: &str) -> anyhow::Result<Command> {
-    let mut command = Command::new(paths::binary()?);
+    let mut command = paths::command()?;
     command.args(["migrate", "--from", from, "--to", to, topic]).stdout(Stdio::piped());
     Ok(command)
 }
@@ -205,8 +205,8 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     killed.kill()?;
     killed.wait()?;
     let report = migrate_once(&old.name_server, &new.endpoint(), "orders").await?;
-    ensure!(report.contains("0 left, offsets of 1 groups"), "{report}");
-    let mut list = Command::new(paths::binary()?);
+    ensure!(report.contains("0 left, offsets of 1 group"), "{report}");
+    let mut list = paths::command()?;
     list.args(["group", "list", "--output=json", "--admin", &new.admin_addresses().join(",")]);
     eventually("the group with its 5 retries", COPY_TIMEOUT, async || {
         let listed = String::from_utf8(list.output()?.stdout)?;
@@ -301,7 +301,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
 async fn fill(name_server: &str) -> anyhow::Result<()> {
     let mut sent = 0;
     eventually("the backlog", COPY_TIMEOUT, async || {
-        let mut command = Command::new(paths::binary()?);
+        let mut command = paths::command()?;
         command.args(["bench", "send", "--classic", "--output=json", "--endpoint", name_server]);
         command.args(["--messages-per-request=32", "--concurrency=16", "--rate=51200"]);
         command.args(["--seconds=1", "--warmup-seconds=0"]);

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::process::Command;
 
 use anyhow::{Context, ensure};
 use futures::future::{join_all, try_join_all};
@@ -234,7 +233,7 @@ impl Servers {
     /// after it becomes ready.
     async fn raftmq(&self, command: &str) -> anyhow::Result<()> {
         eventually(command, EVENT_TIMEOUT, async || {
-            let output = Command::new(paths::binary()?)
+            let output = paths::command()?
                 .args(command.split(' '))
                 .envs(self.cli_environment.iter().cloned())
                 .env("RAFTMQ_ADMIN", self.cluster.admin_addresses().join(","))

@@ -4,7 +4,7 @@
 //! and its latency is measured from that time even if no connection was free. Requests that never
 //! started are counted in the report.
 //!
-//! The benchmarks only report numbers. They do not compare them with targets.
+//! Except for `disk`, the benchmarks only report numbers, and do not compare them with targets.
 
 mod disk;
 mod echo_server;

@@ -1,26 +1,31 @@
 //! The subcommands of `raftmq`, one module each, and the options that they share.
 //!
-//! Each command module defines its clap arguments and a `run` function, which `main` calls. Admin
-//! commands connect to the admin port of a broker (`AdminArgs`). Commands that act as a producer or
-//! consumer connect to a client port (`EndpointArgs`).
+//! Each command module defines its clap arguments and a `run` function, which `main` calls. All
+//! commands start from one address (`EndpointArgs`), from which admin commands discover the admin
+//! ports of the brokers (`AdminArgs`).
 
 pub mod backup;
 mod body;
 pub mod broker;
 pub mod cluster;
 pub mod config;
+pub mod debug;
+pub mod definitions;
 pub mod dev;
 pub mod dlq;
 pub mod doctor;
 pub mod group;
+pub mod impact;
 pub mod init_security;
 pub mod lite;
 pub mod log;
+pub mod manual;
 pub mod message;
 pub mod migrate;
 pub mod mirror;
 pub mod namesrv;
 pub mod policy;
+pub mod profile;
 pub mod topic;
 pub mod transaction;
 pub mod user;
@@ -29,21 +34,19 @@ pub mod why;
 use clap::{Args, Subcommand};
 use raftmq_client::{Admin, addresses};
 
+use crate::exit::Failure;
 use crate::output::{COMMON_OPTIONS, OutputArgs};
 
 /// The options that select the brokers for an admin command.
 #[derive(Args, Clone, Debug)]
 pub struct AdminArgs {
-    /// Admin addresses of brokers, tried in order
-    #[arg(
-        long,
-        env = "RAFTMQ_ADMIN",
-        value_name = "HOST:PORT,…",
-        default_value = "127.0.0.1:8183,127.0.0.1:8283,127.0.0.1:8383,127.0.0.1:8083",
-        global = true,
-        help_heading = COMMON_OPTIONS
-    )]
-    pub admin: String,
+    #[command(flatten)]
+    pub endpoint: EndpointArgs,
+
+    /// Admin ports to use in this order, instead of those that --endpoint leads to [env:
+    /// RAFTMQ_ADMIN]
+    #[arg(long, value_name = "HOST:PORT,…", global = true, help_heading = COMMON_OPTIONS)]
+    admin: Option<String>,
 
     /// Restrict the command to this broker group
     #[arg(long, value_name = "NAME", global = true, help_heading = COMMON_OPTIONS)]
@@ -52,7 +55,15 @@ pub struct AdminArgs {
 
 impl AdminArgs {
     pub fn admin(&self) -> Admin {
-        let admin = Admin::new(addresses(&self.admin));
+        // An --endpoint flag also overrides admin ports from a variable or a profile, which may
+        // belong to another cluster.
+        let default =
+            profile::addresses().admin.as_ref().filter(|_| self.endpoint.endpoint.is_none());
+        let admin = match self.admin.as_ref().or(default) {
+            Some(ports) => Admin::new(addresses(ports)),
+            None => Admin::discover(self.endpoint.endpoints()),
+        };
+        let admin = admin.on_pending(crate::exit::record_pending);
         match &self.broker_group {
             Some(name) => admin.for_broker_group(name),
             None => admin,
@@ -82,34 +93,37 @@ pub struct ReadArgs {
 }
 
 impl ReadArgs {
-    /// Returns the admin client to read with. It queries all broker groups or, with `--this-node`,
-    /// only the first node that responds.
-    pub fn scoped_admin(self, admin: &Admin) -> Admin {
-        if self.this_node { admin.for_local_group() } else { admin.clone() }
+    /// Returns the admin client to read with. It covers all broker groups or, with `--this-node`,
+    /// one that must be unambiguous.
+    pub async fn scoped_admin(self, admin: &Admin) -> Result<Admin, Failure> {
+        if !self.this_node {
+            return Ok(admin.clone());
+        }
+        let admin = admin.for_one_broker_group().await?;
+        if let Some(name) = admin.broker_group() {
+            let note = format!("reading the local state of a node of broker group {name}");
+            crate::logging::print(&crate::output::lines([note]));
+        }
+        Ok(admin)
     }
 }
 
 /// The client port of `raftmq dev`.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
 
-/// The option that selects the servers that a producer or consumer contacts first.
+/// The option that selects the servers that a command contacts first.
 #[derive(Args, Clone, Debug)]
 pub struct EndpointArgs {
-    /// Client addresses of name servers or brokers, tried in order
-    #[arg(
-        long,
-        env = "RAFTMQ_ENDPOINT",
-        value_name = "HOST:PORT,…",
-        default_value = DEFAULT_ENDPOINT,
-        global = true,
-        help_heading = COMMON_OPTIONS
-    )]
-    pub endpoint: String,
+    /// Name servers, or client ports of brokers; one of them must be running [env: RAFTMQ_ENDPOINT]
+    /// [default: 127.0.0.1:8081]
+    #[arg(long, value_name = "HOST:PORT,…", global = true, help_heading = COMMON_OPTIONS)]
+    pub endpoint: Option<String>,
 }
 
 impl EndpointArgs {
     pub fn endpoints(&self) -> Vec<String> {
-        addresses(&self.endpoint)
+        let list = self.endpoint.as_ref().or(profile::addresses().endpoint.as_ref());
+        addresses(list.map_or(DEFAULT_ENDPOINT, String::as_str))
     }
 }
 
@@ -125,7 +139,7 @@ fn queue_name(broker_group: &str, queue_id: u32) -> String {
 /// Formats a rate limit for use inside a sentence. A `max` of 0 means unlimited.
 fn messages_per_second(max: u32) -> String {
     match max {
-        0 => "any number of messages".to_owned(),
-        rate => format!("{rate} messages per second"),
+        0 => "messages without a rate limit".to_owned(),
+        rate => format!("{} per second", crate::output::plural(rate, "message")),
     }
 }

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::exit::Failure;
+use crate::variables;
 
 pub use broker::{BrokerSettings, to_file as broker_to_file};
 pub use namesrv::{NamesrvSettings, to_file as namesrv_to_file};
@@ -252,7 +253,17 @@ fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Fa
         // name.
         let line = before.matches('\n').count() + 1;
         let (path, reason) = (path.display(), error.message());
-        Failure::usage(format!("{path} is invalid at line {line}: {reason}"))
+        let invalid =
+            |reason: &str| Failure::usage(format!("{path} is invalid at line {line}: {reason}"));
+        // serde's message has the form "unknown field `a`, expected one of `b`, `c`".
+        let mut names = reason.split('`').skip(1).step_by(2);
+        let Some(key) = names.next().filter(|_| reason.starts_with("unknown field")) else {
+            return invalid(reason);
+        };
+        invalid(&format!("unknown setting `{key}`")).hint(match variables::suggestion(key, names) {
+            Some(known) => format!("did you mean `{known}`?"),
+            None => "--print-config lists the settings".to_owned(),
+        })
     })
 }
 

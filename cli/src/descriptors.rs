@@ -21,7 +21,8 @@ pub fn raise_limit(servers: usize) -> usize {
     }
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    if limit < RECOMMENDED_PER_SERVER * servers {
+    // Only `raftmq dev` runs several servers, and it has few clients.
+    if servers == 1 && limit < RECOMMENDED_PER_SERVER {
         tracing::warn!(
             limit,
             "open file limit is low; raise it (ulimit -n, LimitNOFILE) if client connections are \

@@ -57,6 +57,6 @@ fn is_at_rate_limit(rate: f64, limit: u32) -> bool {
 }
 
 /// Returns `address` without its port.
-fn host(address: &str) -> &str {
+pub fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }

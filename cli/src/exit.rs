@@ -1,9 +1,13 @@
 //! Command failures: the error message, an optional hint, and the exit code.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::{fmt, io};
+use std::sync::{Mutex, PoisonError};
+use std::{fmt, io, mem};
 
-use raftmq_client::{AdminError, RpcError, SendError, remoting};
+use raftmq_client::{AdminError, RpcError, SendError, probe, remoting};
+use raftmq_proto::raftmq::MissingBrokerGroup;
+use raftmq_proto::route::PENDING_REASON;
 use raftmq_proto::v2::Code;
 use raftmq_transport::TlsError;
 
@@ -16,30 +20,61 @@ Exit codes:
   1  failure
   2  invalid usage or configuration
   3  not found: no such topic or consumer group, or no message arrived within the wait time
-  4  not available: no server was reachable or able to serve the request; retry later
+  4  not available: no server was reachable or able to serve the request, or the result or
+     change does not cover every broker group; retry later
   5  already exists
+  6  not confirmed: a destructive command showed its preview and changed nothing
  70  fatal broker error: the disk failed or the data is corrupt (servers only)";
 
 /// The hint for a request that fails authentication or authorization.
 const AUTH_HINT: &str = "authenticate with RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY, and check the \
                        user's policies; see `raftmq user --help` and `raftmq policy --help`";
 
-/// The hint for an unreachable broker. It mentions TLS, because a port that requires a client
-/// certificate closes connections that present none.
-const CONNECT_HINT: &str = "is a broker running there? Start one with `raftmq dev`, or pass your \
-                       brokers' admin addresses in --admin or RAFTMQ_ADMIN. For TLS, set \
-                       RAFTMQ_TLS_CA, RAFTMQ_TLS_CERTIFICATE and RAFTMQ_TLS_KEY; see \
-                       `raftmq init-security --help`";
+/// The hint for an unreachable server.
+const CONNECT_HINT: &str = "is a server running there? Start one with `raftmq dev`, or pass a name \
+                       server's address in --endpoint, RAFTMQ_ENDPOINT or a profile";
+
+/// The hint for a port that requires TLS, or that does not support it.
+const TLS_HINT: &str = "RAFTMQ_TLS_CA, RAFTMQ_TLS_CERTIFICATE and RAFTMQ_TLS_KEY, or a profile, name \
+                       the TLS files; see `raftmq profile --help`";
 
 /// The hint for a TLS handshake in which one side rejects the other side's certificate.
 pub const CERTIFICATE_HINT: &str = "renew the certificate if it has expired; otherwise make the other \
                                side trust its CA (RAFTMQ_TLS_CA for clients, tls_ca for nodes); \
                                see docs/security.md";
 
-/// Returns the certificate hint if the connection error `cause` mentions a certificate, and `hint`
+/// Returns the hint for a connection error `cause` that concerns TLS or a certificate, and `hint`
 /// otherwise.
 pub fn certificate_hint_or<'a>(cause: &str, hint: &'a str) -> &'a str {
-    if cause.contains("certificate") { CERTIFICATE_HINT } else { hint }
+    if cause.contains("requires TLS") || cause.contains("not use TLS") {
+        TLS_HINT
+    } else if cause.contains("certificate") {
+        CERTIFICATE_HINT
+    } else {
+        hint
+    }
+}
+
+/// Returns the hint for a connection error, unless `cause` names a wrong port and thus the remedy.
+fn connection_hint(cause: &str) -> Option<&'static str> {
+    (!cause.contains("(this is ") && !cause.starts_with("this is "))
+        .then(|| certificate_hint_or(cause, CONNECT_HINT))
+}
+
+/// The broker groups that have not yet applied a change that this command made.
+static PENDING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Records that `broker_group` has not applied a change yet. The command continues, because it must
+/// still print its result, such as a generated secret key.
+pub fn record_pending(broker_group: &str) {
+    PENDING.lock().unwrap_or_else(PoisonError::into_inner).insert(broker_group.to_owned());
+}
+
+/// Fails like [`Failure::check_complete`] if [`record_pending`] has been called.
+pub fn check_pending() -> Result<(), Failure> {
+    let pending = mem::take(&mut *PENDING.lock().unwrap_or_else(PoisonError::into_inner));
+    let missing = |name| MissingBrokerGroup { name, reason: PENDING_REASON.to_owned() };
+    Failure::check_complete(&pending.into_iter().map(missing).collect::<Vec<_>>())
 }
 
 /// A non-zero exit code.
@@ -55,6 +90,8 @@ pub enum Exit {
     Unavailable = 4,
     /// The resource to create already exists.
     AlreadyExists = 5,
+    /// A destructive command was not confirmed, and changed nothing.
+    Unconfirmed = 6,
 }
 
 /// The user-facing error of a failed command.
@@ -64,11 +101,14 @@ pub struct Failure {
     message: String,
     /// The suggested remedy.
     hint: Option<String>,
+    /// The address at which a client request failed for an unknown reason.
+    suspect_address: Option<String>,
 }
 
 impl Failure {
     pub fn new(exit: Exit, message: impl fmt::Display) -> Self {
-        Self { exit, message: output::escape(&message.to_string()).into_owned(), hint: None }
+        let message = output::escape(&message.to_string()).into_owned();
+        Self { exit, message, hint: None, suspect_address: None }
     }
 
     pub fn usage(message: impl fmt::Display) -> Self {
@@ -77,6 +117,22 @@ impl Failure {
 
     pub fn failed(message: impl fmt::Display) -> Self {
         Self::new(Exit::Failed, message)
+    }
+
+    /// Fails with [`Exit::Unavailable`] and names the broker groups in `missing`, if there are any.
+    /// A command calls it after it has printed its partial result.
+    pub fn check_complete(missing: &[MissingBrokerGroup]) -> Result<(), Self> {
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let line = |missing: &MissingBrokerGroup| {
+            format!("  broker group {} is missing: {}", missing.name, missing.reason)
+        };
+        let failure = Self::new(Exit::Unavailable, "the result does not cover the whole cluster");
+        Err(failure.details(missing.iter().map(line)).hint(
+            "check `raftmq cluster status`; if a broker group is gone for good, run \
+             `raftmq cluster drain-group NAME --forget`",
+        ))
     }
 
     /// Appends `lines` to the message, each on its own line.
@@ -90,10 +146,27 @@ impl Failure {
         self
     }
 
+    /// Prefixes the message with what it concerns.
+    pub fn about(self, subject: &str) -> Self {
+        Self { message: format!("{}: {}", output::escape(subject), self.message), ..self }
+    }
+
+    /// Returns the message without the hint.
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
     /// Sets the hint unless the failure already has one.
     pub fn or_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint.get_or_insert_with(|| hint.into());
         self
+    }
+
+    /// Replaces a vague connection error with its cause, if that is a wrong port or a TLS mismatch.
+    pub async fn explained(self) -> Self {
+        let Some(address) = &self.suspect_address else { return self };
+        let Some(cause) = probe::port_problem(address, &self.message).await else { return self };
+        RpcError::Connect { address: address.clone(), cause }.into()
     }
 
     /// Prints the failure to standard error and returns its exit code.
@@ -128,9 +201,7 @@ impl From<TlsError> for Failure {
 impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let (exit, hint) = match &error {
-            AdminError::Unreachable(_) => {
-                (Exit::Unavailable, Some(certificate_hint_or(&error.to_string(), CONNECT_HINT)))
-            }
+            AdminError::Unreachable(_) => (Exit::Unavailable, connection_hint(&error.to_string())),
             AdminError::Unavailable(_) => {
                 (Exit::Unavailable, Some("run `raftmq cluster status` to see which nodes are down"))
             }
@@ -143,11 +214,10 @@ impl From<AdminError> for Failure {
             AdminError::Rejected { code: tonic::Code::Unauthenticated, .. } => {
                 (Exit::Failed, Some(AUTH_HINT))
             }
-            AdminError::UnknownBrokerGroups(_) => (Exit::Unavailable, None),
             AdminError::Rejected { code, .. } => (exit_for_grpc_code(*code), None),
-            AdminError::InvalidAddress(_) | AdminError::InvalidBrokerGroup(_) => {
-                (Exit::Usage, None)
-            }
+            AdminError::InvalidAddress(_)
+            | AdminError::InvalidBrokerGroup(_)
+            | AdminError::Ambiguous(_) => (Exit::Usage, None),
         };
         Failure { hint: hint.map(str::to_owned), ..Failure::new(exit, error) }
     }
@@ -166,28 +236,22 @@ impl From<RpcError> for Failure {
     fn from(error: RpcError) -> Self {
         let (exit, hint) = match &error {
             RpcError::NoAddress | RpcError::InvalidAddress { .. } => (Exit::Usage, None),
-            RpcError::Connect { cause, .. } => (
-                Exit::Unavailable,
-                Some(certificate_hint_or(
-                    cause,
-                    "is a name server or broker running there? Start both with `raftmq dev`, or \
-                     pass your servers' addresses in --endpoint or RAFTMQ_ENDPOINT",
-                )),
-            ),
-            RpcError::Timeout { .. } => (Exit::Unavailable, Some("check `raftmq cluster status`")),
-            RpcError::Transport { .. } => (
-                Exit::Unavailable,
-                Some(
-                    "if the port requires TLS, set RAFTMQ_TLS_CA; otherwise check \
-                     `raftmq cluster status`",
-                ),
-            ),
+            RpcError::Connect { cause, .. } => (Exit::Unavailable, connection_hint(cause)),
+            RpcError::Timeout { .. } | RpcError::Transport { .. } => {
+                (Exit::Unavailable, Some("check `raftmq cluster status`"))
+            }
             RpcError::Rejected { code, .. } => exit_and_hint(*code),
             RpcError::Malformed { .. } => {
                 (Exit::Failed, Some("is that the client port of a RaftMQ or RocketMQ 5 server?"))
             }
         };
-        Failure { hint: hint.map(str::to_owned), ..Failure::new(exit, error) }
+        let suspect_address = match &error {
+            RpcError::Connect { address, .. }
+            | RpcError::Transport { address, .. }
+            | RpcError::Malformed { address, .. } => Some(address.clone()),
+            _ => None,
+        };
+        Failure { hint: hint.map(str::to_owned), suspect_address, ..Failure::new(exit, error) }
     }
 }
 
@@ -227,7 +291,7 @@ fn exit_and_hint(code: Code) -> (Exit, Option<&'static str>) {
 impl From<remoting::RemotingError> for Failure {
     fn from(error: remoting::RemotingError) -> Self {
         match error {
-            remoting::RemotingError::Transport { .. } => Self::new(Exit::Unavailable, error),
+            _ if error.is_transient() => Self::new(Exit::Unavailable, error),
             remoting::RemotingError::NotFound(_) => Self::new(Exit::NotFound, error),
             _ => Self::failed(error),
         }
@@ -254,7 +318,7 @@ mod tests {
     #[test]
     fn every_exit_code_is_documented() {
         use Exit::*;
-        for exit in [Failed, Usage, NotFound, Unavailable, AlreadyExists] {
+        for exit in [Failed, Usage, NotFound, Unavailable, AlreadyExists, Unconfirmed] {
             assert!(EXIT_CODES.contains(&format!("\n  {}  ", exit as u8)), "{exit:?}");
         }
     }

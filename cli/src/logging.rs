@@ -38,9 +38,14 @@ pub enum LogFormat {
     Json,
 }
 
-/// The default log filter of servers. openraft is limited to `warn`, because at `info` it logs
-/// every message that it handles, which is only useful to its developers.
-pub const SERVER_FILTER: &str = "info,openraft=warn";
+/// The default log filter of servers.
+pub const SERVER_FILTER: &str = "info";
+/// The directive that precedes every filter, so that openraft logs only if the filter names it.
+///
+/// openraft logs its internal state for every failed request. RaftMQ reports the same faults
+/// itself: failed requests as outages (`raftmq_raft_store::outages`), storage errors as the reason
+/// of a fatal exit, and other errors where openraft returns them.
+const OPENRAFT_DIRECTIVE: &str = "openraft=off";
 /// The default log filter of commands that are not servers.
 pub const COMMAND_FILTER: &str = "warn";
 
@@ -54,14 +59,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The log targets of the priority queue: the audit log, fatal exits and panics.
 const PRIORITY_TARGETS: [&str; 3] = ["audit", "raftmq_broker::fatal", module_path!()];
-
-/// The openraft targets that warn many times per second while a node is down. These warnings are
-/// suppressed, because the leader already logs the outage once.
-const NOISY_TARGETS: [&str; 2] =
-    ["openraft::core::heartbeat::worker", "openraft::engine::handler::replication_handler"];
-/// The target on which openraft logs an error for each request after it has stopped. Peers keep
-/// sending requests during shutdown.
-const RAFT_STOPPED_TARGET: &str = "openraft::raft::raft_inner";
 
 /// The log filter of this process, set by `init`.
 static FILTER_STATE: OnceLock<FilterState> = OnceLock::new();
@@ -96,8 +93,7 @@ pub fn queued_stderr() -> BoxMakeWriter {
     let dropped = [priority.error_counter(), normal.error_counter()];
     let _already_set = QUEUES.set(LogQueues { priority: priority.clone(), dropped, guards });
     raftmq_broker::set_fatal_exit_hook(flush);
-    let is_logged = |line: &Metadata<'_>| is_relevant(line, IS_STOPPING.load(Ordering::Relaxed));
-    BoxMakeWriter::new(priority.with_filter(has_priority).or_else(normal.with_filter(is_logged)))
+    BoxMakeWriter::new(priority.with_filter(has_priority).or_else(normal))
 }
 
 /// Returns a writer that writes each line to standard error synchronously, for commands that are
@@ -123,16 +119,9 @@ impl Write for EscapedStderr {
 /// Whether this process has received a shutdown signal.
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
-/// Records a shutdown signal. From then on, openraft's errors about having stopped are not logged,
-/// and a corrupt state store does not restart the process.
+/// Records a shutdown signal. From then on, a corrupt state store does not restart the process.
 pub fn begin_shutdown() {
     IS_STOPPING.store(true, Ordering::Relaxed);
-}
-
-fn is_relevant(line: &Metadata<'_>, is_stopping: bool) -> bool {
-    let is_noisy = NOISY_TARGETS.contains(&line.target()) && *line.level() == Level::WARN;
-    let is_shutdown_noise = is_stopping && line.target() == RAFT_STOPPED_TARGET;
-    !(is_noisy || is_shutdown_noise)
 }
 
 /// Returns whether a line uses the priority queue. Audit warnings (rejected requests) do not,
@@ -176,9 +165,10 @@ pub fn flush() {
 /// Installs the global subscriber, which writes to `stderr`. `RUST_LOG` overrides `filter`.
 pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
     let is_server = filter == SERVER_FILTER;
-    let (filter, source) = match EnvFilter::try_from_default_env() {
-        Ok(filter) => (filter, Source::Variable),
-        Err(_) => (EnvFilter::new(filter), Source::Default),
+    let variable = std::env::var(EnvFilter::DEFAULT_ENV).ok();
+    let (filter, source) = match variable.and_then(|text| parse_filter(&text).ok()) {
+        Some(filter) => (filter, Source::Variable),
+        None => (parse_filter(filter).unwrap_or_default(), Source::Default),
     };
     let filter = if is_server { with_audit(filter) } else { filter };
     let initial = filter.to_string();
@@ -192,6 +182,10 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
         LogFormat::Json => logs.with(lines.json().flatten_event(true)).try_init(),
     };
     let _already_set = FILTER_STATE.set(FilterState { filter: handle, initial, source });
+}
+
+fn parse_filter(text: &str) -> Result<EnvFilter, String> {
+    EnvFilter::try_new(format!("{OPENRAFT_DIRECTIVE},{text}")).map_err(|error| error.to_string())
 }
 
 /// Enables the audit log, overriding any `audit` directive in `filter`. Servers write the audit log
@@ -226,9 +220,7 @@ pub fn set_level(text: &str) -> Result<(), String> {
              followed by per-target levels, such as info,raftmq_raft_store=debug"
         ));
     }
-    // openraft stays at `warn` unless `text` names it explicitly.
-    let filter =
-        EnvFilter::try_new(format!("openraft=warn,{text}")).map_err(|error| error.to_string())?;
+    let filter = parse_filter(text)?;
     let state = FILTER_STATE.get().ok_or("logging is not initialized")?;
     state.filter.reload(with_audit(filter)).map_err(|error| error.to_string())
 }
@@ -268,29 +260,5 @@ fn restart() -> io::Error {
     match std::env::current_exe() {
         Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
         Err(error) => error,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn raft_stopped_errors_are_suppressed_during_shutdown() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        // Both subscribers write at offset 0, so a line from the second would overwrite the first.
-        for is_stopping in [false, true] {
-            let log = file.reopen().unwrap();
-            let log = log.with_filter(move |line| is_relevant(line, is_stopping));
-            let lines = fmt::Subscriber::builder().with_writer(log).finish();
-            tracing::subscriber::with_default(lines, || {
-                tracing::error!(target: RAFT_STOPPED_TARGET, "stopping: {is_stopping}");
-            });
-        }
-        let logged = std::fs::read_to_string(file.path()).unwrap();
-        assert!(
-            logged.contains("stopping: false") && !logged.contains("stopping: true"),
-            "{logged}"
-        );
     }
 }

@@ -7,6 +7,7 @@
 //! - `commands` and `bench` implement the subcommands.
 //! - `backup` has the logic of the `backup` command, `copy` that of `migrate` and `mirror`, and
 //!   `diagnose` that of `doctor` and `why`.
+//! - `definitions` has the file format and the diff of `export` and `apply`.
 //! - `config` merges flags, environment variables and the TOML file into a server configuration.
 //! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
 //!   to standard error.
@@ -20,7 +21,9 @@ mod backup;
 mod bench;
 mod commands;
 mod config;
+mod confirm;
 mod copy;
+mod definitions;
 mod descriptors;
 mod diagnose;
 mod exit;
@@ -32,10 +35,11 @@ mod progress;
 mod recorder;
 mod status;
 mod stop;
+mod variables;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
@@ -66,6 +70,11 @@ struct Cli {
     #[arg(long, value_enum, default_value_t, global = true, env = "RAFTMQ_LOG_FORMAT",
           value_name = "FORMAT", hide_possible_values = true, help_heading = COMMON_OPTIONS)]
     log_format: LogFormat,
+
+    /// Profile with the address, TLS files and credentials; see `raftmq profile` [env:
+    /// RAFTMQ_PROFILE]
+    #[arg(long, global = true, value_name = "NAME", help_heading = COMMON_OPTIONS)]
+    profile: Option<String>,
 
     #[command(subcommand)]
     command: Command,
@@ -100,6 +109,9 @@ enum Command {
     /// Create, list and delete the access control policies of users.
     #[command(after_help = commands::policy::AFTER_HELP)]
     Policy(AdminCommand<commands::policy::PolicyCommand>),
+    Export(commands::definitions::ExportArgs),
+    Apply(commands::definitions::ApplyArgs),
+    Profile(commands::profile::ProfileArgs),
     InitSecurity(commands::init_security::InitSecurityArgs),
     /// Show cluster status, and add, remove, replace or drain nodes.
     #[command(after_help = commands::cluster::AFTER_HELP)]
@@ -110,10 +122,13 @@ enum Command {
     Backup(Box<commands::backup::BackupArgs>),
     Doctor(commands::doctor::DoctorArgs),
     Why(commands::why::WhyArgs),
+    Debug(commands::debug::DebugArgs),
     Log(commands::log::LogArgs),
     Migrate(commands::migrate::MigrateArgs),
     Mirror(commands::mirror::MirrorArgs),
     Bench(bench::BenchArgs),
+    Completions(commands::manual::CompletionsArgs),
+    Man(commands::manual::ManArgs),
 }
 
 impl Command {
@@ -126,7 +141,8 @@ impl Command {
     /// generated and backups restored while those files are missing.
     fn connects(&self) -> bool {
         match self {
-            Command::InitSecurity(_) | Command::Log(_) => false,
+            Command::Profile(_) | Command::InitSecurity(_) | Command::Log(_) => false,
+            Command::Completions(_) | Command::Man(_) => false,
             Command::Backup(args) => args.connects(),
             _ => !self.is_server(),
         }
@@ -152,7 +168,8 @@ fn main() -> ExitCode {
     } else {
         logging::init(cli.log_format, logging::COMMAND_FILTER, logging::escaped_stderr());
     }
-    let code = match run(cli.command) {
+    variables::warn_about_unknown(Cli::command);
+    let code = match run(cli.command, cli.profile).and_then(|()| exit::check_pending()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     };
@@ -161,10 +178,17 @@ fn main() -> ExitCode {
 }
 
 #[tokio::main]
-async fn run(command: Command) -> Result<(), Failure> {
+async fn run(command: Command, profile: Option<String>) -> Result<(), Failure> {
     if command.connects() {
-        raftmq_client::init_tls_from_env()?;
+        commands::profile::activate(profile)?;
     }
+    match dispatch(command).await {
+        Ok(()) => Ok(()),
+        Err(failure) => Err(Box::pin(failure.explained()).await),
+    }
+}
+
+async fn dispatch(command: Command) -> Result<(), Failure> {
     match command {
         Command::Dev(args) => Box::pin(commands::dev::run(args)).await,
         Command::Namesrv(args) => Box::pin(commands::namesrv::run(args)).await,
@@ -177,25 +201,31 @@ async fn run(command: Command) -> Result<(), Failure> {
         Command::Transaction(args) => Box::pin(commands::transaction::run(args)).await,
         Command::User(args) => Box::pin(commands::user::run(args)).await,
         Command::Policy(args) => Box::pin(commands::policy::run(args)).await,
+        Command::Profile(args) => commands::profile::run(args),
         Command::InitSecurity(args) => commands::init_security::run(args),
         Command::Cluster(args) => Box::pin(commands::cluster::run(args)).await,
         Command::Config(args) => Box::pin(commands::config::run(args)).await,
         Command::Backup(args) => Box::pin(commands::backup::run(*args)).await,
         Command::Doctor(args) => Box::pin(commands::doctor::run(args)).await,
         Command::Why(args) => Box::pin(commands::why::run(args)).await,
+        Command::Debug(args) => Box::pin(commands::debug::run(args)).await,
         Command::Log(args) => commands::log::run(args),
         Command::Migrate(args) => Box::pin(commands::migrate::run(args)).await,
         Command::Mirror(args) => Box::pin(commands::mirror::run(args)).await,
         Command::Bench(args) => Box::pin(bench::run(args)).await,
+        Command::Export(args) => Box::pin(commands::definitions::export(args)).await,
+        Command::Apply(args) => Box::pin(commands::definitions::apply(args)).await,
+        Command::Completions(args) => commands::manual::completions(&args, &Cli::command()),
+        Command::Man(args) => commands::manual::man(&args, Cli::command()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::error::Error;
     use std::path::Path;
+    use std::{fs, io};
 
-    use clap::CommandFactory;
     use clap::error::ErrorKind;
 
     use super::*;
@@ -227,12 +257,51 @@ mod tests {
                 match error.kind() {
                     ErrorKind::DisplayHelp => (),
                     ErrorKind::InvalidValue | ErrorKind::ValueValidation if has_placeholder => (),
+                    // The command names a file on the reader's machine.
+                    _ if error.source().is_some_and(|cause| cause.is::<io::Error>()) => (),
                     _ => failures.push(format!("{}: {line}\n{error}", page.display())),
                 }
             }
         }
         assert!(failures.is_empty(), "{}", failures.join("\n"));
         assert!(count > 100, "only {count} commands were found: has the notation changed?");
+    }
+
+    /// Calls `visit` with the full name and the definition of every command.
+    fn walk(name: &str, command: &clap::Command, visit: &mut impl FnMut(&str, &clap::Command)) {
+        visit(name, command);
+        for subcommand in command.get_subcommands().filter(|command| command.get_name() != "help") {
+            walk(&format!("{name} {}", subcommand.get_name()), subcommand, visit);
+        }
+    }
+
+    #[test]
+    fn every_command_with_a_result_has_json_output() {
+        let mut cli = Cli::command();
+        cli.build();
+        let mut without_json = Vec::new();
+        walk("raftmq", &cli, &mut |name, command| {
+            let is_output =
+                |arg: &clap::Arg| arg.get_short() == Some('o') && arg.get_long() == Some("output");
+            if !command.has_subcommands() && !command.get_arguments().any(is_output) {
+                without_json.push(name.to_owned());
+            }
+        });
+        // Servers have no result, and a completion script has the syntax of its shell.
+        let expected = ["raftmq dev", "raftmq namesrv", "raftmq broker", "raftmq completions"];
+        assert_eq!(without_json, expected);
+    }
+
+    #[test]
+    fn help_does_not_wrap_an_example() {
+        walk("raftmq", &Cli::command(), &mut |name, command| {
+            let texts = [command.get_after_help(), command.get_after_long_help()];
+            let text: String =
+                texts.into_iter().flatten().map(|text| format!("{text}\n")).collect();
+            for line in text.lines().filter(|line| line.starts_with("  ")) {
+                assert!(line.chars().count() <= output::COLUMNS_MAX, "{name}: {line}");
+            }
+        });
     }
 
     #[test]

@@ -2,8 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 use raftmq_proto::raftmq::Start;
 use raftmq_proto::raftmq::start::Kind;
+
+use crate::{logging, output};
 
 /// Parses an integer with a unit: `500ms`, `10s`, `5m`, `2h` or `3d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -30,27 +35,81 @@ pub fn interval(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses an RFC 3339 timestamp.
-pub fn time(text: &str) -> Result<SystemTime, String> {
-    let invalid =
-        || format!("invalid time {text:?}: expected RFC 3339, such as 2026-01-31T10:00:00Z");
-    let timestamp: prost_types::Timestamp = text.parse().map_err(|_| invalid())?;
-    SystemTime::try_from(timestamp).map_err(|_| invalid())
+/// The forms of a time, for error messages.
+const TIME_FORMS: &str = "a local time such as '2026-01-31 10:00', a time with a zone such as \
+                          2026-01-31T10:00:00Z, or a duration such as 10m";
+/// How far a time in the past may be ahead of this machine's clock.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+
+/// Parses a time that is not in the future, and shows it on standard error as it was understood. A
+/// duration counts back from now.
+pub fn past_time(text: &str) -> Result<SystemTime, String> {
+    let now = SystemTime::now();
+    let time = time(text, &local_zone()?, |ago| now.checked_sub(ago))?;
+    if time > now + CLOCK_SKEW_MAX {
+        return Err(format!("{} is in the future; check the time zone", output::time(time)));
+    }
+    Ok(show(text, time, now))
 }
 
-/// Parses a queue position: `first`, `last`, or an RFC 3339 timestamp, which selects the first
-/// message stored at or after that time.
-pub fn position(text: &str) -> Result<Start, String> {
-    let invalid = |_| {
-        format!(
-            "invalid position {text:?}: expected first, last or an RFC 3339 timestamp such as \
-             2026-01-31T10:00:00Z"
-        )
+/// Like [`past_time`], but accepts any time, and a duration counts forward from now.
+pub fn future_time(text: &str) -> Result<SystemTime, String> {
+    let now = SystemTime::now();
+    Ok(show(text, time(text, &local_zone()?, |ahead| now.checked_add(ahead))?, now))
+}
+
+fn show(text: &str, time: SystemTime, now: SystemTime) -> SystemTime {
+    let distance = match now.duration_since(time) {
+        Ok(ago) => format!("{} ago", output::duration(ago)),
+        Err(ahead) => format!("in {}", output::duration(ahead.duration())),
     };
+    logging::print(&format!("note: {text:?} means {} ({distance})\n", output::time(time)));
+    time
+}
+
+/// Returns the time zone of this machine. It is UTC if none is configured, as in most containers.
+fn local_zone() -> Result<TimeZone, String> {
+    TimeZone::try_system().or_else(|_| match std::env::var("TZ") {
+        Ok(name) if !name.is_empty() => Err(format!("TZ names the unknown time zone {name:?}")),
+        _ => Ok(TimeZone::UTC),
+    })
+}
+
+/// Parses an RFC 3339 timestamp, a date or time in `zone`, a duration that `relative` converts, or
+/// the 13 digits of a Unix time in milliseconds, which `mqadmin` takes.
+fn time(
+    text: &str,
+    zone: &TimeZone,
+    relative: impl Fn(Duration) -> Option<SystemTime>,
+) -> Result<SystemTime, String> {
+    let invalid = || format!("invalid time {text:?}: expected {TIME_FORMS}");
+    let time = if let Ok(duration) = duration(text) {
+        relative(duration).and_then(|time| Timestamp::try_from(time).ok())
+    } else if let Ok(number) = text.parse::<i64>() {
+        Timestamp::from_millisecond(number).ok().filter(|_| text.len() == 13)
+    } else if let Ok(timestamp) = text.parse::<Timestamp>() {
+        Some(timestamp)
+    } else {
+        // A bracket names a zone, which the parser of local times would ignore.
+        let local = text.parse::<DateTime>().ok().filter(|_| !text.contains('['));
+        let local = zone.to_ambiguous_timestamp(local.ok_or_else(invalid)?);
+        Some(local.unambiguous().map_err(|_| {
+            format!("the clocks change at {text:?} in this time zone; add an offset such as +01:00")
+        })?)
+    };
+    time.and_then(|time| SystemTime::try_from(time).ok()).ok_or_else(invalid)
+}
+
+/// Parses a queue position: `first`, `last`, or a time in the past, which selects the first message
+/// stored at or after that time.
+pub fn position(text: &str) -> Result<Start, String> {
     let (kind, timestamp_ms) = match text {
         "first" => (Kind::First, 0),
         "last" => (Kind::Last, 0),
-        _ => (Kind::Timestamp, unix_time_ms(time(text).map_err(invalid)?)?),
+        _ if text.starts_with(|first: char| first.is_ascii_digit()) => {
+            (Kind::Timestamp, unix_time_ms(past_time(text)?)?)
+        }
+        _ => return Err(format!("invalid position {text:?}: expected first, last, {TIME_FORMS}")),
     };
     Ok(Start { kind: kind.into(), timestamp_ms })
 }
@@ -100,13 +159,33 @@ mod tests {
     }
 
     #[test]
-    fn times_are_rfc_3339() {
-        let ms = |text| unix_time_ms(time(text).unwrap());
-        assert_eq!(ms("2021-01-01T00:00:00Z"), Ok(1_609_459_200_000));
-        assert_eq!(ms("2021-01-01T01:00:00.5+01:00"), Ok(1_609_459_200_500));
-        for invalid in ["", "10s", "yesterday", "2021-13-01T00:00:00Z"] {
-            assert!(time(invalid).is_err(), "{invalid}");
+    fn time_without_a_zone_is_local() {
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_609_459_800);
+        let ms = |text| time(text, &zone, |ago| now.checked_sub(ago)).and_then(unix_time_ms);
+        for text in [
+            "2021-01-01T00:00:00Z",
+            "2021-01-01T08:00:00+08:00",
+            "2021-01-01 01:00",
+            "2021-01-01T01:00:00",
+            "1609459200000",
+            "10m",
+        ] {
+            assert_eq!(ms(text), Ok(1_609_459_200_000), "{text}");
         }
+        assert_eq!(ms("2021-01-01"), Ok(1_609_455_600_000));
+        let (skipped, repeated) = ("2021-03-28 02:30", "2021-10-31 02:30");
+        let named = "2021-01-01T00:00[Asia/Tokyo]";
+        for invalid in ["", "10", "1609459200", "20210101", "18:10", skipped, repeated, named] {
+            assert!(ms(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn only_a_delivery_time_may_be_in_the_future() {
+        assert!(past_time("2999-01-01").unwrap_err().contains("is in the future"));
+        assert!(past_time("1h").unwrap() < SystemTime::now());
+        assert!(future_time("1h").unwrap() > SystemTime::now());
     }
 
     #[test]
@@ -118,9 +197,7 @@ mod tests {
             parse_position("2021-01-01T00:00:00Z"),
             Ok((Kind::Timestamp, 1_609_459_200_000))
         );
-        assert!(
-            parse_position("middle").unwrap_err().contains("expected first, last or an RFC 3339")
-        );
+        assert!(parse_position("middle").unwrap_err().contains("expected first, last, a local"));
         assert!(parse_position("1960-01-01T00:00:00Z").is_err());
     }
 

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use raftmq_proto::metric_help;
 
 use crate::exit::Failure;
 use crate::logging;
 
 /// The interval at which buffered histogram samples are aggregated, so that they do not accumulate
-/// when the metrics are not scraped.
+/// when the metrics are not scraped. The process metrics are sampled at the same interval.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Buckets from 50 us (a request served from memory) to 10 s, about three per decade.
@@ -38,6 +39,12 @@ pub fn install() -> Result<PrometheusHandle, Failure> {
         .and_then(|builder| builder.set_buckets_for_metric(suffix("_per_flush"), &COUNT_BUCKETS))
         .and_then(PrometheusBuilder::install_recorder)
         .map_err(|error| Failure::failed(format!("failed to set up metrics: {error}")))?;
+    for (name, help) in metric_help::ALL {
+        // The exporter keeps help texts by name, regardless of the type of the metric.
+        metrics::describe_gauge!(*name, *help);
+    }
+    let process = metrics_process::Collector::default();
+    process.describe();
     let upkeep = handle.clone();
     tokio::spawn(async move {
         let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
@@ -46,6 +53,9 @@ pub fn install() -> Result<PrometheusHandle, Failure> {
             let dropped = logging::dropped_lines();
             metrics::counter!("raftmq_dropped_log_lines_total").absolute(dropped);
             upkeep.run_upkeep();
+            // Counting the open files reads a directory with an entry for each connection.
+            let process = process.clone();
+            let _ = tokio::task::spawn_blocking(move || process.collect()).await;
         }
     });
     Ok(handle)

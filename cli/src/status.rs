@@ -1,30 +1,36 @@
 //! Queries the status of broker groups and summarizes consumer lag.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError};
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, NodeStatusResponse, QueueProgress,
+    AbsentNode, BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ListBrokerGroupsRequest,
+    MissingBrokerGroup, NodeStatusResponse, QueueProgress,
 };
 use serde::Serialize;
 use tracing::warn;
 
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output;
 
-/// Queries every admin address and returns one status per broker group, taken from the node that
-/// reaches the most members.
-pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
-    let query = |address: &String| {
-        let node = Admin::new(vec![address.clone()]);
-        async move { node.call(ClusterStatusRequest {}, AdminClient::cluster_status).await }
+/// The remedy for nodes that run, but are not members of a broker group.
+pub const NOT_SERVING_HINT: &str = "a new broker group forms once all nodes in `members` are \
+                                    running and can reach each other's peer ports; start the nodes \
+                                    that it waits for, or see their logs";
+
+/// Queries every node that `admin` may contact, and returns one status per broker group.
+async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, AdminError> {
+    let nodes = admin.per_node().await?;
+    let query = async |node: Admin| {
+        node.for_broker_group("").call(ClusterStatusRequest {}, AdminClient::cluster_status).await
     };
     let mut responses = Vec::new();
     let mut causes = Vec::new();
     let mut failure = None;
-    for response in join_all(admin.addresses().iter().map(query)).await {
+    for response in join_all(nodes.into_iter().map(query)).await {
         match response {
             Ok(status) => responses.push(status),
             Err(AdminError::Unreachable(tried)) => causes.extend(tried),
@@ -33,21 +39,25 @@ pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure
     }
     match (responses.is_empty(), failure) {
         (false, _) => Ok(by_broker_group(responses)),
-        (true, Some(error)) => Err(error.into()),
-        (true, None) => Err(AdminError::Unreachable(causes).into()),
+        (true, Some(error)) => Err(error),
+        (true, None) => Err(AdminError::Unreachable(causes)),
     }
 }
 
-/// Keeps, for each broker group, the status from the node that reaches the most members. Groups
-/// that share a name by mistake are kept apart by their ids.
+/// Keeps, for each broker group, the most reliable status: that of the leader, or else of a ready
+/// node, or else of the node that reaches the most members. A removed node has a stale view.
+/// Broker groups that share a name by mistake are kept apart by their ids.
 pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
-    let reached = |status: &ClusterStatusResponse| {
-        status.members.iter().filter(|member| member.unreachable.is_empty()).count()
+    let rank = |status: &ClusterStatusResponse| {
+        let own = statuses(status).find(|own| own.node_id == status.responding_node_id);
+        let ready = own.filter(|own| own.not_ready.is_empty());
+        let reached = status.members.iter().filter(|member| member.unreachable.is_empty()).count();
+        (ready.map(|own| own.role == "leader"), reached)
     };
     let mut broker_groups: BTreeMap<(String, String, u64), ClusterStatusResponse> = BTreeMap::new();
     for status in responses {
         let key = (status.cluster.clone(), status.group.clone(), status.group_id);
-        if broker_groups.get(&key).is_none_or(|known| reached(known) < reached(&status)) {
+        if broker_groups.get(&key).is_none_or(|known| rank(known) < rank(&status)) {
             broker_groups.insert(key, status);
         }
     }
@@ -65,24 +75,118 @@ pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStat
     broker_groups
 }
 
-/// Returns the status of every reachable broker group, including groups known only through name
-/// servers, and the name servers' list of broker groups.
-pub async fn status_of_all_groups(
-    admin: &Admin,
-) -> Result<(Vec<ClusterStatusResponse>, Vec<BrokerGroup>), Failure> {
+/// The status of the whole cluster, or of the broker group that the user selected.
+#[derive(Debug, Default)]
+pub struct Overview {
+    /// The broker groups of which a node responded, those at the contacted addresses first.
+    pub broker_groups: Vec<ClusterStatusResponse>,
+    /// The broker groups that the cluster knows, but whose status is unavailable.
+    pub missing: Vec<MissingBrokerGroup>,
+    /// The broker groups that are registered with the name servers.
+    pub listed: Vec<BrokerGroup>,
+}
+
+/// Queries all broker groups, or only the selected one. The result is empty if that one is unknown.
+///
+/// # Errors
+/// Fails if no node reports its status.
+pub async fn overview(admin: &Admin) -> Result<Overview, AdminError> {
     let mut broker_groups = status(admin).await?;
-    let listed = admin.broker_groups().await;
-    let is_new = |name: &String| !broker_groups.iter().any(|known| known.group == *name);
-    let names = listed.iter().map(|group| group.name.clone()).filter(is_new);
-    let others = names.collect::<Vec<_>>().into_iter().map(async |name| {
+    let listed = admin.call(ListBrokerGroupsRequest {}, AdminClient::list_broker_groups);
+    let (listed, names) = Box::pin(join(listed, admin.broker_group_names())).await;
+    let (mut names, incomplete) =
+        names.unwrap_or_else(|error| (BTreeSet::new(), error.to_string()));
+    if !incomplete.is_empty() {
+        warn!(reason = incomplete, "the list of broker groups may be incomplete");
+    }
+    let is_selected = |name: &str| admin.broker_group().is_none_or(|selected| selected == name);
+    broker_groups.retain(|status| is_selected(&status.group));
+    names.retain(|name| {
+        is_selected(name) && !broker_groups.iter().any(|known| known.group == *name)
+    });
+    let others = names.into_iter().map(async |name| {
         let broker_group = admin.for_broker_group(name.as_str());
         let status = broker_group.call(ClusterStatusRequest {}, AdminClient::cluster_status).await;
-        status.inspect_err(|error| {
-            warn!(broker_group = name, %error, "failed to query a broker group; omitting it");
-        })
+        status.map_err(|error| MissingBrokerGroup { reason: first_cause(&name, &error), name })
     });
-    broker_groups.extend(join_all(others).await.into_iter().flatten());
-    Ok((broker_groups, listed))
+    let mut missing = Vec::new();
+    for status in join_all(others).await {
+        match status {
+            Ok(status) => broker_groups.push(status),
+            Err(broker_group) => missing.push(broker_group),
+        }
+    }
+    Ok(Overview { broker_groups, missing, listed: listed.unwrap_or_default().groups })
+}
+
+/// Returns the failure for a selected broker group that the cluster does not have.
+pub fn unknown_broker_group(name: &str, overview: &Overview) -> Failure {
+    let known = overview.listed.iter().map(|broker_group| broker_group.name.as_str());
+    let hint = match raftmq_proto::names::suggestion(name, known) {
+        Some(similar) => format!("did you mean {similar}?"),
+        None => "list all broker groups with `raftmq cluster status`".to_owned(),
+    };
+    Failure::new(Exit::NotFound, format!("the cluster has no broker group {name}")).hint(hint)
+}
+
+/// Returns one cause of a failed request, because every node that was asked reports the same.
+fn first_cause(broker_group: &str, error: &AdminError) -> String {
+    match error {
+        AdminError::Unavailable(causes) if !causes.is_empty() => {
+            causes[0].1.trim_start_matches(&format!("broker group {broker_group}: ")).to_owned()
+        }
+        _ => error.to_string(),
+    }
+}
+
+/// Fails with [`Exit::Unavailable`] if a broker group is missing or has no leader.
+pub fn check_available(
+    broker_groups: &[ClusterStatusResponse],
+    missing: &[MissingBrokerGroup],
+) -> Result<(), Failure> {
+    let leaderless = broker_groups.iter().filter(|status| leader(status).is_none());
+    let leaderless: Vec<_> = leaderless.map(no_leader_text).collect();
+    match (Failure::check_complete(missing), leaderless.is_empty()) {
+        (result, true) => result,
+        (Err(failure), false) => {
+            Err(failure.details(leaderless.iter().map(|text| format!("  {text}"))))
+        }
+        (Ok(()), false) => Err(Failure::new(Exit::Unavailable, leaderless.join("; "))
+            .hint("`raftmq doctor` suggests a remedy")),
+    }
+}
+
+/// Returns whether the responding node knows the members of its broker group. It does not until the
+/// broker group has been created and has admitted the node.
+pub fn has_formed(broker_group: &ClusterStatusResponse) -> bool {
+    broker_group.voter_count > 0
+}
+
+/// Returns a problem and its remedy for each configured node that should be a member but is not.
+pub fn absent_node_warnings(broker_group: &ClusterStatusResponse) -> Vec<(String, String)> {
+    let ClusterStatusResponse { group: name, voter_count, absent_nodes, .. } = broker_group;
+    // A stopped node matters only if the broker group tolerates no failure without it.
+    let absent = absent_nodes.iter().filter(|node| node.is_waiting || *voter_count < 3);
+    let warning = |AbsentNode { node_id, peer_address, is_waiting }: &AbsentNode| {
+        let voters = output::plural(voter_count, "voter");
+        let (address, quoted_name) = (shell_quote(peer_address), shell_quote(name));
+        let add = format!("raftmq cluster add-node {address} --broker-group {quoted_name}");
+        if *is_waiting {
+            (format!("broker group {name} has {voters}, and node {node_id} waits to be added"), add)
+        } else {
+            (
+                format!(
+                    "broker group {name} has {voters}; node {node_id} is in the `members` setting, \
+                     but is not a member"
+                ),
+                format!(
+                    "start it with an empty data directory and run `{add}`, or remove it from \
+                     `members`"
+                ),
+            )
+        }
+    };
+    absent.filter(|_| has_formed(broker_group)).map(warning).collect()
 }
 
 /// Returns the leader's status, or `None` if no reachable node is the leader or `has_quorum` is
@@ -94,10 +198,10 @@ pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusRespons
     statuses(broker_group).filter(|status| status.role == "leader").max_by_key(|status| status.term)
 }
 
-/// Returns whether the number of reachable nodes, including non-voters, exceeds half the number of
-/// voters.
+/// Returns whether a majority of the voters is reachable.
 pub fn has_quorum(broker_group: &ClusterStatusResponse) -> bool {
-    statuses(broker_group).count() * 2 > broker_group.voter_count as usize
+    let voters = statuses(broker_group).filter(|status| status.membership == "voter");
+    voters.count() * 2 > broker_group.voter_count as usize
 }
 
 /// Returns the self-reported status of each reachable node.
@@ -110,13 +214,17 @@ pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
     let missing = broker_group.members.iter().filter(|member| !member.unreachable.is_empty());
     let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
     let name = &broker_group.group;
+    if let Some(own) = statuses(broker_group).next().filter(|_| !has_formed(broker_group)) {
+        let reason = if own.trouble.is_empty() { "it is starting" } else { &own.trouble };
+        return format!("node {} has not joined broker group {name}: {reason}", own.node_id);
+    }
     if missing.is_empty() {
         return format!("broker group {name} has no leader, although all its nodes are reachable");
     }
     let reason = if has_quorum(broker_group) {
         "the others have not elected one yet, which takes two seconds".to_owned()
     } else {
-        format!("a majority of {} voters is needed", broker_group.voter_count)
+        format!("a majority of {} is needed", output::plural(broker_group.voter_count, "voter"))
     };
     let unreachable_nodes = match &*missing {
         [one] => format!("node {one} is unreachable"),
@@ -164,8 +272,9 @@ impl LagView {
         match self.lag_count {
             0 => "no backlog".to_owned(),
             count => format!(
-                "{count} messages behind: {} ready, {} in flight ({} redelivered), {} deferred; \
+                "{} behind: {} ready, {} in flight ({} redelivered), {} deferred; \
                  the oldest is {} old",
+                output::plural(count, "message"),
                 self.ready_count,
                 self.inflight_count,
                 self.retry_count,

@@ -1,18 +1,18 @@
 //! A client for the admin service. It can use any node of a broker group, because nodes forward
 //! requests to the leader when necessary.
 
-use std::error::Error;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
+use parking_lot::Mutex;
 use raftmq_proto::header;
+use raftmq_proto::raftmq::ListBrokerGroupsRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::raftmq::{BrokerGroup, ListBrokerGroupsRequest, ListRoutesRequest};
+use raftmq_proto::raftmq::{DiscoveredNode, PortKind};
 use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER};
 use raftmq_proto::signature::Credentials;
+use raftmq_transport::is_loopback;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -20,14 +20,12 @@ use tracing::warn;
 
 use super::RpcError;
 use super::connection::{RESPONSE_BYTES_MAX, broker_channel};
+use super::discovery::{PROBE_TIMEOUT, discover, identify, wrong_port};
 use super::error::{find_source, root_cause};
 
 /// The default request timeout. It exceeds the duration of an election, so that a request succeeds
 /// during one.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout of the liveness probe. A node that does not respond in time is considered hung, and
-/// the next node is tried.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The cause that is reported for a server that responds with `Unimplemented`.
 const UNIMPLEMENTED_CAUSE: &str = concat!(
     "the server does not implement this RPC: either this is not an admin port, or the server is \
@@ -47,18 +45,33 @@ impl<Req, Res, F> AdminCall<Req, Res> for F where
 {
 }
 
-/// An admin client that tries a list of admin ports in order until one responds.
+/// The nodes that an [`Admin`] sends its requests to.
+#[derive(Clone, Debug)]
+enum Source {
+    /// These admin ports, in order.
+    AdminPorts(Vec<String>),
+    /// The nodes that these name servers or client ports lead to.
+    Endpoints(Vec<String>),
+    /// One discovered node.
+    Node(Box<DiscoveredNode>),
+}
+
+/// An admin client that tries the nodes of a cluster until one serves the request.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    addresses: Vec<String>,
-    /// The index of the address to try first, which follows the last unresponsive address.
-    /// Otherwise a hung node would delay every request by seconds.
-    start_index: Arc<AtomicUsize>,
+    source: Source,
+    /// The result of the last discovery. It is discarded when none of its nodes serves a request.
+    discovered: Arc<Mutex<Option<Vec<DiscoveredNode>>>>,
+    /// The admin addresses that did not respond, which are tried last. Otherwise a hung node would
+    /// delay every request by seconds.
+    unresponsive: Arc<Mutex<BTreeSet<String>>>,
     timeout: Duration,
     credentials: Option<Credentials>,
     /// The broker group that requests target, or `None` if none is selected. An empty name selects
     /// the group of the responding node.
     broker_group: Option<String>,
+    /// See [`Self::on_pending`].
+    on_pending: fn(&str),
 }
 
 /// The error of a failed admin request.
@@ -93,13 +106,9 @@ pub enum AdminError {
         /// The server's error message.
         message: String,
     },
-    /// A change must reach every broker group, but a broker could not list them, for the given
-    /// reason. The request had no effect.
-    #[error(
-        "the change could miss a broker group: {0}; repair that, or select one group at a time \
-         with --broker-group"
-    )]
-    UnknownBrokerGroups(String),
+    /// The request could apply to several broker groups or clusters. No request was sent.
+    #[error("{0}; select a broker group with --broker-group")]
+    Ambiguous(String),
     /// An address is not in the form `host:port`.
     #[error(transparent)]
     InvalidAddress(RpcError),
@@ -114,10 +123,212 @@ fn list_causes(causes: &[(String, String)]) -> String {
 }
 
 impl Admin {
-    /// Creates a client for `addresses`, which must contain at least one `host:port`.
+    /// Creates a client for the admin ports at `addresses`, which must contain at least one
+    /// `host:port`.
     pub fn new(addresses: Vec<String>) -> Self {
-        let (start_index, credentials) = (Arc::default(), super::credentials());
-        Self { addresses, start_index, timeout: TIMEOUT, credentials, broker_group: None }
+        Self::with_source(Source::AdminPorts(addresses))
+    }
+
+    /// Creates a client that discovers the admin ports on first use. `endpoints` are the
+    /// `host:port` of name servers or of brokers' client ports, of which one must be running.
+    pub fn discover(endpoints: Vec<String>) -> Self {
+        Self::with_source(Source::Endpoints(endpoints))
+    }
+
+    fn with_source(source: Source) -> Self {
+        Self {
+            source,
+            discovered: Arc::default(),
+            unresponsive: Arc::default(),
+            timeout: TIMEOUT,
+            credentials: super::credentials(),
+            broker_group: None,
+            on_pending: |broker_group| {
+                warn!(broker_group, "a broker group will apply the change later")
+            },
+        }
+    }
+
+    /// Returns a client that contacts only `node`, and targets its broker group.
+    pub fn for_node(&self, node: &DiscoveredNode) -> Self {
+        let source = Source::Node(Box::new(node.clone()));
+        Self { source, ..self.for_broker_group(&node.broker_group) }
+    }
+
+    /// Returns the nodes of all broker groups of the cluster, with those that are most likely to
+    /// serve a request first. Includes nodes that are not members, and the members that a name
+    /// server remembers although they are down. Needs no credentials and no leader.
+    ///
+    /// # Errors
+    /// Fails if no address leads to a node, or if the name servers serve several clusters and no
+    /// broker group is selected.
+    pub async fn nodes(&self) -> Result<Vec<DiscoveredNode>, AdminError> {
+        let cached = self.discovered.lock().clone();
+        let mut nodes = match (cached, &self.source) {
+            (_, Source::Node(node)) => return Ok(vec![(**node).clone()]),
+            (Some(nodes), _) => nodes,
+            (None, Source::AdminPorts(addresses) | Source::Endpoints(addresses)) => {
+                let nodes = Box::pin(discover(addresses)).await?;
+                *self.discovered.lock() = Some(nodes.clone());
+                nodes
+            }
+        };
+        let selected = nodes.iter().find(|node| Some(&*node.broker_group) == self.broker_group());
+        let serving = nodes.iter().filter(|node| node.is_serving);
+        let clusters: BTreeSet<_> = match selected {
+            Some(node) => [node.cluster.clone()].into(),
+            None => serving.map(|node| node.cluster.clone()).collect(),
+        };
+        if clusters.len() > 1 {
+            let clusters = Vec::from_iter(clusters).join(", ");
+            return Err(AdminError::Ambiguous(format!(
+                "the address leads to several clusters ({clusters}), unlike a broker's client port"
+            )));
+        }
+        nodes.retain(|node| clusters.is_empty() || clusters.contains(&node.cluster));
+        Ok(nodes)
+    }
+
+    /// Returns one client for each node that this client may contact: for each admin port that it
+    /// was given, or else for each discovered node. The clients select no broker group.
+    ///
+    /// # Errors
+    /// See [`Self::nodes`].
+    pub async fn per_node(&self) -> Result<Vec<Self>, AdminError> {
+        let sources: Vec<_> = match &self.source {
+            Source::AdminPorts(all) => {
+                all.iter().map(|address| Source::AdminPorts(vec![address.clone()])).collect()
+            }
+            _ => self.nodes().await?.into_iter().map(Box::new).map(Source::Node).collect(),
+        };
+        let client = |source| Self::with_source(source).with_timeout(self.timeout);
+        Ok(sources.into_iter().map(client).collect())
+    }
+
+    /// Returns one client for each node of a broker group, for requests that are not forwarded. If
+    /// this client was given admin ports of that broker group, returns only those.
+    ///
+    /// # Errors
+    /// See [`Self::nodes`].
+    pub async fn per_node_of(&self, broker_group: &str) -> Result<Vec<Self>, AdminError> {
+        let mut nodes = self.for_broker_group(broker_group).nodes().await?;
+        nodes.retain(|node| node.broker_group == broker_group);
+        if let Source::AdminPorts(addresses) = &self.source {
+            let position = |node: &DiscoveredNode| {
+                addresses.iter().position(|address| *address == node.admin_address)
+            };
+            if nodes.iter().any(|node| position(node).is_some()) {
+                nodes.retain(|node| position(node).is_some());
+                nodes.sort_by_key(position);
+            }
+        }
+        Ok(nodes.iter().map(|node| self.for_node(node)).collect())
+    }
+
+    /// Returns the names of all broker groups of the cluster, including those that are down, and
+    /// the reason why there may be more, which is empty if the list is complete.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    pub async fn broker_group_names(&self) -> Result<(BTreeSet<String>, String), AdminError> {
+        let listed = self.call(ListBrokerGroupsRequest {}, AdminClient::list_broker_groups).await;
+        let nodes = self.nodes().await.unwrap_or_default().into_iter();
+        // A broker group that has never formed holds no data. Name servers still list the silent
+        // nodes of a broker group that the cluster was told to forget.
+        let formed =
+            nodes.filter(|node| node.broker_group_id != 0 && (listed.is_err() || !node.is_silent));
+        let mut names: BTreeSet<_> = formed.map(|node| node.broker_group).collect();
+        match listed {
+            Ok(listed) => {
+                names.extend(listed.groups.into_iter().map(|broker_group| broker_group.name));
+                names.extend(listed.silent_groups);
+                Ok((names, listed.incomplete))
+            }
+            Err(
+                error @ (AdminError::Unavailable(_)
+                | AdminError::Rejected { code: Code::PermissionDenied, .. }),
+            ) if !names.is_empty() => Ok((names, error.to_string())),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns a client that targets exactly one broker group: the selected one, the one that all
+    /// given admin ports belong to, or the only one of the cluster.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Ambiguous`] if there is no such broker group, and fails if no node
+    /// responds.
+    pub async fn for_one_broker_group(&self) -> Result<Self, AdminError> {
+        if self.broker_group().is_some() {
+            return Ok(self.clone());
+        }
+        if let Source::AdminPorts(addresses) = &self.source {
+            let nodes = self.nodes().await.unwrap_or_default();
+            // A node that is down and unknown may belong to any broker group.
+            let names: BTreeSet<_> = (addresses.iter())
+                .map(|address| nodes.iter().find(|node| node.admin_address == *address))
+                .map(|node| node.map(|node| &node.broker_group))
+                .collect();
+            match Vec::from_iter(names)[..] {
+                [Some(name)] => return Ok(self.for_broker_group(name)),
+                _ if addresses.len() == 1 => return Ok(self.clone()),
+                _ => (),
+            }
+        }
+        match &Vec::from_iter(self.broker_group_names().await?.0)[..] {
+            [] => Ok(self.clone()),
+            [name] => Ok(self.for_broker_group(name)),
+            names => Err(AdminError::Ambiguous(format!(
+                "the cluster has several broker groups ({}), and this command applies to one",
+                names.join(", ")
+            ))),
+        }
+    }
+
+    /// Returns the admin addresses to try in order, each with the node that is expected there.
+    async fn targets(&self) -> Result<Vec<(String, Option<DiscoveredNode>)>, AdminError> {
+        let mut targets: Vec<_> = if let Source::AdminPorts(addresses) = &self.source {
+            addresses.iter().map(|address| (address.clone(), None)).collect()
+        } else {
+            let mut nodes = self.nodes().await?;
+            // Nodes of other broker groups can still forward most requests.
+            let is_selected =
+                |node: &DiscoveredNode| Some(&*node.broker_group) == self.broker_group();
+            nodes.sort_by_key(|node| (node.is_silent, !is_selected(node)));
+            nodes.into_iter().map(|node| (node.admin_address.clone(), Some(node))).collect()
+        };
+        let unresponsive = self.unresponsive.lock();
+        targets.sort_by_key(|(address, _)| unresponsive.contains(address));
+        Ok(targets)
+    }
+
+    /// Checks that `address` is the admin port of a running node, and of `expected` if that is set.
+    /// Returns whether the node is fit to serve requests, or else the reason to skip it.
+    ///
+    /// A hung process still accepts connections and could execute a request much later, so a
+    /// request that was sent to it cannot be retried elsewhere. This probe has no effect.
+    async fn probe(
+        &self,
+        address: &str,
+        channel: Channel,
+        expected: Option<&DiscoveredNode>,
+    ) -> Result<bool, String> {
+        let response =
+            Box::pin(identify(address, channel, PROBE_TIMEOUT.min(self.timeout))).await?;
+        if !matches!(response.port(), PortKind::Admin | PortKind::Unspecified) {
+            return Err(wrong_port(&response));
+        }
+        let identity = |node: &DiscoveredNode| {
+            (node.broker_group.clone(), node.node_id, node.client_address.clone())
+        };
+        match (response.nodes.first(), expected) {
+            (Some(found), Some(expected)) if identity(found) != identity(expected) => Err(format!(
+                "another node responds at the admin address of node {} of broker group {}; correct \
+                 its admin_listen or admin_advertise",
+                expected.node_id, expected.broker_group
+            )),
+            (found, _) => Ok(found.is_none_or(|node| node.is_serving)),
+        }
     }
 
     /// Returns a client that targets the named broker group of the cluster.
@@ -125,10 +336,15 @@ impl Admin {
         Self { broker_group: Some(name.into()), ..self.clone() }
     }
 
-    /// Returns a client that targets the broker group `name` from a result of `query_all`. That
-    /// name may be empty, which keeps the current target.
+    /// Returns a client that targets the broker group `name` that an item of a response names.
+    /// That name may be empty, which keeps the current target.
     pub fn for_listed_group(&self, name: &str) -> Self {
         if name.is_empty() { self.clone() } else { self.for_broker_group(name) }
+    }
+
+    /// Returns a client that selects no broker group, so that its requests cover the cluster.
+    pub fn for_all_broker_groups(&self) -> Self {
+        Self { broker_group: None, ..self.clone() }
     }
 
     /// Returns the selected broker group, if any.
@@ -136,36 +352,10 @@ impl Admin {
         self.broker_group.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// Returns a client that targets only the broker group of the first responding node, unless a
-    /// group is already selected.
-    pub fn for_local_group(&self) -> Self {
-        self.for_broker_group(self.broker_group.clone().unwrap_or_default())
-    }
-
-    /// Returns one client per broker group of the cluster, including groups that are down, or one
-    /// client for the selected group. Use it for changes that must reach the whole cluster.
-    ///
-    /// # Errors
-    /// Fails if no group is selected and the broker groups of the cluster cannot be listed.
-    pub async fn by_broker_group(&self) -> Result<Vec<Self>, AdminError> {
-        if self.broker_group.is_some() {
-            return Ok(vec![self.clone()]);
-        }
-        let listed = self.call(ListBrokerGroupsRequest {}, AdminClient::list_broker_groups).await?;
-        if !listed.incomplete.is_empty() {
-            return Err(AdminError::UnknownBrokerGroups(listed.incomplete));
-        }
-        let names = listed.groups.into_iter().map(|group| group.name).chain(listed.silent_groups);
-        Ok(self.for_each_of(names.collect()))
-    }
-
-    /// Returns a client for each of the named broker groups, or this client if there are fewer than
-    /// two.
-    fn for_each_of(&self, names: Vec<String>) -> Vec<Self> {
-        if names.len() < 2 {
-            return vec![self.clone()];
-        }
-        names.into_iter().map(|name| self.for_broker_group(name)).collect()
+    /// Sets the function that is called with each broker group that has not applied a successful
+    /// change yet. By default, a warning is logged.
+    pub fn on_pending(self, on_pending: fn(&str)) -> Self {
+        Self { on_pending, ..self }
     }
 
     /// Sets the timeout of each request.
@@ -173,12 +363,8 @@ impl Admin {
         Self { timeout, ..self }
     }
 
-    /// Returns the configured admin addresses.
-    pub fn addresses(&self) -> &[String] {
-        &self.addresses
-    }
-
-    /// Sends `request` to the addresses in order until one handles or rejects it.
+    /// Sends `request` to one node after another until one handles or rejects it. Nodes that are
+    /// not members or are rebuilding their state are tried last.
     ///
     /// ```no_run
     /// # use raftmq_client::Admin;
@@ -201,19 +387,27 @@ impl Admin {
     ) -> Result<Res, AdminError> {
         let broker_group = self.broker_group.as_deref().map(broker_group_header).transpose()?;
         let (mut causes, mut has_responded) = (Vec::new(), false);
-        let count = self.addresses.len();
-        let start_index = self.start_index.load(Ordering::Relaxed);
-        for (position, address) in
-            self.addresses.iter().enumerate().cycle().skip(start_index).take(count)
-        {
-            let channel = broker_channel(address).map_err(AdminError::InvalidAddress)?;
-            if let Err(cause) =
-                probe_liveness(channel.clone(), PROBE_TIMEOUT.min(self.timeout)).await
-            {
-                self.start_index.store((position + 1) % count, Ordering::Relaxed);
-                causes.push((address.clone(), cause));
-                continue;
-            }
+        let mut targets = VecDeque::from(self.targets().await?);
+        let mut first_pass = targets.len();
+        while let Some((address, expected)) = targets.pop_front() {
+            let may_defer = first_pass > 0 && !targets.is_empty();
+            first_pass = first_pass.saturating_sub(1);
+            let channel = broker_channel(&address).map_err(AdminError::InvalidAddress)?;
+            match self.probe(&address, channel.clone(), expected.as_ref()).await {
+                Ok(false) if may_defer => {
+                    targets.push_back((address, expected));
+                    continue;
+                }
+                Ok(_) => self.unresponsive.lock().remove(&address),
+                Err(mut cause) => {
+                    if expected.is_some_and(|node| is_local_only(&node)) {
+                        cause += "; this node accepts admin commands only from its own host (admin_listen)";
+                    }
+                    self.unresponsive.lock().insert(address.clone());
+                    causes.push((address, cause));
+                    continue;
+                }
+            };
             let mut node = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             let mut request = Request::new(request.clone());
             request.set_timeout(self.timeout);
@@ -226,19 +420,17 @@ impl Admin {
             let Ok(result) = tokio::time::timeout(self.timeout, call(&mut node, request)).await
             else {
                 let message = format!("no response within {:?}", self.timeout);
-                return Err(AdminError::Unknown { address: address.clone(), message });
+                return Err(AdminError::Unknown { address, message });
             };
             let status = match result {
                 Ok(response) => {
                     let broker_groups = header(response.metadata(), MISSING_HEADER);
-                    if !broker_groups.is_empty() {
-                        warn!(broker_groups, "unreachable groups will apply the change later");
-                    }
+                    broker_groups.split_terminator(',').for_each(self.on_pending);
                     return Ok(response.into_inner());
                 }
                 Err(status) => status,
             };
-            let (address, message) = (address.clone(), status.message().to_owned());
+            let message = status.message().to_owned();
             if let Some(error) = find_source::<tonic::ConnectError>(&status) {
                 causes.push((address, root_cause(error)));
                 continue;
@@ -256,130 +448,12 @@ impl Admin {
                 code => return Err(AdminError::Rejected { address, code, message }),
             }
         }
+        *self.discovered.lock() = None;
         Err(if has_responded {
             AdminError::Unavailable(causes)
         } else {
             AdminError::Unreachable(causes)
         })
-    }
-
-    /// Returns the broker groups of the cluster, or an empty list if the request fails or the node
-    /// knows no group other than its own.
-    pub async fn broker_groups(&self) -> Vec<BrokerGroup> {
-        let request = ListBrokerGroupsRequest {};
-        let listed = self.call(request, AdminClient::list_broker_groups).await;
-        // Ignore errors. The caller then sends its query to a single group, which usually fails for
-        // the same reason and reports it. Changes use `by_broker_group` instead.
-        let broker_groups = listed.map_or_else(|_| Vec::new(), |listed| listed.groups);
-        if broker_groups.len() > 1 { broker_groups } else { Vec::new() }
-    }
-
-    /// Returns the broker groups to query individually, or an empty list if a group is selected or
-    /// there is only one.
-    async fn target_broker_groups(&self) -> Vec<BrokerGroup> {
-        match self.broker_group {
-            Some(_) => Vec::new(),
-            None => self.broker_groups().await,
-        }
-    }
-
-    /// Sends a query to every broker group, or only to the selected one. Returns each response with
-    /// the group's name, which is empty if only one group was queried. Omits groups that fail or do
-    /// not have the requested resource.
-    ///
-    /// # Errors
-    /// Returns an error if no broker group responds successfully.
-    pub async fn query_all<Req: Clone, Res>(
-        &self,
-        request: Req,
-        call: impl AdminCall<Req, Res>,
-    ) -> Result<Vec<(String, Res)>, AdminError> {
-        let names = self.target_broker_groups().await.into_iter().map(|group| group.name);
-        collect_results(self.fan_out(self.for_each_of(names.collect()), request, call).await, false)
-    }
-
-    /// Sends a change to every broker group, or only to the selected one, and requires each group
-    /// that has the resource to apply it.
-    ///
-    /// # Errors
-    /// Returns an error if the broker groups cannot be listed, if none has the resource, or if any
-    /// of them fails or is down. In the last case, other groups may have applied the change.
-    pub async fn apply_to_all<Req: Clone, Res>(
-        &self,
-        request: Req,
-        call: impl AdminCall<Req, Res>,
-    ) -> Result<Vec<(String, Res)>, AdminError> {
-        collect_results(self.fan_out(self.by_broker_group().await?, request, call).await, true)
-    }
-
-    async fn fan_out<Req: Clone, Res>(
-        &self,
-        clients: Vec<Self>,
-        request: Req,
-        call: impl AdminCall<Req, Res>,
-    ) -> GroupResults<Res> {
-        if clients.len() == 1 {
-            return vec![(String::new(), self.call(request, call).await)];
-        }
-        let requests = clients.iter().map(|client| client.call(request.clone(), &call));
-        let responses = join_all(requests).await;
-        let names = clients.into_iter().map(|client| client.broker_group.unwrap_or_default());
-        names.zip(responses).collect()
-    }
-
-    /// Sends `request` to one broker group after another, until one has the requested resource.
-    ///
-    /// # Errors
-    /// See [`Self::call`].
-    pub async fn query_any<Req: Clone, Res>(
-        &self,
-        request: Req,
-        call: impl AdminCall<Req, Res>,
-    ) -> Result<Res, AdminError> {
-        let result = self.call(request.clone(), &call).await;
-        if !result.as_ref().is_err_and(AdminError::is_not_found) {
-            return result;
-        }
-        for broker_group in self.target_broker_groups().await {
-            let other = self.for_broker_group(broker_group.name).call(request.clone(), &call).await;
-            if !other.as_ref().is_err_and(AdminError::is_not_found) {
-                return other;
-            }
-        }
-        result
-    }
-}
-
-/// The result from each broker group, with the group's name.
-pub type GroupResults<T> = Vec<(String, Result<T, AdminError>)>;
-
-/// Collects the successful results. Skips broker groups that do not have the requested resource,
-/// and groups that failed unless `needs_all` is set.
-///
-/// # Errors
-/// See [`Admin::query_all`] and, with `needs_all`, [`Admin::apply_to_all`].
-pub fn collect_results<T>(
-    results: GroupResults<T>,
-    needs_all: bool,
-) -> Result<Vec<(String, T)>, AdminError> {
-    let (mut responses, mut failure) = (Vec::new(), None);
-    for (broker_group, result) in results {
-        match result {
-            Ok(response) => responses.push((broker_group, response)),
-            Err(error) if error.is_not_found() => {
-                failure.get_or_insert(error);
-            }
-            Err(error) => {
-                if !broker_group.is_empty() {
-                    warn!(broker_group, %error, "broker group failed; omitting it from the output");
-                }
-                failure = Some(error);
-            }
-        }
-    }
-    match failure {
-        Some(error) if responses.is_empty() || needs_all && !error.is_not_found() => Err(error),
-        _ => Ok(responses),
     }
 }
 
@@ -390,18 +464,9 @@ impl AdminError {
     }
 }
 
-/// Checks that the node responds, and returns the cause otherwise. A hung process still accepts
-/// connections and could execute a request much later, so a request that was sent to it cannot be
-/// retried elsewhere. The probe has no effect, because it uses an RPC that admin ports do not
-/// implement. Any response counts as success.
-async fn probe_liveness(channel: Channel, timeout: Duration) -> Result<(), String> {
-    let mut client = NameServerClient::new(channel);
-    match tokio::time::timeout(timeout, client.list_routes(ListRoutesRequest {})).await {
-        // A status from the server has no source, unlike a local transport error.
-        Ok(Err(status)) => status.source().map_or(Ok(()), |error| Err(root_cause(error))),
-        Ok(Ok(_)) => Ok(()),
-        Err(_) => Err(format!("no response within {timeout:?}")),
-    }
+/// Returns whether a node that serves remote clients has its admin port on a loopback address.
+fn is_local_only(node: &DiscoveredNode) -> bool {
+    is_loopback(&node.admin_address) && !is_loopback(&node.client_address)
 }
 
 /// Converts the name of a broker group into a header value. An invalid name must fail, because
@@ -417,22 +482,6 @@ mod tests {
     use raftmq_proto::raftmq::ListTopicsRequest;
 
     use super::*;
-
-    #[test]
-    fn change_fails_if_any_broker_group_fails() {
-        let collect = |code, needs_all| {
-            let (address, message) = (String::new(), String::new());
-            let rejected = AdminError::Rejected { address, code, message };
-            collect_results(
-                vec![("a".to_owned(), Ok(1)), ("b".to_owned(), Err(rejected))],
-                needs_all,
-            )
-        };
-        let expected = [("a".to_owned(), 1)];
-        assert_eq!(collect(Code::Internal, false).unwrap(), expected);
-        assert!(collect(Code::Internal, true).is_err());
-        assert_eq!(collect(Code::NotFound, true).unwrap(), expected, "NotFound is skipped");
-    }
 
     #[tokio::test]
     async fn unreachable_error_lists_every_address() {

@@ -31,7 +31,7 @@
 //! use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest};
 //!
 //! # async fn example() -> Result<(), raftmq_client::AdminError> {
-//! let admin = Admin::new(vec!["127.0.0.1:8183".to_owned()]);
+//! let admin = Admin::discover(vec!["127.0.0.1:8081".to_owned()]);
 //! let topic = CreateTopicRequest { name: "orders".to_owned(), ..Default::default() };
 //! admin.call(topic, AdminClient::create_topic).await?;
 //! let group = CreateGroupRequest { name: "billing".to_owned(), ..Default::default() };
@@ -94,6 +94,7 @@ mod admin;
 mod connection;
 mod consumer;
 pub mod direct;
+mod discovery;
 mod error;
 mod identity;
 mod message;
@@ -104,9 +105,10 @@ mod producer;
 mod pull;
 pub mod remoting;
 mod route;
+mod security;
 mod session;
 
-pub use admin::{Admin, AdminError, GroupResults, collect_results};
+pub use admin::{Admin, AdminError};
 pub use consumer::{Consumer, ConsumerOptions, ReceiveOptions, Received};
 pub use error::{Outcome, RpcError};
 pub use message::{Delivery, OutgoingMessage};
@@ -114,49 +116,13 @@ pub use message_id::{MessageId, ParseMessageIdError};
 pub use producer::{FailedAttempt, Producer, ProducerOptions, SendError, SendReceipt};
 pub use pull::{PullOptions, Pulled};
 pub use route::{Broker, Queue, Route};
+pub use security::{Security, credentials};
 
-use std::path::PathBuf;
 use std::time::Duration;
-use std::{env, fs};
-
-use raftmq_proto::signature::Credentials;
-use raftmq_transport::{Plaintext, TlsError, init_operator_tls};
 
 /// The timeout of one request, excluding any long-polling time. It matches the default of the
 /// official clients.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Returns the credentials with which this process signs requests: `RAFTMQ_ACCESS_KEY` and
-/// `RAFTMQ_SECRET_KEY` if both are set, or else `RAFTMQ_FIRST_USER`, the variable from which a
-/// broker creates its first user. That variable holds the credentials, or `@` and a file path.
-pub fn credentials() -> Option<Credentials> {
-    let keys = env::var("RAFTMQ_ACCESS_KEY").ok().zip(env::var("RAFTMQ_SECRET_KEY").ok());
-    if let Some((access_key, secret_key)) = keys {
-        return Some(Credentials { access_key, secret_key });
-    }
-    let first_user = env::var("RAFTMQ_FIRST_USER").ok()?;
-    let first_user = match first_user.strip_prefix('@') {
-        Some(file) => fs::read_to_string(file).ok()?,
-        None => first_user,
-    };
-    first_user.trim_end().parse().ok()
-}
-
-/// Enables TLS for new connections if `RAFTMQ_TLS_CA` names a CA certificate file.
-///
-/// `RAFTMQ_TLS_CERTIFICATE` and `RAFTMQ_TLS_KEY` name the files of the client certificate. With
-/// `RAFTMQ_PLAINTEXT=everybody`, connections fall back to plaintext. Must be called at most once,
-/// and within a tokio runtime.
-///
-/// # Errors
-/// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
-pub fn init_tls_from_env() -> Result<(), TlsError> {
-    let file = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let Some(ca) = file("RAFTMQ_TLS_CA") else { return Ok(()) };
-    let identity = file("RAFTMQ_TLS_CERTIFICATE").zip(file("RAFTMQ_TLS_KEY"));
-    let plaintext_fallback = env::var("RAFTMQ_PLAINTEXT").is_ok_and(|policy| policy == "everybody");
-    init_operator_tls(ca, identity, plaintext_fallback.then_some(Plaintext::Everybody))
-}
 
 /// Splits a list of `host:port` addresses separated by commas or semicolons, as used in options and
 /// environment variables.

@@ -3,13 +3,15 @@
 use std::time::{Duration, Instant};
 
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::raftmq::{ListRoutesRequest, ListRoutesResponse};
+use raftmq_proto::raftmq::{ListRoutesRequest, ListRoutesResponse, PortKind};
 use raftmq_proto::v2::QueryRouteRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use tonic::Response;
 
 use super::connection::{Connection, RESPONSE_BYTES_MAX, await_response, channel};
+use super::discovery::{identify, wrong_port};
 use super::identity::Identity;
+use super::security::connection_problem;
 use super::{REQUEST_TIMEOUT, Route, RpcError};
 
 /// Returns the route of `topic` as the name server or broker at `address` reports it to clients.
@@ -53,6 +55,16 @@ pub async fn date(address: &str) -> Option<String> {
     };
     let date = headers.get("date")?.to_str().ok()?;
     Some(date.to_owned())
+}
+
+/// Explains why a client request to `address` failed with `cause`, if the reason is a TLS mismatch
+/// or a port that does not serve clients.
+pub async fn port_problem(address: &str, cause: &str) -> Option<String> {
+    if let Some(problem) = connection_problem(address, cause).await {
+        return Some(problem);
+    }
+    let response = identify(address, channel(address).ok()?, Duration::from_secs(1)).await.ok()?;
+    matches!(response.port(), PortKind::Admin | PortKind::Peer).then(|| wrong_port(&response))
 }
 
 /// Returns what a name server knows about the broker groups, or `None` if `address` belongs to a

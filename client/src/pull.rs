@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use raftmq_proto::route::broker_group_of;
 use raftmq_proto::v2::{MessageQueue, PullMessageRequest};
 
 use super::connection::Connection;
@@ -53,17 +54,26 @@ impl ConsumerOptions {
 }
 
 impl Consumer {
-    /// Reads messages from one queue. Any number of consumers may read the same messages, and the
-    /// consumer group's offset is neither used nor changed.
+    /// Returns the sorted names of the broker groups in the topic's route.
+    pub fn broker_groups(&self) -> Vec<String> {
+        let routes = self.pool.route.current().by_broker_group();
+        routes.iter().map(|route| broker_group_of(&route.brokers[0].name).to_owned()).collect()
+    }
+
+    /// Reads messages from one queue of a broker group. Other broker groups have different queues
+    /// with the same IDs, so the request never fails over to them. Any number of consumers may read
+    /// the same messages, and the consumer group's offset is neither used nor changed.
     ///
     /// # Errors
-    /// Returns an [`RpcError`] if no broker in the route responds, or if a broker rejects the
+    /// Returns an [`RpcError`] if no node of `broker_group` responds, or if a broker rejects the
     /// request, for example because the offset is out of range.
     ///
     /// # Cancel safety
     /// This method is cancel safe, because a pull has no side effects.
-    pub async fn pull(&self, pull: PullOptions) -> Result<Pulled, RpcError> {
-        let route = self.pool.route.current();
+    pub async fn pull(&self, broker_group: &str, pull: PullOptions) -> Result<Pulled, RpcError> {
+        let mut routes = self.pool.route.current().by_broker_group().into_iter();
+        let route = routes.find(|route| broker_group_of(&route.brokers[0].name) == broker_group);
+        let route = route.ok_or(RpcError::NoAddress)?;
         let pull_from = async |connection: Connection| {
             connection.ensure_session(&self.pool.settings).await?;
             let request = self.options.pull_request(pull);

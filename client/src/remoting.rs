@@ -15,7 +15,7 @@ use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 use tokio::sync::oneshot;
 
-use crate::credentials;
+use crate::{addresses, credentials};
 
 /// The timeout for writing a request and for awaiting its response. It exceeds the long-polling
 /// time of a pull.
@@ -61,12 +61,21 @@ pub enum RemotingError {
     /// The topic does not exist.
     #[error("{0}")]
     NotFound(String),
+    /// The named broker has no master at the moment, for example during an election.
+    #[error("broker {0} currently has no master")]
+    NoMaster(String),
     /// The operation failed in a way that a retry cannot fix.
     #[error("{0}")]
     Permanent(String),
 }
 
 impl RemotingError {
+    /// Returns whether the same request could succeed later.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Transport { .. } | Self::NoMaster(_))
+            || self.has_code(codes::SERVICE_NOT_AVAILABLE)
+    }
+
     /// Returns whether the server rejected the request with the response code `expected`.
     pub fn has_code(&self, expected: i32) -> bool {
         matches!(self, Self::Rejected { code, .. } if *code == expected)
@@ -142,15 +151,23 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a client for the name server at `host:port`. It connects on the first request.
+    /// Creates a client for the name servers in a comma-separated list of `host:port`. It connects
+    /// on the first request.
     pub fn new(name_server: String) -> Self {
         let (brokers, connections) = Default::default();
         Self { name_server, brokers, connections, credentials: credentials() }
     }
 
-    /// Sends a request to the name server.
+    /// Sends a request to the first name server that responds.
     pub async fn call_name_server(&self, request: Frame) -> Result<Frame, RemotingError> {
-        match self.call(&self.name_server, request).await {
+        let mut result = Err(RemotingError::Permanent("no name server was given".to_owned()));
+        for address in addresses(&self.name_server) {
+            result = self.call(&address, request.clone()).await;
+            if !result.as_ref().is_err_and(RemotingError::is_transient) {
+                break;
+            }
+        }
+        match result {
             // The address probably belongs to a broker, which supports only some name server
             // requests.
             Err(error) if error.has_code(codes::REQUEST_CODE_NOT_SUPPORTED) => {
@@ -171,13 +188,11 @@ impl Cluster {
             None => {
                 self.brokers().await?;
                 let found = self.brokers.lock().get(broker).cloned();
-                found.ok_or_else(|| {
-                    RemotingError::Permanent(format!("broker {broker} currently has no master"))
-                })?
+                found.ok_or_else(|| RemotingError::NoMaster(broker.to_owned()))?
             }
         };
         let result = self.call(&address, request.with("bname", broker)).await;
-        if matches!(result, Err(RemotingError::Transport { .. })) {
+        if result.as_ref().is_err_and(RemotingError::is_transient) {
             // Evict the cached address, because the master may have changed.
             self.brokers.lock().remove(broker);
         }

@@ -1,15 +1,20 @@
 # All supported values. values.schema.json rejects any other key. profiles/ has complete examples.
 
-image: raftmq:latest
+image:
+  # No image is published. Build deploy/Dockerfile, and push the image to your own registry.
+  repository: raftmq
+  # Empty selects the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
 
 # The non-zero user and group id of all pods. Set it to null if the cluster assigns the id, as
 # OpenShift does.
 userId: 10001
 
 # The broker groups, each with separate nodes and disks. A name is "broker-" followed by lowercase
-# letters. Adding a group restarts no existing pod. A group can override any value of `broker`, for
-# example {nodes: 5}.
-groups:
+# letters. Adding a broker group restarts no existing pod. Each can override any value of `broker`,
+# for example {nodes: 5}.
+brokerGroups:
   broker-a: {}
 
 broker:
@@ -17,48 +22,114 @@ broker:
   storage:
     # The storage class. Empty selects the cluster's default class.
     class: ""
+    # When a volume is nearly full, brokers reject sends. They delete messages by size, including
+    # unconsumed ones, only if you set RAFTMQ_RETENTION_SIZE in `env`.
     size: 10Gi
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     # There is no CPU limit, because a throttled leader misses heartbeats and loses its leadership.
     # A broker sizes its budgets to the memory limit, up to 4 GiB (docs/limits.md).
     limits: {memory: 1Gi}
-  # Broker settings as environment variables, such as RAFTMQ_RETENTION_MS: "86400000".
+  # Environment variables, including the settings in docs/settings.md. A value is a string, or the
+  # source of one:
+  #   RAFTMQ_RETENTION: 24h
+  #   RUST_LOG: debug
+  #   HTTPS_PROXY: {secretKeyRef: {name: proxy, key: url}}
   env: {}
-  # The first two digits of the node ports if external.access is nodePorts: 30, 31 or 32. Each group
-  # needs a different value.
+  # Additional volumes of the pods and their mounts, in Kubernetes syntax.
+  extraVolumes: []
+  extraVolumeMounts: []
+  # The first two digits of the node ports if external.access is nodePorts: 30, 31 or 32. Each
+  # broker group needs a different value.
   nodePorts: 30
-  # The maximum time that a terminating pod waits for the other nodes of its group to be ready.
-  # Clients then have another 35 s to move to those nodes.
+  # The maximum time that a terminating pod waits for the other nodes of its broker group to be
+  # ready. Clients then have another 35 s to move to those nodes.
   drainSeconds: 240
 
 namesrv:
+  # Changing the number restarts all brokers, because their settings list the name servers.
+  replicas: 2
   resources:
     requests: {cpu: 50m, memory: 32Mi}
     limits: {memory: 256Mi}
+  # As in `broker`.
+  env: {}
+  extraVolumes: []
+  extraVolumeMounts: []
 
-# The placement of a group's nodes:
+# The placement of a broker group's nodes, and of the name servers:
 #   hosts       on different machines, and in different zones if possible
 #   zones       evenly across at least three zones; otherwise pods stay pending
 #   preferred   on different machines if possible
 spread: hosts
 
-# Requires the Secret <release>-security. deploy/README.md shows how to create it.
 security:
+  # The Secret with the certificates and the bootstrap user. Empty selects <release>-security.
+  # deploy/README.md shows how to create it.
+  existingSecret: ""
   # Enables TLS between servers, and offers it to clients.
   tls: true
   # Requires clients and admins to authenticate.
   users: true
-  # The callers that may connect without TLS: `clients`, `nobody`, or `everybody` (for migrating a
-  # running cluster to TLS). The production profiles set `nobody`.
-  plaintext: clients
+  # The callers that may connect without TLS: `clients`, `none`, or `all` (for migrating a running
+  # cluster to TLS). The production profiles set `none`.
+  allowPlaintext: clients
   # A cert-manager issuer, such as {name: my-ca, kind: ClusterIssuer}. If it is set, cert-manager
   # issues the certificates.
   issuer: {}
 
+objectStore:
+  # The Secret with the credentials for tiered storage and backups, such as AWS_ACCESS_KEY_ID. Empty
+  # selects <release>-object-store, if that Secret exists.
+  existingSecret: ""
+
+# The chart creates one service account for brokers and jobs, and another for name servers. To use
+# an existing account for all pods instead, set pod.serviceAccountName.
+serviceAccount:
+  # Annotations for the account of brokers and jobs, such as a cloud identity for a bucket.
+  annotations: {}
+
+# Topics, consumer groups, users and policies. If `file` or `existingConfigMap` is set, a Job runs
+# `raftmq apply` after each installation and upgrade.
+definitions:
+  # The contents of the file: --set-file definitions.file=definitions.toml
+  file: ""
+  # A ConfigMap with the key definitions.toml, as an alternative to `file`.
+  existingConfigMap: ""
+  # A Secret whose keys become files in /etc/raftmq/secrets, for `secret_key_file`.
+  existingSecret: ""
+  # Additional arguments. Without --execute, the Job fails instead of making a destructive change.
+  extraArgs: []
+  resources:
+    requests: {cpu: 50m, memory: 32Mi}
+    limits: {memory: 256Mi}
+  # As in `broker`. The variables are available to `secret_key_env`.
+  env: {}
+  extraVolumes: []
+  extraVolumeMounts: []
+
+# A CronJob that backs up all broker groups with `raftmq backup create`.
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  timeZone: Etc/UTC
+  # A URL such as s3://bucket/backups, or a directory on a mounted volume.
+  location: /backups
+  # A PersistentVolumeClaim to mount at /backups.
+  existingClaim: ""
+  # Additional arguments, such as --skip-tiered.
+  extraArgs: []
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 1Gi}
+  # As in `broker`.
+  env: {}
+  extraVolumes: []
+  extraVolumeMounts: []
+
 # Access for clients outside Kubernetes. See "From outside the cluster" in deploy/README.md.
 external:
-  # `none`, `loadBalancers` (one per node), `oneLoadBalancer` (one per group) or `nodePorts`.
+  # `none`, `loadBalancers` (one per node), `oneLoadBalancer` (one per broker group) or `nodePorts`.
   access: none
   # The DNS domain of the load balancers, such as mq.example.com. For nodePorts, a host name or IPv4
   # address of the machines.
@@ -66,21 +137,48 @@ external:
   # Cloud-specific annotations for the external Services.
   annotations: {}
 
+# An Ingress for the console and the HTTP API. See "Console" in deploy/README.md.
+ingress:
+  enabled: false
+  className: ""
+  host: ""
+  # The Secret with the certificate for `host`. Empty selects the controller's default certificate.
+  tlsSecret: ""
+  # The controller must connect with HTTPS, and keep each browser on one node. These annotations
+  # configure ingress-nginx to do so.
+  annotations:
+    nginx.ingress.kubernetes.io/backend-protocol: HTTPS
+    nginx.ingress.kubernetes.io/affinity: cookie
+  # For controllers that read such options from the Service.
+  serviceAnnotations: {}
+
 # The sources that may connect, as lists of NetworkPolicyPeer. An empty list allows all sources.
 networkPolicy:
   clients: []
   # Also applies to the console, which shares the metrics port. The production profiles allow only
   # Prometheus in the namespace `monitoring`.
   metrics: []
+  # If `metrics` is not empty, these sources may also connect to the console. List the ingress
+  # controller here.
+  console: []
 
 # Resources for the Prometheus operator and for Grafana's dashboard sidecar.
 monitoring:
   podMonitor: false
   rules: false
   dashboards: false
+  # The URL at which your team can read docs/runbooks.md. Each alert's runbook_url is this URL and
+  # the anchor of a section. If it is empty, runbook_url is a path in the source tree.
+  runbookUrl: ""
   # The labels by which Prometheus selects these resources, such as {release: prometheus}.
   labels: {}
 
-# Extra fields for every pod spec, such as nodeSelector, tolerations, imagePullSecrets or
-# priorityClassName.
-pod: {}
+# Settings for all pods.
+pod:
+  annotations: {}
+  labels: {}
+  serviceAccountName: ""
+  imagePullSecrets: []
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""

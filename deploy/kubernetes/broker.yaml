@@ -12,25 +12,30 @@
 # connection attempt gets no response in either case, and an attempt that was routed to the deleted
 # pod never will, so clients should use a short connect timeout and retry.
 ---
-# Without certificates (README.md), the peer and admin ports grant full access, so only RaftMQ's
-# pods may connect to them, except for the name servers. Run admin commands inside a broker pod:
+# Without certificates (README.md), the peer and admin ports grant full access, so only brokers may
+# connect to both, and the chart's jobs to the admin port. Run commands inside a broker pod:
 #   kubectl exec raftmq-broker-1 -- raftmq cluster status
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: raftmq-broker
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+    raftmq/broker-group: broker-a
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}
   policyTypes: [Ingress]
   ingress:
     - ports:
         - {port: client}
         # The broker ports and the "VIP channel" ports that remoting (RocketMQ 4) clients expect.
-        - {port: classic-0}
-        - {port: classic-1}
-        - {port: classic-2}
+        - {port: remoting-0}
+        - {port: remoting-1}
+        - {port: remoting-2}
         - {port: vip-0}
         - {port: vip-1}
         - {port: vip-2}
@@ -38,33 +43,59 @@ spec:
         - {port: http}
     - ports:
         - {port: peer}
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker}
+    - ports:
         - {port: admin}
       from:
         - podSelector:
-            matchLabels: {app.kubernetes.io/name: raftmq}
-            matchExpressions: [{key: app.kubernetes.io/component, operator: NotIn, values: [namesrv]}]
+            matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq"}
+            matchExpressions:
+              - {key: app.kubernetes.io/component, operator: In, values: [broker, definitions, backup, test]}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: raftmq-broker
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+    raftmq/broker-group: broker-a
 spec:
-  # A three-node group keeps its quorum with one node down.
+  # A three-node broker group keeps its quorum with one node down.
   maxUnavailable: 1
   selector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: raftmq
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+automountServiceAccountToken: false
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: raftmq-broker
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+    raftmq/broker-group: broker-a
 spec:
   # The headless Service of the StatefulSet. Metrics scrapers use it to discover the pods.
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}
   ports:
     - {name: http, port: 8084, targetPort: http}
 ---
@@ -72,19 +103,24 @@ apiVersion: v1
 kind: Service
 metadata:
   name: raftmq-broker-1
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+    raftmq/broker-group: broker-a
 spec:
-  # A node becomes ready only as a group member, so nodes must reach each other before they are
-  # ready.
+  # A node becomes ready only as a member of its broker group, so nodes must reach each other before
+  # they are ready.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: raftmq-broker-1}
   ports:
     - {name: client, port: 8081, targetPort: client}
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
-    - {name: classic-0, port: 10911, targetPort: classic-0}
-    - {name: classic-1, port: 10914, targetPort: classic-1}
-    - {name: classic-2, port: 10917, targetPort: classic-2}
+    - {name: remoting-0, port: 10911, targetPort: remoting-0}
+    - {name: remoting-1, port: 10914, targetPort: remoting-1}
+    - {name: remoting-2, port: 10917, targetPort: remoting-2}
     - {name: vip-0, port: 10909, targetPort: vip-0}
     - {name: vip-1, port: 10912, targetPort: vip-1}
     - {name: vip-2, port: 10915, targetPort: vip-2}
@@ -93,19 +129,24 @@ apiVersion: v1
 kind: Service
 metadata:
   name: raftmq-broker-2
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+    raftmq/broker-group: broker-a
 spec:
-  # A node becomes ready only as a group member, so nodes must reach each other before they are
-  # ready.
+  # A node becomes ready only as a member of its broker group, so nodes must reach each other before
+  # they are ready.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: raftmq-broker-2}
   ports:
     - {name: client, port: 8081, targetPort: client}
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
-    - {name: classic-0, port: 10911, targetPort: classic-0}
-    - {name: classic-1, port: 10914, targetPort: classic-1}
-    - {name: classic-2, port: 10917, targetPort: classic-2}
+    - {name: remoting-0, port: 10911, targetPort: remoting-0}
+    - {name: remoting-1, port: 10914, targetPort: remoting-1}
+    - {name: remoting-2, port: 10917, targetPort: remoting-2}
     - {name: vip-0, port: 10909, targetPort: vip-0}
     - {name: vip-1, port: 10912, targetPort: vip-1}
     - {name: vip-2, port: 10915, targetPort: vip-2}
@@ -114,19 +155,24 @@ apiVersion: v1
 kind: Service
 metadata:
   name: raftmq-broker-3
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+    raftmq/broker-group: broker-a
 spec:
-  # A node becomes ready only as a group member, so nodes must reach each other before they are
-  # ready.
+  # A node becomes ready only as a member of its broker group, so nodes must reach each other before
+  # they are ready.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: raftmq-broker-3}
   ports:
     - {name: client, port: 8081, targetPort: client}
     - {name: peer, port: 8082, targetPort: peer}
     - {name: admin, port: 8083, targetPort: admin}
-    - {name: classic-0, port: 10911, targetPort: classic-0}
-    - {name: classic-1, port: 10914, targetPort: classic-1}
-    - {name: classic-2, port: 10917, targetPort: classic-2}
+    - {name: remoting-0, port: 10911, targetPort: remoting-0}
+    - {name: remoting-1, port: 10914, targetPort: remoting-1}
+    - {name: remoting-2, port: 10917, targetPort: remoting-2}
     - {name: vip-0, port: 10909, targetPort: vip-0}
     - {name: vip-1, port: 10912, targetPort: vip-1}
     - {name: vip-2, port: 10915, targetPort: vip-2}
@@ -135,21 +181,34 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: raftmq-broker
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+  labels:
+    app.kubernetes.io/component: broker
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+    raftmq/broker-group: broker-a
 spec:
   serviceName: raftmq-broker
   replicas: 3
   # Node ids start at 1, so the pod's ordinal can be used as the node id.
   ordinals: {start: 1}
-  # A group bootstraps only when all of its initial members are running.
+  # A broker group bootstraps only when all of its initial members are running.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8084"}
+      labels:
+        app.kubernetes.io/component: broker
+        app.kubernetes.io/instance: raftmq
+        app.kubernetes.io/name: raftmq
+        app.kubernetes.io/version: 0.1.0
+        raftmq/broker-group: broker-a
+      annotations:
+        prometheus.io/port: "8084"
+        prometheus.io/scrape: "true"
     spec:
+      serviceAccountName: "raftmq"
       automountServiceAccountToken: false
       # Service link variables would start with RAFTMQ_ and collide with the configuration variables.
       enableServiceLinks: false
@@ -167,13 +226,13 @@ spec:
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
-                labelSelector: {matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: broker}}
+                labelSelector: {matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}}
       # The drain wait, plus 35 s for clients to move, up to 10 s for a leadership transfer after
       # the preStop hook, and a few seconds for in-flight requests.
       terminationGracePeriodSeconds: 180
       containers:
         - name: broker
-          image: raftmq:latest
+          image: "raftmq:0.1.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -183,7 +242,7 @@ spec:
           envFrom:
             - configMapRef: {name: raftmq-security, optional: true}
             # Object store credentials, such as AWS_ACCESS_KEY_ID.
-            - secretRef: {name: raftmq-object-store, optional: true}
+            - secretRef: {name: "raftmq-object-store", optional: true}
           args: [broker]
           env:
             - name: POD_NAME
@@ -195,29 +254,29 @@ spec:
             # The name includes the namespace, so that clients in other namespaces can resolve it.
             # It omits the cluster domain, which differs between clusters.
             - {name: RAFTMQ_CLIENT_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8081"}
-            - {name: RAFTMQ_GROUP, value: broker-a}
+            # The admin port is never exposed outside the cluster.
+            - {name: RAFTMQ_ADMIN_ADVERTISE, value: "$(POD_NAME).$(POD_NAMESPACE).svc:8083"}
+            - {name: RAFTMQ_BROKER_GROUP, value: broker-a}
             - {name: RAFTMQ_MEMBERS, value: "1=raftmq-broker-1:8082,2=raftmq-broker-2:8082,3=raftmq-broker-3:8082"}
-            - {name: RAFTMQ_NAME_SERVERS, value: "raftmq-namesrv-a:8081,raftmq-namesrv-b:8081"}
+            - {name: RAFTMQ_NAME_SERVERS, value: "raftmq-namesrv-0:8081,raftmq-namesrv-1:8081"}
             - {name: RAFTMQ_CLIENT_LISTEN, value: "[::]:8081"}
             - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:10911"}
             - {name: RAFTMQ_PEER_LISTEN, value: "[::]:8082"}
             - {name: RAFTMQ_ADMIN_LISTEN, value: "[::]:8083"}
             - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8084"}
             - {name: RAFTMQ_DATA_DIR, value: /data}
-            # Defaults for the admin commands that run in this pod.
-            - {name: RAFTMQ_ADMIN, value: "raftmq-broker-1:8083,raftmq-broker-2:8083,raftmq-broker-3:8083"}
-            - {name: RAFTMQ_ENDPOINT, value: "raftmq-namesrv:8081"}
-            # Broker settings. By default, the log may use three quarters of the volume.
-            - {name: RAFTMQ_LOG_FORMAT, value: "json"}
-            - {name: RAFTMQ_RETENTION_BYTES, value: "8053063680"}
+            # The address for commands that run in this pod. This node is the fallback if no name
+            # server is ready.
+            - {name: RAFTMQ_ENDPOINT, value: "raftmq-namesrv:8081,127.0.0.1:8081"}
+            - {name: "RAFTMQ_LOG_FORMAT", value: "json"}
           ports:
             - {name: client, containerPort: 8081}
             - {name: peer, containerPort: 8082}
             - {name: admin, containerPort: 8083}
             - {name: http, containerPort: 8084}
-            - {name: classic-0, containerPort: 10911}
-            - {name: classic-1, containerPort: 10914}
-            - {name: classic-2, containerPort: 10917}
+            - {name: remoting-0, containerPort: 10911}
+            - {name: remoting-1, containerPort: 10914}
+            - {name: remoting-2, containerPort: 10917}
             - {name: vip-0, containerPort: 10909}
             - {name: vip-1, containerPort: 10912}
             - {name: vip-2, containerPort: 10915}
@@ -227,7 +286,7 @@ spec:
                 # Transfers leadership, waits until all other nodes are ready and none is stopping,
                 # then gives clients 35 s to move. On timeout, the pod stops anyway and Kubernetes
                 # records a FailedPreStopHook event.
-                command: [raftmq, cluster, drain-node, --admin, "127.0.0.1:8083", --wait, 120s]
+                command: [raftmq, cluster, drain-node, --admin, "127.0.0.1:8083", --broker-group, broker-a, --wait, 120s]
           startupProbe:
             # Succeeds once the node is a member. The node may be copying a whole disk or waiting
             # for another pod. A restart would only delay that, so the limit is 23 days.
@@ -258,7 +317,7 @@ spec:
         - name: security
           projected:
             sources:
-              - secret: {name: raftmq-security, optional: true}
+              - secret: {name: "raftmq-security", optional: true}
   # Volumes outlive pods and the StatefulSet. This is also the default.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:

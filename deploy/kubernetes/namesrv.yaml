@@ -1,8 +1,8 @@
-# Two independent name servers.
+# The name servers, which are independent of each other.
 #
 # Brokers register with every address in their name_servers list. Behind a single Service, only one
 # name server would receive each registration. Each name server therefore has a dedicated Service
-# for brokers, and clients use a third Service that covers both.
+# for brokers, and clients use another Service that covers all of them.
 #
 # Name servers are stateless. They run as a StatefulSet because its rolling update restarts them one
 # at a time, and stops if one does not become ready.
@@ -11,16 +11,20 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: raftmq-namesrv
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+  labels:
+    app.kubernetes.io/component: namesrv
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}
   policyTypes: [Ingress]
   ingress:
     # Brokers register on the same port on which clients query routes.
     - ports:
         - {port: client}
-        - {port: classic}
+        - {port: remoting}
     - ports:
         - {port: http}
 ---
@@ -28,68 +32,107 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: raftmq-namesrv
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+  labels:
+    app.kubernetes.io/component: namesrv
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}
+---
+# Name servers have a separate account, so that they do not share the brokers' cloud identity.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: raftmq-namesrv
+  labels:
+    app.kubernetes.io/component: namesrv
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
+automountServiceAccountToken: false
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: raftmq-namesrv
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+  labels:
+    app.kubernetes.io/component: namesrv
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
 spec:
-  selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+  selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}
   ports:
     - {name: client, port: 8081, targetPort: client}
-    - {name: classic, port: 9876, targetPort: classic}
+    - {name: remoting, port: 9876, targetPort: remoting}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: raftmq-namesrv-a
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+  name: raftmq-namesrv-0
+  labels:
+    app.kubernetes.io/component: namesrv
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
 spec:
   # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: raftmq-namesrv-0}
   ports:
     - {name: client, port: 8081, targetPort: client}
-    - {name: classic, port: 9876, targetPort: classic}
+    - {name: remoting, port: 9876, targetPort: remoting}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: raftmq-namesrv-b
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+  name: raftmq-namesrv-1
+  labels:
+    app.kubernetes.io/component: namesrv
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
 spec:
   # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: raftmq-namesrv-1}
   ports:
     - {name: client, port: 8081, targetPort: client}
-    - {name: classic, port: 9876, targetPort: classic}
+    - {name: remoting, port: 9876, targetPort: remoting}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: raftmq-namesrv
-  labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+  labels:
+    app.kubernetes.io/component: namesrv
+    app.kubernetes.io/instance: raftmq
+    app.kubernetes.io/name: raftmq
+    app.kubernetes.io/version: 0.1.0
 spec:
   serviceName: raftmq-namesrv
   replicas: 2
   podManagementPolicy: Parallel
-  # All machines need a few seconds to route clients to a restarted name server. The other name
+  # All machines need a few seconds to route clients to a restarted name server. The next name
   # server must not restart before then.
   minReadySeconds: 5
   selector:
-    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
+    matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8080"}
+      labels:
+        app.kubernetes.io/component: namesrv
+        app.kubernetes.io/instance: raftmq
+        app.kubernetes.io/name: raftmq
+        app.kubernetes.io/version: 0.1.0
+      annotations:
+        prometheus.io/port: "8080"
+        prometheus.io/scrape: "true"
     spec:
+      serviceAccountName: "raftmq-namesrv"
       automountServiceAccountToken: false
       # Service link variables would start with RAFTMQ_ and collide with the configuration variables.
       enableServiceLinks: false
@@ -107,11 +150,11 @@ spec:
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
-                labelSelector: {matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/component: namesrv}}
+                labelSelector: {matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}}
       terminationGracePeriodSeconds: 15
       containers:
         - name: namesrv
-          image: raftmq:latest
+          image: "raftmq:0.1.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -125,11 +168,11 @@ spec:
             - {name: RAFTMQ_LISTEN, value: "[::]:8081"}
             - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:9876"}
             - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8080"}
-            - {name: RAFTMQ_TLS_NAMES, value: "raftmq-namesrv,raftmq-namesrv-a,raftmq-namesrv-b,localhost"}
-            - {name: RAFTMQ_LOG_FORMAT, value: json}
+            - {name: RAFTMQ_TLS_NAMES, value: "raftmq-namesrv,localhost,raftmq-namesrv-0,raftmq-namesrv-1"}
+            - {name: "RAFTMQ_LOG_FORMAT", value: "json"}
           ports:
             - {name: client, containerPort: 8081}
-            - {name: classic, containerPort: 9876}
+            - {name: remoting, containerPort: 9876}
             - {name: http, containerPort: 8080}
           startupProbe:
             httpGet: {path: /startupz, port: http}
@@ -161,7 +204,7 @@ spec:
           projected:
             sources:
               - secret:
-                  name: raftmq-security
+                  name: "raftmq-security"
                   optional: true
-                  # Omits the brokers' key and the first user, which grant access to all data.
+                  # Omits the brokers' key and the bootstrap user, which grant access to all data.
                   items: [{key: ca.crt, path: ca.crt}, {key: namesrv.crt, path: tls.crt}, {key: namesrv.key, path: tls.key}]

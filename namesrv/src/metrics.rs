@@ -10,16 +10,6 @@ const TOPICS: &str = "raftmq_namesrv_topics";
 const QUERIES: &str = "raftmq_namesrv_queries_total";
 const REGISTRATIONS: &str = "raftmq_namesrv_registrations_total";
 
-pub(crate) fn describe() {
-    metrics::describe_gauge!(GROUPS, "Broker groups whose leader has registered.");
-    metrics::describe_gauge!(
-        TOPICS,
-        "Topics summed over all registered groups; a topic in two groups counts twice."
-    );
-    metrics::describe_counter!(QUERIES, "Client requests, by RPC and status code.");
-    metrics::describe_counter!(REGISTRATIONS, "Leader registrations (heartbeats), by result.");
-}
-
 pub(crate) fn table_size((groups, topics): (usize, usize)) {
     metrics::gauge!(GROUPS).set(groups as f64);
     metrics::gauge!(TOPICS).set(topics as f64);

@@ -18,6 +18,8 @@
 //!   last is evicted or rejected.
 //! - All groups with the same cluster name have the same cluster id, or none yet.
 
+mod nodes;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::sync::Arc;
@@ -79,6 +81,7 @@ pub struct RouteTable {
     proposed_ids: HashMap<String, u64>,
     /// The end of [`STARTUP_GRACE_PERIOD`], set by the first registration.
     grace_period_end: Option<Instant>,
+    nodes: nodes::Nodes,
 }
 
 #[derive(Debug)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_proto::DESCRIPTORS;
+use raftmq_proto::raftmq::discovery_server::DiscoveryServer;
 use raftmq_proto::raftmq::name_server_server::NameServerServer;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
 use raftmq_transport::{
@@ -25,7 +26,7 @@ use crate::admission::{admission_status, permit_factory};
 use crate::config::Config;
 use crate::response_budget::ResponsePermit;
 use crate::rpc::{Forwarder, Messaging, Registry, SharedTable};
-use crate::{http, metrics, remoting};
+use crate::{http, remoting};
 
 /// The maximum size of a client request: a 4 MiB message with its properties, to be forwarded to a
 /// broker. Other client requests contain only a few names.
@@ -97,7 +98,6 @@ impl NameServer {
     /// Returns [`StartError`] if the TLS files cannot be loaded, a port cannot be bound, or gRPC
     /// reflection cannot be set up. No task is left running.
     pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
-        metrics::describe();
         let tls = config.tls.load(Role::NameServer, &config.tls_names, config.plaintext)?;
         let budget = ConnectionBudget::from_descriptor_limit(config.descriptors);
         let limits = |connections_max| Limits { connections_max, ..Limits::default() };
@@ -129,7 +129,8 @@ impl NameServer {
         let table = SharedTable::default();
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
-        tasks.spawn(serve_clients(clients, routes(table.clone()).await?, stop.clone()));
+        let services = routes(table.clone(), http_address.port()).await?;
+        tasks.spawn(serve_clients(clients, services, stop.clone()));
         let remoting_stream = ReceiverStream::new(connections);
         tasks.spawn(remoting::serve(table.clone(), remoting_stream, stop.clone()));
         if let Some(listener) = remoting_listener {
@@ -138,7 +139,8 @@ impl NameServer {
         }
         tasks.spawn(serve_http(http, http::router(metrics), stop.clone()));
         tasks.spawn(expire(table.clone(), stop.clone()));
-        info!(%client_address, %http_address, "name server started");
+        let remoting_address = config.remoting_listen.as_deref().map(tracing::field::display);
+        info!(%client_address, remoting_address, %http_address, "name server is ready");
         Ok(Self { client_address, http_address, table, stop, tasks })
     }
 
@@ -165,7 +167,8 @@ impl NameServer {
         self.stop.cancel();
         let drained = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
-            warn!(timeout = ?DRAIN_TIMEOUT, "shutdown timed out; aborting in-flight requests");
+            // Idle clients also keep their streams open, so this is part of a normal shutdown.
+            info!(waited_s = DRAIN_TIMEOUT.as_secs(), "closing the remaining connections");
         }
         self.tasks.shutdown().await;
     }
@@ -177,7 +180,7 @@ fn bind_error(address: &str, purpose: &'static str) -> impl FnOnce(io::Error) ->
 }
 
 /// Builds the gRPC services of the client port.
-async fn routes(table: SharedTable) -> Result<Routes, StartError> {
+async fn routes(table: SharedTable, http_port: u16) -> Result<Routes, StartError> {
     let new_permit = permit_factory();
     let messaging = Messaging { table: table.clone(), forwarder: Forwarder::default() };
     let messaging = MessagingServiceServer::new(messaging)
@@ -187,7 +190,11 @@ async fn routes(table: SharedTable) -> Result<Routes, StartError> {
         |response| hold_until_sent::<ResponsePermit>(raftmq_proto::move_error_to_body(response));
     let messaging = BudgetedService::new(messaging, new_permit.clone(), admission_status);
     let messaging = MapResponseLayer::new(finish_response).named_layer(messaging);
-    let registry = NameServerServer::new(Registry::new(table))
+    let discovery = DiscoveryServer::new(Registry::new(table.clone(), http_port))
+        .max_decoding_message_size(INTROSPECTION_BYTES_MAX);
+    let discovery = BudgetedService::new(discovery, new_permit.clone(), admission_status);
+    let discovery = MapResponseLayer::new(hold_until_sent::<ResponsePermit>).named_layer(discovery);
+    let registry = NameServerServer::new(Registry::new(table, http_port))
         .max_decoding_message_size(REGISTER_BYTES_MAX)
         .max_encoding_message_size(RESPONSE_BYTES_MAX);
     let registry = BudgetedService::new(registry, new_permit, admission_status);
@@ -200,7 +207,8 @@ async fn routes(table: SharedTable) -> Result<Routes, StartError> {
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?
         .max_decoding_message_size(INTROSPECTION_BYTES_MAX);
-    Ok(Routes::new(messaging).add_service(registry).add_service(health).add_service(reflection))
+    let routes = Routes::new(messaging).add_service(registry).add_service(discovery);
+    Ok(routes.add_service(health).add_service(reflection))
 }
 
 async fn serve_clients(listener: Listener, routes: Routes, stop: CancellationToken) {
@@ -221,8 +229,8 @@ async fn serve_clients(listener: Listener, routes: Routes, stop: CancellationTok
 async fn expire(table: SharedTable, stop: CancellationToken) {
     let mut ticks = tokio::time::interval(EXPIRE_INTERVAL);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        for group in table.write(|table, now| table.expire(now)) {
-            warn!(group, "route expired; the group's leader stopped sending heartbeats");
+        for broker_group in table.write(|table, now| table.expire(now)) {
+            warn!(broker_group, "route expired; the leader stopped sending heartbeats");
         }
     }
 }

@@ -22,6 +22,7 @@ pub mod codec;
 pub mod framed;
 pub mod ids;
 pub mod limits;
+pub mod metric_help;
 pub mod missing_topics;
 pub mod names;
 mod permission;

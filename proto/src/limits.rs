@@ -124,6 +124,7 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("actions", 16, Code::BadRequest),
     ("source_ips", 64, Code::BadRequest),
     ("name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
+    ("forget", LABEL_BYTES_MAX, Code::BadRequest),
     ("deleted_name", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     ("key", PROPERTY_BYTES_MAX, Code::BadRequest),
     ("value", LABEL_BYTES_MAX, Code::BadRequest),
@@ -133,6 +134,9 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("cluster", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_name", LABEL_BYTES_MAX, Code::BadRequest),
     ("client_address", LABEL_BYTES_MAX, Code::BadRequest),
+    ("admin_address", LABEL_BYTES_MAX, Code::BadRequest),
+    ("http_address", LABEL_BYTES_MAX, Code::BadRequest),
+    ("broker_group", LABEL_BYTES_MAX, Code::BadRequest),
     ("leader_peer_address", LABEL_BYTES_MAX, Code::BadRequest),
     ("ordered_topic", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     // Console requests.

@@ -1,4 +1,5 @@
-//! A bounded record of the topics that clients requested although they do not exist.
+//! A bounded record of the topics, or of the consumer groups, that clients requested although they
+//! do not exist.
 //!
 //! Name servers and brokers each keep one, log from it and report it to `raftmq doctor`. Many
 //! clients retry such a request silently, so an operator would otherwise see no cause. The caller
@@ -40,9 +41,15 @@ impl MissingTopics {
     /// A name that no user can create is ignored. Clients and tools routinely ask for such topics,
     /// for example for a dead-letter topic.
     pub fn record(&mut self, topic: &str, now_ms: u64) -> bool {
-        if names::validate_new_topic(topic).is_err() {
-            return false;
-        }
+        names::validate_new_topic(topic).is_ok() && self.record_name(topic, now_ms)
+    }
+
+    /// Records a request for a missing consumer group, like [`Self::record`].
+    pub fn record_consumer_group(&mut self, group: &str, now_ms: u64) -> bool {
+        names::validate_new_consumer_group(group).is_ok() && self.record_name(group, now_ms)
+    }
+
+    fn record_name(&mut self, topic: &str, now_ms: u64) -> bool {
         let count = self.by_name.remove(topic).map_or(0, |requests| requests.count);
         if self.by_name.len() >= TOPICS_MAX {
             let oldest = self.by_name.iter().min_by_key(|(_, requests)| requests.last_ms);

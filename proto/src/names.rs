@@ -315,9 +315,31 @@ fn is_allowed(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '%' | '|' | '-' | '_')
 }
 
+/// Returns the candidate that `name` is probably a misspelling of, ignoring case. It differs by at
+/// most one edit for every four characters, or by one edit if the name is shorter.
+pub fn suggestion<'a>(
+    name: &str,
+    candidates: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let (lowercase, edits_max) = (name.to_lowercase(), (name.len() / 4).clamp(1, 3));
+    let similar = candidates.into_iter().filter(|candidate| {
+        *candidate != name && candidate.len().abs_diff(name.len()) <= edits_max
+    });
+    let edits = |candidate: &str| strsim::osa_distance(&lowercase, &candidate.to_lowercase());
+    let closest = similar.map(|candidate| (edits(candidate), candidate)).min();
+    closest.filter(|(edits, _)| *edits <= edits_max).map(|(_, candidate)| candidate)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_similar_names_are_suggested() {
+        let suggest = |name| suggestion(name, ["billing", "orders", "orders-eu"]);
+        assert_eq!([suggest("biling"), suggest("Odrers")], [Some("billing"), Some("orders")]);
+        assert_eq!([suggest("shipping"), suggest("orders")], [None, None]);
+    }
 
     #[test]
     fn ordinary_names_are_accepted() {

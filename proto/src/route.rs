@@ -41,6 +41,9 @@ pub const BROKER_GROUP_HEADER: &str = "raftmq-broker-group";
 /// the request made.
 pub const MISSING_HEADER: &str = "raftmq-missing";
 
+/// The reason that is reported for each broker group in [`MISSING_HEADER`].
+pub const PENDING_REASON: &str = "the change is stored, and it will apply it when it is reachable";
+
 /// Returns whether a topic is ordered, that is, FIFO-only or compacted.
 ///
 /// An ordered topic exists in only one broker group. Otherwise its message groups and keys would

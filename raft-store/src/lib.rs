@@ -64,6 +64,7 @@ mod network;
 mod node;
 pub mod objects;
 pub mod offline;
+pub mod outages;
 mod segments;
 pub mod snapshot;
 mod start_clock;
@@ -75,7 +76,7 @@ mod types;
 pub use commit_log::FlushMode;
 pub use config::RaftConfig;
 pub use log_index::LogIndex;
-pub use network::{broken_connection, connect_for_forwarding, is_refused};
+pub use network::{broken_connection, connect_for_forwarding, is_refused, status_text};
 pub use node::{
     ChangeError, FatalError, ForwardingServer, Leadership, Member, MemberInfo, PeerRoutes,
     ProposeError, RaftGroup, RaftHandle, RecordLocation, StartError,

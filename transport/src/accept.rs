@@ -203,7 +203,8 @@ impl Acceptor {
                 Err(error) => {
                     self.metrics.record_accept_error();
                     let pause = backoff.next();
-                    warn!(%error, port = self.metrics.port, ?pause, "failed to accept connections");
+                    let pause_ms = pause.as_millis();
+                    warn!(%error, port = self.metrics.port, pause_ms, "failed to accept connections");
                     tokio::select! {
                         () = self.ready.closed() => return,
                         () = tokio::time::sleep(pause) => {}

@@ -58,15 +58,6 @@ pub(crate) struct PortMetrics {
 
 impl PortMetrics {
     pub(crate) fn new(port: &'static str) -> Self {
-        metrics::describe_gauge!(CONNECTIONS, "Open connections, by port and transport.");
-        metrics::describe_counter!(
-            REJECTED,
-            "Connections rejected or evicted because of a limit, a timeout or a failed handshake."
-        );
-        metrics::describe_counter!(
-            ACCEPT_ERRORS,
-            "Failures to accept a connection, for example because no file descriptor is left."
-        );
         Self { port, rejection_log: RejectionLogLimiter::default() }
     }
 

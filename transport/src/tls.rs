@@ -588,7 +588,6 @@ const EXPIRY: &str = "raftmq_certificate_expiry_seconds";
 
 fn record_expiry(path: &Path, expiry: i64) {
     let file = path.display().to_string();
-    metrics::describe_gauge!(EXPIRY, "Expiry time of a certificate, as Unix time in seconds.");
     metrics::gauge!(EXPIRY, "file" => file).set(expiry as f64);
 }
 

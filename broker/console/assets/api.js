@@ -9,6 +9,27 @@ const SHOWN_WITHIN_MS = 30_000;
 export const path = (texts, ...values) =>
   String.raw({ raw: texts }, ...values.map(encodeURIComponent));
 
+/** The broker groups that each URL of the current page did not cover, as `{ name, reason }`. */
+const missingByUrl = new Map();
+
+/** Returns the broker groups that the current page does not cover. */
+export const missing = () => [...new Map([...missingByUrl.values()].flat().map((it) => [it.name, it])).values()];
+
+function report(url, brokerGroups) {
+  // A response of one selected broker group says nothing about the others.
+  if (url.includes('broker_group=')) return;
+  missingByUrl.set(url.split('?')[0], brokerGroups);
+  dispatchEvent(new Event('covered'));
+}
+
+export function forgetMissing() {
+  missingByUrl.clear();
+  dispatchEvent(new Event('covered'));
+}
+
+/** Restricts a URL without a query to one broker group. An empty name leaves it unchanged. */
+export const within = (url, broker_group) => (broker_group ? `${url}?${new URLSearchParams({ broker_group })}` : url);
+
 /** Sends a request and returns the parsed response. On failure, throws the broker's error message. */
 export async function request(verb, url, body) {
   const signal = verb === 'GET' ? AbortSignal.timeout(SHOWN_WITHIN_MS) : null;
@@ -17,7 +38,8 @@ export async function request(verb, url, body) {
   });
   const value = text && answer.headers.get('content-type') === 'application/json' ? JSON.parse(text) : null;
   if (answer.ok) {
-    if (verb !== 'GET') dispatchEvent(new CustomEvent('changed', { detail: value?.missing_broker_groups ?? [] }));
+    if (verb === 'GET') report(url, value?.missing_broker_groups ?? []);
+    if (verb !== 'GET' && value?.executed !== false) dispatchEvent(new CustomEvent('changed', { detail: value?.missing_broker_groups ?? [] }));
     return value;
   }
   // Callers of v1/session show the sign-in form or the error themselves.

@@ -1,33 +1,33 @@
 // The Nodes page, and the Users page with access policies.
 
-import { change, get, path } from './api.js';
-import { health, leader, troubles } from './overview.js';
-import { action, ask, askToDelete, bytes, command, commandHere, h, live, number, option, table } from './view.js';
+import { change, get, path, within } from './api.js';
+import { brokerGroups, health, leader, troubles } from './overview.js';
+import { action, ask, askToDelete, bytes, command, commandIn, danger, h, live, number, option, table } from './view.js';
 import { t } from './words.js';
 
 const ASK_AGAIN_MS = 500;
 const REMOVED_WITHIN_MS = 60_000;
 const pause = () => new Promise((resolve) => setTimeout(resolve, ASK_AGAIN_MS));
 
-function handOver(node) {
+function handOver(group, node) {
   ask({
     title: t('Transfer leadership'),
     about: t('{0} will become the leader. Sends pause briefly.', node.broker_name),
-    typed: () => commandHere('cluster', 'transfer-leader', '--to', node.node_id),
-    run: async () => void await change('POST', 'v1/cluster/leader', { to_node_id: node.node_id }),
+    typed: () => commandIn(group, 'cluster', 'transfer-leader', '--to', node.node_id),
+    run: async () => void await change('POST', within('v1/cluster/leader', group), { to_node_id: node.node_id }),
   });
 }
 
 /** Opens the dialog that adds a node. If `replaced` is given, the new node replaces that node. */
-function add(replaced) {
+function add(group, replaced) {
   ask({
     title: replaced ? t('Replace the node') : t('Add a node'),
     about: t('Start the new node first, with an empty disk and a node id that has never been used.'),
     fields: { address: { label: t('Peer address (host:port)') } },
-    typed: ({ address }) => commandHere('cluster', ...(replaced ? ['replace-node', replaced.node_id] : ['add-node']), address || 'HOST:8082'),
+    typed: ({ address }) => commandIn(group, 'cluster', ...(replaced ? ['replace-node', replaced.node_id] : ['add-node']), address || 'HOST:8082'),
     run: async ({ address }, say) => {
       for (let has_begun = false; ; has_begun = true) {
-        const added = await change('POST', 'v1/cluster/nodes', { peer_address: address, replaced_node_id: replaced?.node_id, has_begun });
+        const added = await change('POST', within('v1/cluster/nodes', group), { peer_address: address, replaced_node_id: replaced?.node_id, has_begun });
         if (added.done) return;
         const text = t('The node has {0} of {1} log entries left to copy. The operation continues if you leave this page.', number(added.lag_entries), number(added.log_entries));
         if (!say(text)) return;
@@ -37,15 +37,18 @@ function add(replaced) {
   });
 }
 
-const remove = (node) => askToDelete(t('Remove the node'), node.broker_name, commandHere('cluster', 'remove-node', node.node_id), async (say) => {
-  await change('DELETE', path`v1/cluster/nodes/${node.node_id}`);
+const remove = (group, node) => askToDelete(t('Remove the node'), node.broker_name, commandIn(group, 'cluster', 'remove-node', node.node_id, '--execute'), async (say) => {
+  await change('DELETE', within(path`v1/cluster/nodes/${node.node_id}`, group), { execute: true });
   // The node that serves this console lists itself even after it has left the group.
-  const isThere = async () => (await get('v1/cluster')).members.some((it) => it.node_id === node.node_id && it.peer_address && it.status?.membership !== 'none');
+  const isThere = async () => (await get('v1/cluster', { broker_group: group })).members.some((it) => it.node_id === node.node_id && it.peer_address && it.status?.membership !== 'none');
   const until = Date.now() + REMOVED_WITHIN_MS;
   while (say(t('Removing the node. The operation continues if you leave this page.')) && await isThere()) {
     if (Date.now() > until) throw new Error(t('The node has not left yet. The removal continues in the background; check the node list.'));
     await pause();
   }
+}, async () => {
+  const { remaining_node_ids } = await change('DELETE', within(path`v1/cluster/nodes/${node.node_id}`, group));
+  return h('p', {}, t('Nodes that keep a copy of the data: {0}. This cannot be undone.', remaining_node_ids.join(', ') || '–'));
 });
 
 const ROLES = { leader: t('leader'), follower: t('follower'), candidate: t('candidate'), learner: t('learner') };
@@ -57,24 +60,27 @@ function role({ status, leaving, replaces }) {
 
 export function nodes() {
   const draw = (cluster) => {
-    const leads = leader(cluster);
+    const [leads, { group }] = [leader(cluster), cluster];
     const row = (node) => {
       const { status } = node;
       const wrong = troubles(node, cluster).map(([text, advice]) => h('div', { class: 'bad' }, text, h('small', {}, advice)));
       return [
         [node.broker_name, h('small', {}, node.peer_address)], role(node), wrong.length ? wrong : t('none'), node === leads ? '–' : number(node.lag_entries),
         status ? `${bytes(status.disk_free_bytes)} / ${bytes(status.disk_total_bytes)}` : '–', status ? bytes(status.log_bytes) : '–', status?.version,
-        [node !== leads && status?.membership === 'voter' && action(t('Make leader'), () => handOver(node), node.broker_name), ' ',
-          action(t('Replace'), () => add(node), node.broker_name), ' ', action(t('Remove'), () => remove(node), node.broker_name)],
+        [node !== leads && status?.membership === 'voter' && action(t('Make leader'), () => handOver(group, node), node.broker_name), ' ',
+          action(t('Replace'), () => add(group, node), node.broker_name), ' ', danger(t('Remove'), () => remove(group, node), node.broker_name)],
       ];
     };
     const { isWhole, text } = health(cluster);
     return [
-      h('p', { class: isWhole ? 'good' : 'bad' }, text),
+      h('h2', {}, t('Broker group {0}', group)),
+      h('p', { class: 'row' }, h('span', { class: isWhole ? 'good' : 'bad' }, text), action(t('Add a node'), () => add(group))),
       table(t('Nodes'), [t('Node'), t('Role'), t('Trouble'), `>${t('Entries behind')}`, `>${t('Disk free')}`, `>${t('Log')}`, t('Version'), ''], cluster.members.map(row), t('None.')),
     ];
   };
-  return [h('h1', {}, t('Nodes')), action(t('Add a node'), () => add()), live(() => get('v1/cluster'), draw).box];
+  const down = ({ name, reason }) => [h('h2', {}, t('Broker group {0}', name)), h('p', { class: 'bad' }, t('Broker group {0} is down: {1}', name, reason))];
+  const drawAll = (cluster) => [...brokerGroups(cluster).flatMap(draw), ...cluster.missing_broker_groups.flatMap(down)];
+  return [h('h1', {}, t('Nodes')), live(() => get('v1/cluster'), drawAll).box];
 }
 
 /** Generates a random 128-bit secret key. */
@@ -123,7 +129,8 @@ const words = (text) => text.split(',').map((word) => word.trim()).filter(Boolea
 function addPolicy(user) {
   ask({
     title: t('Add a policy'),
-    about: t('{0} may perform an action if a policy allows it and no policy denies it.', user.name),
+    about: [t('{0} may perform an action if a policy allows it and no policy denies it.', user.name), ' ',
+      t('The policy replaces an earlier one with the same resource and decision, so list all actions.')],
     fields: {
       resource: { label: t('Resource'), value: 'Topic:', hint: t('Topic:NAME, Group:NAME or Cluster:NAME, with * at the end of a prefix; or * for everything') },
       actions: { label: t('Actions'), value: 'Pub', hint: 'All, Pub, Sub, Create, Update, Delete, Get, List' },
@@ -148,11 +155,11 @@ function removePolicy(user, { resource }) {
 
 export function users() {
   const policy = (user, it) => h('div', {}, `${it.deny ? t('denied') : t('allowed')}: ${it.actions.join(', ')} – ${it.resource}`,
-    it.source_ips.length > 0 && ` (${it.source_ips.join(', ')})`, ' ', action(t('Delete'), () => removePolicy(user, it), `${user.name}, ${it.resource}`));
+    it.source_ips.length > 0 && ` (${it.source_ips.join(', ')})`, ' ', danger(t('Delete'), () => removePolicy(user, it), `${user.name}, ${it.resource}`));
   const row = (user) => [
     user.name, user.is_super ? t('all permissions') : user.policies.map((it) => policy(user, it)), user.disabled ? t('disabled') : t('enabled'),
     [action(t('Add a policy'), () => addPolicy(user), user.name), ' ', action(t('Edit'), () => updateUser(user), user.name), ' ',
-      action(user.disabled ? t('Enable') : t('Disable'), () => disable(user), user.name), ' ', action(t('Delete'), () => removeUser(user.name), user.name)],
+      action(user.disabled ? t('Enable') : t('Disable'), () => disable(user), user.name), ' ', danger(t('Delete'), () => removeUser(user.name), user.name)],
   ];
   return [
     h('h1', {}, t('Users')), action(t('Create a user'), createUser),

@@ -1,7 +1,7 @@
 // The consumer group list and detail pages.
 
 import { change, get, path } from './api.js';
-import { action, ask, askToDelete, command, commandHere, duration, figures, h, link, live, note, number, option, pages, plots, rate, ROWS_MAX, table } from './view.js';
+import { action, ask, askToDelete, command, danger, duration, figures, h, link, live, lost, note, notPreviewed, number, option, pages, plots, queueName, rate, ROWS_MAX, table } from './view.js';
 import { t } from './words.js';
 
 function create() {
@@ -49,9 +49,9 @@ function reset(group, topics) {
     ...(to === 'offset' ? { offset: Number(offset) }
       : { position: to === 'time' ? { kind: 'TIMESTAMP', timestamp_ms: new Date(at).getTime() } : { kind: to.toUpperCase() } }),
   });
-  const send = async (values, dry_run) => {
+  const send = async (values, execute) => {
     if ({ time: values.at, offset: values.offset }[values.to] === '') throw new Error(t('The time or offset is missing.'));
-    return change('POST', path`v1/groups/${group}/offsets`, { ...fields(values), dry_run });
+    return change('POST', path`v1/groups/${group}/offsets`, { ...fields(values), execute });
   };
   ask({
     title: t('Reset offsets'),
@@ -64,20 +64,22 @@ function reset(group, topics) {
       at: { label: t('Time (when resetting to a time)'), type: 'datetime-local', step: 1, optional: true },
       offset: { label: t('Offset (when resetting to an offset)'), type: 'number', min: 0, value: 0, optional: true },
     },
-    typed: (values) => commandHere('group', 'reset-offset', group, '--topic', values.topic, '--to', place(values) || 'TIME', ...option('--lite-topic', values.lite_topic), ...option('--queue', values.queue), '--execute'),
+    typed: (values) => command('group', 'reset-offset', group, '--topic', values.topic, '--to', place(values) || 'TIME', ...option('--lite-topic', values.lite_topic), ...option('--queue', values.queue)),
     preview: async (values) => {
-      const { queues } = await send(values, true);
-      return table(t('Offsets'), [t('Queue'), `>${t('From')}`, `>${t('To')}`, `>${t('In flight, forgotten')}`],
-        queues.map((queue) => [queue.queue_id, number(queue.from_offset), number(queue.to_offset), number(queue.inflight_count)]), t('None.'));
+      const answer = await send(values, false);
+      const { queues } = answer;
+      const moved = (sign) => number(queues.reduce((sum, queue) => sum + Math.max(0, sign * (queue.to_offset - queue.from_offset)), 0));
+      return [notPreviewed(answer), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', moved(1), moved(-1))), table(t('Offsets'), [t('Queue'), `>${t('From')}`, `>${t('To')}`, `>${t('In flight, forgotten')}`],
+        queues.map((queue) => [queueName(queue), number(queue.from_offset), number(queue.to_offset), number(queue.inflight_count)]), t('None.'))];
     },
-    run: async (values) => void await send(values, false),
+    run: async (values) => void await send(values, true),
   });
 }
 
-const remove = (name) => askToDelete(t('Delete the consumer group'), name, command('group', 'delete', name), async () => {
-  await change('DELETE', path`v1/groups/${name}`);
+const remove = (name) => askToDelete(t('Delete the consumer group'), name, command('group', 'delete', name, '--execute'), async () => {
+  await change('DELETE', path`v1/groups/${name}`, { execute: true });
   return '#/groups';
-});
+}, async () => lost(await change('DELETE', path`v1/groups/${name}`), t('The offsets and pending retries of the consumer group will be deleted. This cannot be undone.')));
 
 /** Returns the number of unconsumed messages in a queue. */
 const behind = (queue) => queue.ready_count + queue.inflight_count + queue.held_count;
@@ -98,10 +100,10 @@ function one(name) {
         t('{0} messages of {1} expired before this group consumed them, most recently {2} ago.', number(count), topic, duration(last_ms_ago)), ' ',
         link(t('Increase the retention'), 'topics', topic)], 'bad')),
       several.map(({ topic, expressions }) => note(t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')))),
-      h('p', { class: 'row' }, topics.length > 0 && action(t('Reset offsets'), () => reset(name, topics)),
+      h('p', { class: 'row' }, topics.length > 0 && danger(t('Reset offsets'), () => reset(name, topics)),
         action(group.paused ? t('Resume delivery') : t('Pause delivery'), () => setPaused(name, !group.paused)),
         action(t('Edit limits'), () => limits(group)), link(t('Dead letters'), 'dead-letters', name),
-        action(t('Delete the consumer group'), () => remove(name))),
+        danger(t('Delete the consumer group'), () => remove(name))),
       figures({
         [t('Lag')]: number(total),
         [t('Oldest message')]: duration(progress.reduce((most, queue) => Math.max(most, queue.lag_ms), 0)),
@@ -121,7 +123,7 @@ function one(name) {
         t('No consumer is connected. Start a consumer with this group.')),
       h('h2', {}, t('Queues')),
       table(t('Queues'), [t('Topic'), t('Queue'), `>${t('Next offset')}`, `>${t('Ready')}`, `>${t('In flight')}`, `>${t('Again')}`, `>${t('Held back')}`, `>${t('Oldest message')}`],
-        progress.map((queue) => [link(queue.topic, 'topics', queue.topic), queue.lite_topic_count ? t('{0} lite topics', number(queue.lite_topic_count)) : queue.queue_id,
+        progress.map((queue) => [link(queue.topic, 'topics', queue.topic), queue.lite_topic_count ? t('{0} lite topics', number(queue.lite_topic_count)) : queueName(queue),
           number(queue.next_offset), number(queue.ready_count), number(queue.inflight_count), number(queue.retry_count), number(queue.held_count), duration(queue.lag_ms)]),
         t('This group has not consumed from any topic yet.')),
     ];

@@ -1,6 +1,6 @@
 // The console's entry point: routing, the session and the page layout.
 
-import { change, get, request } from './api.js';
+import { change, forgetMissing, get, missing, request } from './api.js';
 import { nodes, users } from './cluster.js';
 import { groups } from './groups.js';
 import { messages } from './messages.js';
@@ -28,6 +28,9 @@ const main = h('main', { id: 'main', tabindex: -1 });
 /** Shows a notice if the last change did not reach every broker group. */
 const told = h('div', { 'aria-live': 'polite' });
 
+/** Names the broker groups that the page does not cover. */
+const partial = h('div', { 'aria-live': 'polite' });
+
 /** Decodes a path segment. Invalid escapes are kept, because users may type `%DLQ%billing` unencoded. */
 function decode(part) {
   try {
@@ -39,6 +42,7 @@ function decode(part) {
 
 /** Renders the page that the URL fragment selects, such as `#/topics/orders?x=y`. */
 function show() {
+  forgetMissing();
   const [path, query] = location.hash.slice(2).split('?');
   const [page, ...rest] = path.split('/').map(decode);
   const [title, draw] = PAGES[page] ?? PAGES[''];
@@ -65,7 +69,7 @@ function frame() {
       h('button', { type: 'button', lang: other[0], onclick: () => chooseLanguage(other[0]) }, other[1])),
     session.may_change ? '' : note(
       t('Access control is off, so this console only shows statistics. Set require_auth = true to view messages and make changes. If only this machine can reach the port, open the console as localhost.')),
-    told, main);
+    told, partial, main);
 }
 
 function signIn() {
@@ -103,8 +107,13 @@ addEventListener('hashchange', () => {
   main.focus({ preventScroll: true });
 });
 addEventListener('signed-out', signIn);
-addEventListener('changed', ({ detail: missing }) => told.replaceChildren(...(missing.length
-  ? [note(t('Unreachable broker groups: {0}. They will apply the change later.', missing.join(', ')))] : [])));
+addEventListener('changed', ({ detail: failed }) => told.replaceChildren(...(failed.length
+  ? failed.map(({ name, reason }) => note(t('Broker group {0} has not applied the change: {1}', name, reason), 'bad')) : [])));
+addEventListener('covered', () => {
+  const texts = missing().map(({ name, reason }) => t('This page is incomplete, because broker group {0} is missing: {1}', name, reason));
+  // An unchanged notice is not rendered again, because screen readers would repeat it.
+  if (partial.textContent !== texts.join('')) partial.replaceChildren(...texts.map((text) => note(text, 'bad')));
+});
 const open = () => start().catch((error) => {
   if (error.status === 401) return signIn();
   document.body.replaceChildren(h('main', {}, problem(error)));

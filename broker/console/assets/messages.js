@@ -1,7 +1,7 @@
 // The Messages page: search by id, key or time, and show message bodies and histories.
 
 import { get, getMessages, path } from './api.js';
-import { command, copyable, growing, h, link, note, number, option, problem, time } from './view.js';
+import { command, copyable, growing, h, link, note, number, option, problem, queueName, time } from './view.js';
 import { t } from './words.js';
 
 export const COUNT = 20;
@@ -138,7 +138,7 @@ const PLACES = {
 export function show(topic, message, found = {}, actions = []) {
   if (!message) return h('div', { class: 'message' }, PLACES[found.whereabouts], ' ', time(found.since_ms));
   const system = message.system_properties;
-  const at = { queue_id: system.queue_id, offset: system.queue_offset };
+  const at = { queue_id: system.queue_id, offset: system.queue_offset, broker_group: found.broker_group };
   const told = h('div', { 'aria-live': 'polite' });
   const tell = async () => {
     told.replaceChildren('…');
@@ -153,7 +153,7 @@ export function show(topic, message, found = {}, actions = []) {
   return h('div', { class: 'message' },
     h('strong', {}, system.message_id), ' ', system.store_timestamp && time(system.store_timestamp),
     h('div', { class: 'quiet' }, [
-      at.offset === undefined ? PLACES[found.whereabouts] : t('queue {0}, offset {1}', at.queue_id, number(at.offset)),
+      at.offset === undefined ? PLACES[found.whereabouts] : t('queue {0}, offset {1}', queueName(at), number(at.offset)),
       system.dead_letter_queue && t('sent to {0}', system.dead_letter_queue.topic), system.born_host && t('by {0}', system.born_host), ...labels,
     ].filter(Boolean).join(' · ')),
     body(message),
@@ -173,12 +173,12 @@ const storedMs = (message) => Date.parse(message.system_properties.store_timesta
  */
 function newest({ topic, lite_topic }) {
   /** The queues that still have messages before their `end` offset, which is initially undefined. */
-  let queues = lite_topic ? [{ min_offset: 0 }] : undefined;
+  let queues;
   const read = async (queue, count) => {
-    const { queue_id, min_offset, end } = queue;
+    const { broker_group, queue_id, min_offset, end } = queue;
     const offset = end && Math.max(end - count, min_offset);
     try {
-      const { messages } = await get(path`v1/topics/${topic}/messages`, { lite_topic, queue_id, offset, count: end ? end - offset : count });
+      const { messages } = await get(path`v1/topics/${topic}/messages`, { broker_group, lite_topic, queue_id, offset, count: end ? end - offset : count });
       const older = messages.filter((message) => !(message.system_properties.queue_offset >= end));
       return { ...queue, older, end: offset ?? older[0]?.system_properties.queue_offset ?? 0 };
     } catch (error) {
@@ -188,6 +188,11 @@ function newest({ topic, lite_topic }) {
     }
   };
   return async () => {
+    if (!queues && lite_topic) {
+      // Several broker groups may have the lite topic, each with its own offsets.
+      const { broker_groups: names } = await get(path`v1/topics/${topic}/messages`, { lite_topic, count: 1 });
+      queues = (names.length ? names : ['']).map((broker_group) => ({ broker_group, min_offset: 0 }));
+    }
     if (!queues) {
       const described = await get(path`v1/topics/${topic}`);
       if (described.topic.message_types.includes('LITE')) throw Object.assign(new Error(t('Enter a lite topic, or search by id or key.')), { status: 400 });
@@ -195,8 +200,8 @@ function newest({ topic, lite_topic }) {
     }
     const parts = await Promise.all(queues.slice(0, COUNT).map((queue) => read(queue, Math.ceil(COUNT / queues.length))));
     queues = [...queues.slice(COUNT), ...parts.filter((queue) => queue.end > queue.min_offset)];
-    const found = parts.flatMap((part) => part.older.reverse()).sort((one, other) => storedMs(other) - storedMs(one));
-    return { elements: found.map((message) => show(topic, message)), isMore: queues.length > 0 };
+    const found = parts.flatMap((part) => part.older.reverse().map((message) => [message, part])).sort(([one], [other]) => storedMs(other) - storedMs(one));
+    return { elements: found.map(([message, { broker_group }]) => show(topic, message, { broker_group })), isMore: queues.length > 0 };
   };
 }
 

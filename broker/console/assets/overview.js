@@ -2,7 +2,7 @@
 
 import { get } from './api.js';
 import { createTopic } from './topics.js';
-import { action, duration, figures, h, link, live, number, plots, rate, session, table, time } from './view.js';
+import { action, duration, figures, h, link, live, number, plots, rate, table, time } from './view.js';
 import { t } from './words.js';
 
 const DAY_MS = 86_400_000;
@@ -19,14 +19,17 @@ export function leader(cluster) {
   return cluster.members.find(({ status }) => status?.role === 'leader' && status.term === term);
 }
 
-/** Returns whether the group is available, and how many more voters can fail. */
+/** Returns the status of each broker group that responded. */
+export const brokerGroups = (cluster) => [cluster, ...cluster.other_broker_groups];
+
+/** Returns whether the broker group is available, and how many of its nodes are up. */
 export function health(cluster) {
   const voters = statuses(cluster).filter((status) => status.membership === 'voter');
   const majority = Math.floor(cluster.voter_count / 2) + 1;
   if (voters.length < majority) return { isDown: true, text: t('no quorum') };
   if (!leader(cluster)) return { isDown: true, text: t('no leader') };
-  const spare = Math.max(voters.filter((status) => !status.not_ready).length - majority, 0);
-  return { isWhole: spare === cluster.voter_count - majority, text: t('{0} of {1} nodes may fail', spare, cluster.voter_count) };
+  const up = voters.filter((status) => !status.not_ready).length;
+  return { isWhole: up === cluster.voter_count, text: t('{0} of {1} nodes up', up, cluster.voter_count) };
 }
 
 /** Returns the problems of a node as `[description, remedy]` pairs. */
@@ -48,26 +51,36 @@ export function troubles({ unreachable, status, disk_reserve_bytes: reserve }, c
 }
 
 /** Returns the cluster's problems, each as a link to the page where it can be fixed. */
-function problems({ cluster, lagging, dead_letter_count: dead, disk_full_after_ms: full, disk_full_node_id: fullNode }) {
+function problems({ cluster, lagging, dead_letter_count: dead, disk_full_after_ms: full, disk_full_node_id: nodeId, disk_full_broker_group: fullIn, missing_broker_groups: missing }) {
+  const [all, fullNode] = [brokerGroups(cluster), fullIn ? `${fullIn}-${nodeId}` : nodeId];
   return [
-    !leader(cluster) && link(t('There is no leader. Messages cannot be sent or received until a quorum of nodes is running.'), 'nodes'),
-    ...cluster.members.flatMap((member) => troubles(member, cluster).map(([text]) => link(`${member.broker_name}: ${text}`, 'nodes'))),
+    ...missing.map(({ name, reason }) => link(t('Broker group {0} is down: {1}', name, reason), 'nodes')),
+    ...all.flatMap((it) => [
+      !leader(it) && link(`${it.group}: ${t('There is no leader. Messages cannot be sent or received until a quorum of nodes is running.')}`, 'nodes'),
+      ...it.members.flatMap((member) => troubles(member, it).map(([text]) => link(`${member.broker_name}: ${text}`, 'nodes'))),
+    ]),
     full < 7 * DAY_MS && h('a', { href: '#/topics?order=COUNT' },
       t('At the current rate, the disk of node {0} will be full in {1}. Reduce the retention of large topics.', fullNode, duration(full))),
-    new Set(statuses(cluster).map((status) => status.version)).size > 1 && link(t('The nodes have different versions'), 'nodes'),
+    new Set(all.flatMap(statuses).map((status) => status.version)).size > 1 && link(t('The nodes have different versions'), 'nodes'),
     ...lagging.filter(({ lag_ms }) => lag_ms > LATE_MS).map(({ name, lag_ms }) => link(t('Consumer group {0} lags by {1}', name, duration(lag_ms)), 'groups', name)),
     dead > 0 && link(t('{0} messages became dead letters in the last hour', number(dead)), 'dead-letters'),
   ].filter(Boolean);
 }
 
 function draw(now) {
-  const [leads, { isDown, isWhole, text }, wrong] = [leader(now.cluster), health(now.cluster), problems(now)];
-  const isWell = isWhole && wrong.length === 0;
+  const [all, wrong] = [brokerGroups(now.cluster), problems(now)];
+  const states = [
+    ...all.map((it) => ({ name: it.group, ...health(it) })),
+    ...now.missing_broker_groups.map(({ name }) => ({ name, isDown: true, text: t('unreachable') })),
+  ];
+  const [isWell, isDown] = [states.every((it) => it.isWhole) && wrong.length === 0, states.every((it) => it.isDown)];
+  const leaders = all.flatMap((it) => leader(it)?.broker_name ?? []);
   const known = (value, show) => (value === undefined ? '–' : show(value));
   return [
     figures({
-      [t('Health')]: [h('span', { class: isWell ? 'good' : 'bad' }, isWell ? t('Healthy') : isDown ? t('Down') : t('Needs attention')), h('small', {}, text)],
-      [t('Leader')]: leads ? [leads.broker_name, now.leader_since_ms > 0 && h('small', {}, t('since'), ' ', time(now.leader_since_ms))] : '–',
+      [t('Health')]: [h('span', { class: isWell ? 'good' : 'bad' }, isWell ? t('Healthy') : isDown ? t('Down') : t('Needs attention')),
+        ...states.map(({ name, text }) => h('small', {}, states.length > 1 ? `${name}: ${text}` : text))],
+      [t('Leader')]: leaders.length ? [leaders.join(', '), all.length === 1 && now.leader_since_ms > 0 && h('small', {}, t('since'), ' ', time(now.leader_since_ms))] : '–',
       [t('Sent')]: known(now.sent_per_second, rate),
       [t('Received')]: known(now.received_per_second, rate),
       [t('Send latency')]: now.send_ms ? duration(now.send_ms) : '–',
@@ -94,7 +107,7 @@ const first = () => [
 ];
 
 export const overview = () => [
-  h('h1', {}, t('Overview'), ' ', h('span', { class: 'quiet' }, session.group)),
+  h('h1', {}, t('Overview')),
   live(() => get('v1/overview'), draw).box,
   plots(() => get('v1/traffic'), [t('Sent per second'), 'sent_svg', 'sent_per_second', number], [t('Received per second'), 'received_svg', 'received_per_second', number]),
 ];

@@ -1,7 +1,7 @@
 // The topic list and detail pages.
 
 import { change, get, path, request } from './api.js';
-import { action, ask, askToDelete, command, duration, figures, h, link, live, note, number, option, pages, rate, table, time } from './view.js';
+import { action, ask, askToDelete, command, danger, duration, figures, h, link, live, lost, note, number, option, pages, queueName, rate, table, time } from './view.js';
 import { t } from './words.js';
 
 const MINUTE_MS = 60_000;
@@ -118,13 +118,22 @@ function update(topic) {
       return command('topic', 'update', topic.name, '--send-rate', most, ...option('--queues', queues), ...option('--retention', kept),
         ...option('--permission', PERMISSIONS[permission]?.[0]));
     },
-    run: async (values) => void await change('PATCH', path`v1/topics/${topic.name}`, changed(values)),
+    needsPreview: (values) => changed(values).retention_ms > 0,
+    preview: async (values) => {
+      const answer = await change('PATCH', path`v1/topics/${topic.name}`, changed(values));
+      if (!answer.impact) return t('The retention does not become shorter, so no message is lost.');
+      return lost(answer, t('Messages that will expire immediately: {0}', number(answer.impact.message_count)));
+    },
+    run: async (values) => void await change('PATCH', path`v1/topics/${topic.name}`, { ...changed(values), execute: true }),
   });
 }
 
-const remove = (name) => askToDelete(t('Delete the topic'), name, command('topic', 'delete', name), async () => {
-  await change('DELETE', path`v1/topics/${name}`);
+const remove = (name) => askToDelete(t('Delete the topic'), name, command('topic', 'delete', name, '--execute'), async () => {
+  await change('DELETE', path`v1/topics/${name}`, { execute: true });
   return '#/topics';
+}, async () => {
+  const answer = await change('DELETE', path`v1/topics/${name}`);
+  return lost(answer, t('Messages that will be deleted: {0}. The command raftmq topic undelete restores the topic within 24 hours.', number(answer.impact.message_count)));
 });
 
 function one(name) {
@@ -132,7 +141,7 @@ function one(name) {
     refused && note(refused, 'bad'),
     h('p', { class: 'row' }, action(t('Send a message'), () => sendMessage(topic)),
       h('a', { href: `#/messages?topic=${encodeURIComponent(name)}` }, t('View messages')),
-      action(t('Edit the topic'), () => update(topic)), action(t('Delete the topic'), () => remove(name))),
+      action(t('Edit the topic'), () => update(topic)), danger(t('Delete the topic'), () => remove(name))),
     figures({
       [t('Messages')]: number(queues.reduce((sum, queue) => sum + (queue.message_count ?? queue.max_offset - queue.min_offset), 0)),
       [t('Sent')]: listed ? rate(listed.sent_per_second) : '–',
@@ -146,7 +155,7 @@ function one(name) {
     groups.length ? h('ul', {}, groups.map((group) => h('li', {}, link(group, 'groups', group)))) : h('p', { class: 'quiet' }, t('No consumer group has consumed from this topic.')),
     h('h2', {}, t('Queues')),
     table(t('Queues'), [t('Queue'), `>${t('First offset')}`, `>${t('Next offset')}`],
-      queues.map((queue) => [queue.queue_id, number(queue.min_offset), number(queue.max_offset)]), t('None.')),
+      queues.map((queue) => [queueName(queue), number(queue.min_offset), number(queue.max_offset)]), t('None.')),
   ];
   // Only the topic list includes rates, and the user may lack permission to read it.
   const row = () => get('v1/topics', { search: name, after: name.slice(0, -1) }).then((page) => page.topics.find((it) => it.name === name), () => null);

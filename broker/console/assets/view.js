@@ -1,5 +1,6 @@
 // UI components and formatters that all pages share.
 
+import { missing } from './api.js';
 import { language, t } from './words.js';
 
 const REFRESH_MS = 3000;
@@ -36,8 +37,11 @@ export const link = (text, ...parts) => h('a', { href: `#/${parts.map(encodeURIC
  * Creates a button that opens a dialog, unless the session is read-only.
  * In a table, `what` names the row in the button's accessible label.
  */
-export const action = (text, onclick, what) =>
-  session.may_change && h('button', { type: 'button', 'aria-haspopup': 'dialog', 'aria-label': what && `${text}: ${what}`, onclick }, text);
+export const action = (text, onclick, what, kind) =>
+  session.may_change && h('button', { type: 'button', class: kind, 'aria-haspopup': 'dialog', 'aria-label': what && `${text}: ${what}`, onclick }, text);
+
+/** Returns an `action` that is marked as destructive. */
+export const danger = (text, onclick, what) => action(text, onclick, what, 'danger');
 
 export const note = (text, kind = '') => h('div', { class: `note ${kind}` }, h('p', {}, text));
 
@@ -87,7 +91,7 @@ export function growing(next, nothing) {
       const { elements, isMore } = await next();
       list.append(...elements);
       button.hidden = !isMore;
-      state.replaceChildren(...(isMore || list.hasChildNodes() ? [] : [h('p', { class: 'quiet' }, nothing)]));
+      state.replaceChildren(...(isMore || list.hasChildNodes() ? [] : [h('p', { class: 'quiet' }, missing().length ? t('Nothing was found in the broker groups that responded.') : nothing)]));
     } catch (error) {
       button.hidden = error.status < 500;
       state.replaceChildren(problem(error));
@@ -217,10 +221,13 @@ export function command(...words) {
 }
 
 /**
- * Builds a command line that targets only this node's broker group. Without `--broker-group`, the
+ * Builds a command line that targets only one broker group. Without `--broker-group`, the
  * command would apply to all groups or to a different one.
  */
-export const commandHere = (...words) => command(...words, ...option('--broker-group', session.group));
+export const commandIn = (brokerGroup, ...words) => command(...words, ...option('--broker-group', brokerGroup));
+
+/** Formats a queue as `broker group:queue id`, because queue ids repeat across broker groups. */
+export const queueName = ({ broker_group, queue_id }) => (broker_group ? `${broker_group}:${queue_id}` : queue_id);
 
 /** Returns the words of a command-line option, or no words if the value is empty. */
 export function option(name, value) {
@@ -246,26 +253,34 @@ function control(name, { label, type = 'text', value = '', options, hint, option
  * Opens a dialog that collects the inputs of an action and executes it.
  *
  * - `typed(values)` returns the equivalent command line.
- * - `preview(values)`, if given, renders a dry run that the user sees before confirming.
+ * - `preview(values)`, if given, renders what a destructive action would lose, which the user sees
+ *   before confirming. The command line gets `--execute` once the button executes the action.
+ * - `needsPreview(values)` returns whether these values make the action destructive.
+ * - `isDestructive` marks an action that needs no separate preview step, and `details` describes it.
  * - `run(values, say)` executes the action, and may return the URL fragment of the next page.
  *   `say(text)` shows progress, and returns false once the dialog is closed.
  */
-export function ask({ title, about, fields = {}, typed, preview, run }) {
+export function ask({ title, about, details, fields = {}, typed, preview, needsPreview = () => Boolean(preview), isDestructive, run }) {
   const { line, box } = copyable();
   const result = h('div', { 'aria-live': 'polite' });
   const submit = h('button', { type: 'submit', class: 'main' });
   const inputs = h('fieldset', {}, Object.entries(fields).map(([name, field]) => control(name, field)));
   const form = h('form', {},
-    h('h2', { id: 'dialog-title' }, title), about && h('p', {}, about), inputs,
+    h('h2', { id: 'dialog-title' }, title), about && h('p', {}, about), details, inputs,
     box, result,
     h('p', { class: 'row' }, submit, h('button', { type: 'button', onclick: () => dialog.close() }, t('Cancel'))));
   const dialog = h('dialog', { 'aria-labelledby': 'dialog-title', onclose: () => dialog.remove() }, form);
   const values = () => Object.fromEntries(new FormData(form));
   let isShown = false;
-  const update = () => {
-    isShown = !preview;
-    line.textContent = typed(values());
+  const label = (chosen) => {
+    const isConfirmation = isShown && needsPreview(chosen);
+    line.textContent = typed(chosen) + (isConfirmation ? ' --execute' : '');
     submit.textContent = isShown ? title : t('Preview');
+    submit.classList.toggle('danger', Boolean(isConfirmation || isDestructive));
+  };
+  const update = () => {
+    isShown = !needsPreview(values());
+    label(values());
     result.replaceChildren();
   };
   form.addEventListener('input', update);
@@ -285,9 +300,9 @@ export function ask({ title, about, fields = {}, typed, preview, run }) {
         if (isOpen && next && next !== location.hash) location.hash = next;
         else dispatchEvent(new Event('hashchange'));
       } else {
-        result.replaceChildren(await preview(chosen));
+        result.replaceChildren(h('div', {}, await preview(chosen)));
         isShown = true;
-        submit.textContent = title;
+        label(chosen);
       }
     } catch (error) {
       result.replaceChildren(problem(error));
@@ -299,14 +314,39 @@ export function ask({ title, about, fields = {}, typed, preview, run }) {
   dialog.showModal();
 }
 
-/** Opens a dialog that confirms a permanent deletion by making the user type the name. */
-export function askToDelete(title, name, typed, run) {
+/**
+ * Opens a dialog that confirms a deletion by making the user type the name. `preview()`, if given,
+ * renders what the deletion loses.
+ */
+export function askToDelete(title, name, typed, run, preview = async () => h('p', {}, t('This cannot be undone.'))) {
   const fields = { name: { label: t('Type {0} to confirm', name), autocomplete: 'off' } };
-  const checked = (values, say) => {
+  const details = h('div', { 'aria-live': 'polite' }, '…');
+  const shown = preview().then((content) => details.replaceChildren(h('div', {}, content)));
+  shown.catch((error) => details.replaceChildren(problem(error)));
+  const checked = async (values, say) => {
     if (values.name !== name) throw new Error(t('The name does not match {0}', name));
+    await shown;
     return run(say);
   };
-  ask({ title, about: t('This cannot be undone.'), fields, typed: () => typed, run: checked });
+  ask({ title, details, fields, typed: () => typed, isDestructive: true, run: checked });
+}
+
+/** Renders a warning for each broker group that a preview does not include. */
+export const notPreviewed = ({ missing_broker_groups = [] }) => missing_broker_groups.map(
+  ({ name, reason }) => note(t('This preview does not include broker group {0}: {1}', name, reason), 'bad'));
+
+/** Renders the preview of a request that deletes messages or offsets, below the text `summary`. */
+export function lost(answer, summary) {
+  const { delayed_count, transaction_count, kept_dead_letter_count, is_truncated, consumers } = answer.impact;
+  const count = (value) => (is_truncated ? t('at least {0}', number(value)) : number(value));
+  return [
+    notPreviewed(answer), h('p', {}, summary),
+    (delayed_count > 0 || is_truncated) && h('p', {}, t('Delayed messages that will be lost: {0}', count(delayed_count))),
+    transaction_count > 0 && h('p', {}, t('Open transactions that will be lost: {0}', count(transaction_count))),
+    kept_dead_letter_count > 0 && h('p', {}, t('Dead letters that are kept until you purge them: {0}', number(kept_dead_letter_count))),
+    table(t('Consumer groups'), [t('Consumer group'), t('Topic'), `>${t('Unconsumed')}`, `>${t('Offsets deleted')}`],
+      consumers.map((it) => [it.group, it.topic, number(it.unconsumed_count), number(it.offset_count)]), t('No consumer group has offsets here.')),
+  ];
 }
 
 export const number = (value) => new Intl.NumberFormat(language, { maximumFractionDigits: value < 10 ? 1 : 0 }).format(value);

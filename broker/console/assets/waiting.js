@@ -1,8 +1,8 @@
 // The Dead letters page, and the Pending page with delayed messages and transactions.
 
-import { change, get, getMessages, path } from './api.js';
+import { change, get, getMessages, path, within } from './api.js';
 import { COUNT, COUNT_MAX, show } from './messages.js';
-import { action, ask, command, commandHere, duration, filters, growing, h, link, live, number, option, table, time } from './view.js';
+import { action, ask, command, commandIn, danger, duration, filters, growing, h, link, live, notPreviewed, number, option, table, time } from './view.js';
 import { t } from './words.js';
 
 const SECOND_MS = 1000;
@@ -14,9 +14,10 @@ const VERBS = {
   purge: { title: t('Purge'), about: t('The dead letters will be deleted permanently.') },
 };
 
-/** Returns a group's dead-letter queue, or undefined before the first dead letter creates it. */
-const queueOf = (group) => get(path`v1/topics/${`%DLQ%${group}`}`).then(({ queues }) => queues[0], (error) => {
+/** Returns a group's dead-letter queue in each broker group in which a dead letter has created it. */
+const queuesOf = (group) => get(path`v1/topics/${`%DLQ%${group}`}`).then(({ queues }) => queues, (error) => {
   if (error.status !== 404) throw error;
+  return [];
 });
 
 /**
@@ -27,7 +28,7 @@ const queueOf = (group) => get(path`v1/topics/${`%DLQ%${group}`}`).then(({ queue
 const mayHaveAny = (group) => get('v1/dead-letters').then(({ queues }) => queues.some((queue) => queue.group === group), () => true);
 
 /** Redrives or purges one page of dead letters. */
-const move = (verb, group, fields) => change('POST', path`v1/dead-letters/${group}/${verb}`, fields).catch((error) => {
+const move = (verb, group, { broker_group, ...fields }) => change('POST', within(path`v1/dead-letters/${group}/${verb}`, broker_group), fields).catch((error) => {
   if (verb === 'redrive' && error.status === 403) {
     error.message += `. ${t('Redriving requires the Update permission on the group and Pub on the topic. Without a topic filter, it requires Pub on all topics.')}`;
   }
@@ -44,35 +45,38 @@ function sweep(verb, group, query) {
       tags: { label: t('Filter by tags, such as a || b'), optional: true, value: query.get('tags') },
       rate: { label: t('Messages per second'), type: 'number', min: 1, max: 1000, value: 100 },
     },
-    typed: ({ topic, tags, rate }) => commandHere('dlq', verb, group, ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`, '--execute'),
+    typed: ({ topic, tags, rate }) => command('dlq', verb, group, ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`),
     preview: async (values) => {
-      const { done_count, next_offset } = await call(values, { count: 1000, dry_run: true });
-      return next_offset === undefined ? t('{0} messages', number(done_count)) : t('{0} of the first 1000 messages, and all later ones', number(done_count));
+      const answer = await call(values, { count: 1000 });
+      const count = number(answer.done_count);
+      return [notPreviewed(answer), answer.next_offset === undefined ? t('{0} messages', count) : t('{0} of the first 1000 messages, and all later ones', count)];
     },
     run: async (values, say) => {
       // The end offset is fixed now, so that messages that are dead-lettered again are not redriven
       // twice.
-      const end = (await queueOf(group))?.max_offset;
-      let [done, from] = [0, 0];
-      while (from < end) {
-        const answer = await call(values, { from_offset: from, to_offset: end, count: Number(values.rate) });
-        done += answer.done_count;
-        from = answer.next_offset;
-        if (!say(t('{0} messages', number(done)))) return;
-        if (from < end) await new Promise((resolve) => setTimeout(resolve, SECOND_MS));
+      let done = 0;
+      for (const { broker_group, max_offset: end } of await queuesOf(group)) {
+        for (let from = 0; from < end;) {
+          const answer = await call(values, { broker_group, from_offset: from, to_offset: end, count: Number(values.rate), execute: true });
+          done += answer.done_count;
+          from = answer.next_offset;
+          if (!say(t('{0} messages', number(done)))) return;
+          if (from < end) await new Promise((resolve) => setTimeout(resolve, SECOND_MS));
+        }
       }
     },
   });
 }
 
 /** Opens the dialog that redrives or purges one dead letter. */
-function moveOne(verb, group, { message_id, queue_offset: offset, dead_letter_queue: origin }) {
+function moveOne(verb, group, broker_group, { message_id, queue_offset: offset, dead_letter_queue: origin }) {
   ask({
     title: VERBS[verb].title,
+    isDestructive: true,
     about: [message_id, h('br'), verb === 'purge' ? t('This cannot be undone.') : t('Every consumer group of {0} will receive the message.', origin?.topic)],
-    typed: () => commandHere('dlq', verb, group, ...option('--topic', origin?.topic), '--offset', offset, '--execute'),
+    typed: () => commandIn(broker_group, 'dlq', verb, group, ...option('--topic', origin?.topic), '--offset', offset, '--execute'),
     run: async () => {
-      const { done_count } = await move(verb, group, { topic: origin?.topic, from_offset: offset, to_offset: offset + 1, count: 1 });
+      const { done_count } = await move(verb, group, { broker_group, topic: origin?.topic, from_offset: offset, to_offset: offset + 1, count: 1, execute: true });
       if (done_count === 0) throw new Error(t('Nothing was changed. The dead letter no longer exists, or its topic was deleted, has moved or is compacted.'));
     },
   });
@@ -82,27 +86,32 @@ function ofGroup(group, query) {
   const topic = `%DLQ%${group}`;
   const [origin, tags] = [query.get('topic'), (query.get('tags') ?? '').split('||').map((tag) => tag.trim()).filter((tag) => tag && tag !== '*')];
   const passes = ({ system_properties: it }) => (!origin || it.dead_letter_queue?.topic === origin) && (!tags.length || tags.includes(it.tag));
-  const letter = (message) => show(topic, message, {}, Object.entries(VERBS).map(
-    ([verb, { title }]) => action(title, () => moveOne(verb, group, message.system_properties), message.system_properties.message_id)));
-  let offset = 0;
+  const letter = (broker_group) => (message) => show(topic, message, { broker_group }, Object.entries(VERBS).map(
+    ([verb, { title }]) => danger(title, () => moveOne(verb, group, broker_group, message.system_properties), message.system_properties.message_id)));
+  /** The next offset to show, by broker group. */
+  let offsets = new Map();
   const next = async () => {
-    if (offset === 0 && !await mayHaveAny(group)) return { elements: [] };
-    const end = (await queueOf(group))?.max_offset ?? 0;
-    const found = [];
-    let [at, read] = [offset, 0];
-    while (at < end && found.length < COUNT && read < SEARCHED_MAX) {
-      const { messages } = await getMessages(path`v1/topics/${topic}/messages`, { offset: at }, origin || tags.length ? COUNT_MAX : COUNT);
-      found.push(...messages.filter(passes).map(letter));
-      read += messages.length;
-      at = messages.length ? messages.at(-1).system_properties.queue_offset + 1 : end;
+    if (offsets.size === 0 && !await mayHaveAny(group)) return { elements: [] };
+    const [found, reached] = [[], new Map(offsets)];
+    let [read, isMore] = [0, false];
+    for (const { broker_group, max_offset: end } of await queuesOf(group)) {
+      let at = reached.get(broker_group) ?? 0;
+      while (at < end && found.length < COUNT && read < SEARCHED_MAX) {
+        const { messages } = await getMessages(path`v1/topics/${topic}/messages`, { broker_group, offset: at }, origin || tags.length ? COUNT_MAX : COUNT);
+        found.push(...messages.filter(passes).map(letter(broker_group)));
+        read += messages.length;
+        at = messages.length ? messages.at(-1).system_properties.queue_offset + 1 : end;
+      }
+      reached.set(broker_group, at);
+      isMore ||= at < end;
     }
-    offset = at;
-    if (!found.length && at < end) found.push(h('p', { class: 'quiet' }, t('No matches in {0} scanned messages.', number(read))));
-    return { elements: found, isMore: at < end };
+    offsets = reached;
+    if (!found.length && isMore) found.push(h('p', { class: 'quiet' }, t('No matches in {0} scanned messages.', number(read))));
+    return { elements: found, isMore };
   };
   return [
     h('h1', {}, t('Dead letters of {0}', group)),
-    h('p', { class: 'row' }, action(t('Redrive all'), () => sweep('redrive', group, query)), action(t('Purge all'), () => sweep('purge', group, query)),
+    h('p', { class: 'row' }, danger(t('Redrive all'), () => sweep('redrive', group, query)), danger(t('Purge all'), () => sweep('purge', group, query)),
       link(t('Consumer group'), 'groups', group)),
     filters({ topic: t('Filter by topic'), tags: t('Filter by tags, such as a || b') }, query),
     growing(next, t('None.')),
@@ -124,7 +133,7 @@ function recall(message) {
     title: t('Recall the message'),
     about: t('The message will not be delivered.'),
     typed: () => command('message', 'recall', message.topic, message.recall_handle),
-    run: async () => void await change('POST', path`v1/topics/${message.topic}/messages/recall`, { recall_handle: message.recall_handle }),
+    run: async () => void await change('POST', within(path`v1/topics/${message.topic}/messages/recall`, message.broker_group), { recall_handle: message.recall_handle }),
   });
 }
 

@@ -217,20 +217,11 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         "group": node.config.broker_group,
         "node_id": node.config.node_id,
         // The pages use the addresses in example commands.
-        "admin": admin_address(&node.config.admin_listen, &node.config.client_advertise),
+        "admin": node.config.advertised_admin_address(),
         "endpoint": node.config.client_advertise,
         "version": env!("CARGO_PKG_VERSION"),
     });
     ([(header::CONTENT_TYPE, "application/json")], session.to_string()).into_response()
-}
-
-/// Returns a reachable address of the admin port. A wildcard host is replaced with the host
-/// advertised to clients.
-fn admin_address(listen: &str, client_advertise: &str) -> String {
-    match (listen.rsplit_once(':'), client_advertise.rsplit_once(':')) {
-        (Some(("0.0.0.0" | "[::]", port)), Some((host, _))) => format!("{host}:{port}"),
-        _ => listen.to_owned(),
-    }
 }
 
 #[derive(Deserialize)]
@@ -291,12 +282,6 @@ fn cookie_response(parts: &Parts, node: &Node, id: &str, age: Duration) -> Respo
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn admin_address_replaces_a_wildcard_host() {
-        assert_eq!(admin_address("0.0.0.0:8083", "broker-1:8081"), "broker-1:8083");
-        assert_eq!(admin_address("127.0.0.1:8083", "broker-1:8081"), "127.0.0.1:8083");
-    }
 
     #[test]
     fn cross_site_requests_are_detected() {

@@ -21,7 +21,7 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, S
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::console_server::ConsoleServer;
-use raftmq_proto::route::MISSING_HEADER;
+use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER, PENDING_REASON};
 use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, hold_until_sent};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Map, Value};
@@ -30,7 +30,7 @@ use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{Service, http};
 
-use crate::error::{error_response, to_status};
+use crate::error::{client_code, error_response, to_status};
 use crate::handlers::{ConsoleHandler, client_key};
 use crate::routes::{HttpRoute, ROUTES, has_raw_body, method};
 use crate::{Console, access, openapi};
@@ -50,6 +50,14 @@ const ENCODED_BYTES_MAX: usize = 8 << 20;
 /// that received messages are never dropped.
 const MESSAGE_RESPONSES: [&str; 3] =
     ["PeekMessagesResponse", "FindMessagesResponse", "ReceiveResponse"];
+/// The field `notice` of a response in which `executed` is false.
+const PREVIEW_NOTICE: &str =
+    "This is only a preview, and nothing was changed. To apply it, repeat it with ?execute=true.";
+/// The methods of producers and consumers, which count in the request metrics. The permission of
+/// their routes is the name of the equivalent gRPC request.
+const CLIENT_METHODS: [&str; 4] = ["Send", "Receive", "Acknowledge", "RecallDelayed"];
+/// The query parameter that restricts any request to one broker group.
+pub(super) const BROKER_GROUP_PARAMETER: &str = "broker_group";
 /// The size up to which a protobuf-encoded response is converted to JSON without a worker.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
@@ -103,7 +111,13 @@ async fn handle_request(
         Ok(params) => params,
         Err(error) => return error_response(&Status::invalid_argument(error.body_text())),
     };
-    match route.execute(&console, &params, request).await {
+    let started = std::time::Instant::now();
+    let result = route.execute(&console, &params, request).await;
+    if CLIENT_METHODS.contains(&route.method.name()) {
+        let code = result.as_ref().err().map_or("ok", |status| client_code(status).as_str_name());
+        console.service.node.record_request("http", route.permission, code, started.elapsed());
+    }
+    match result {
         Ok((body, response_permit)) => {
             response_permit.resize(body.len());
             let mut response = http::Response::new(tonic::body::Body::new(Body::from(body)));
@@ -142,6 +156,14 @@ impl Route {
         // Keep only the encoded request in memory, because the call may wait long for a leader.
         let message = Bytes::from(self.build_message(params.iter(), query, body)?.encode_to_vec());
         let mut message = tonic::Request::new(message);
+        let mut pairs = form_urlencoded::parse(query.as_bytes());
+        let broker_group = pairs.find(|(name, _)| name == BROKER_GROUP_PARAMETER);
+        let broker_group = broker_group.map(|(_, name)| name.into_owned());
+        if let Some(name) = &broker_group {
+            let value = name.parse().ok().filter(|_| name.is_ascii() && name.len() <= 255);
+            let invalid = || invalid_request(&"broker_group is not the name of a broker group");
+            message.metadata_mut().insert(BROKER_GROUP_HEADER, value.ok_or_else(invalid)?);
+        }
         // The admin service charges its response to the tenant of the connection.
         if let Some(connection) = parts.extensions.get::<ConnectionInfo>() {
             message.extensions_mut().insert(connection.clone());
@@ -151,12 +173,17 @@ impl Route {
         let response = match self.method.parent_service().name() {
             "Admin" => {
                 let service = AdminService::new(node.clone(), AdminOrigin::Client(access));
-                call(AdminServer::new(service), path, message).await?
+                call(AdminServer::new(service.cluster_wide()), path, message).await?
             }
             _ => {
                 let is_from_browser = parts.headers.contains_key(header::ORIGIN);
-                let handler =
-                    ConsoleHandler::new(console.clone(), access, address, is_from_browser);
+                let handler = ConsoleHandler::new(
+                    console.clone(),
+                    access,
+                    address,
+                    is_from_browser,
+                    broker_group,
+                );
                 let server =
                     ConsoleServer::new(handler).max_decoding_message_size(ENCODED_BYTES_MAX);
                 call(server, path, message).await?
@@ -222,7 +249,8 @@ impl Route {
         } else {
             serde_json::from_slice(&body).map_err(|error| invalid_request(&error))?
         };
-        for (name, text) in form_urlencoded::parse(query.as_bytes()) {
+        let pairs = form_urlencoded::parse(query.as_bytes());
+        for (name, text) in pairs.filter(|(name, _)| name != BROKER_GROUP_PARAMETER) {
             set_field(&input, &mut fields, &name, text.into_owned());
         }
         for (name, text) in params {
@@ -314,7 +342,11 @@ fn to_json(output: MessageDescriptor, response: Bytes, missing: &str) -> Result<
     let mut fields =
         serde_json::to_value(Encoded(output, rest)).map_err(|error| internal(&error))?;
     if !missing.is_empty() {
-        fields["missing_broker_groups"] = missing.split(',').collect();
+        let missing_group = |name| serde_json::json!({ "name": name, "reason": PENDING_REASON });
+        fields["missing_broker_groups"] = missing.split(',').map(missing_group).collect();
+    }
+    if fields.get("executed") == Some(&Value::Bool(false)) {
+        fields["notice"] = PREVIEW_NOTICE.into();
     }
     let mut write = || {
         let mut object = json.serialize_map(None)?;
@@ -511,7 +543,8 @@ mod tests {
         };
         let response = json("b,c");
         assert_eq!(response["name"], "orders");
-        assert_eq!(response["missing_broker_groups"], json!(["b", "c"]));
+        let missing = |name| json!({ "name": name, "reason": PENDING_REASON });
+        assert_eq!(response["missing_broker_groups"], json!([missing("b"), missing("c")]));
         assert_eq!(json("").get("missing_broker_groups"), None);
     }
 }

@@ -1,49 +1,36 @@
 //! Implements the `Console` service, which the HTTP port offers in addition to the admin API.
 //! `raftmq/v1/console.proto` documents its methods.
 
-use std::cmp::Reverse;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_proto::ids::TopicId;
+use futures::TryFutureExt;
+use raftmq_proto::raftmq::console_part_client::ConsolePartClient;
+use raftmq_proto::raftmq::console_part_server::ConsolePart;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use tonic::{Request, Response, Status};
 
 use crate::error::to_status;
-use crate::stats::StatsSnapshot;
-use crate::{Console, plot, stats};
-use raftmq_core::admin;
+use crate::part::{LEADER_TIMEOUT, PartHandler};
+use crate::{Console, merge, plot, stats};
 use raftmq_core::admin::{run_blocking, validate_limit};
 use raftmq_core::consume::Ack;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
-use raftmq_core::produce::Recall;
-use raftmq_core::request::{AuthContext, RequestContext, RequestError, Resources, handle};
+use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::admin_api;
-use raftmq_core::service::admin_api::{AdminOrigin, AdminResult, AdminService};
-use raftmq_core::service::throughput::{GetSendLatency, GetThroughput};
+use raftmq_core::service::admin_api::AdminResult;
+use raftmq_core::service::admin_api::fan_out::{BrokerGroups, Part};
 use raftmq_grpc as grpc;
-use raftmq_state as state;
 
 /// The default number of items in a page.
-const COUNT_DEFAULT: u32 = 50;
-const COUNT_MAX: u32 = 100;
-/// The maximum number of lagging consumer groups in the overview.
-const LAGGING_MAX: usize = 5;
-/// The maximum number of timers to scan for one page of delayed messages. Each delayed message has
-/// a timer in the state store, but the scan also passes timers of other kinds and other topics.
-const TIMERS_MAX: usize = 10_000;
-/// The time for which the overview waits for the leader. It is short, because the overview is also
-/// useful without a leader.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(800);
-/// The time for which any other read waits for a leader. It exceeds the duration of an election.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const COUNT_DEFAULT: u32 = 50;
+pub(super) const COUNT_MAX: u32 = 100;
+/// The maximum encoded size of another broker group's part of a response.
+const PART_BYTES_MAX: usize = 64 << 20;
 /// The timeout for sending, receiving, acknowledging and recalling messages. It must exceed the 20
 /// s for which a receive may long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
-/// The minimum age of the log for a meaningful estimate of its growth rate.
-const LOG_AGE_MIN_MS: u64 = 600_000;
 
 /// Returns the key under which the HTTP requests of a user from one address count as one client.
 pub(super) fn client_key(access: &AuthContext) -> ClientKey {
@@ -57,6 +44,8 @@ pub(super) struct ConsoleHandler {
     address: String,
     /// Whether the request comes from a browser rather than a program.
     is_from_browser: bool,
+    /// The broker group that the request selects, or `None` for all.
+    broker_group: Option<String>,
 }
 
 impl ConsoleHandler {
@@ -65,9 +54,10 @@ impl ConsoleHandler {
         access: AuthContext,
         address: Option<SocketAddr>,
         is_from_browser: bool,
+        broker_group: Option<String>,
     ) -> Self {
         let address = address.map_or_else(String::new, |address| address.to_string());
-        Self { console, access, address, is_from_browser }
+        Self { console, access, address, is_from_browser, broker_group }
     }
 
     fn node(&self) -> &Node {
@@ -90,87 +80,87 @@ impl ConsoleHandler {
         RequestContext { language: "OTHER".to_owned(), access: self.access.clone(), ..anonymous }
     }
 
-    fn audit<T>(&self, details: &str, result: &Result<T, Status>) {
+    fn audit<T>(&self, details: &admin_api::RequestJson, result: &Result<T, Status>) {
         if self.node().may_audit(&self.access) {
             let reason = result.as_ref().err().map(Status::message);
             admin_api::audit_change(&self.access, details, reason);
         }
     }
 
-    /// Waits until this node has applied every write that has been acknowledged so far.
-    async fn catch_up(&self) -> Result<(), Status> {
-        let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
-        self.console.service.catch_up(deadline).await.map_err(|error| to_status(&error))
+    /// Returns the service of this node's broker group. `timeout` limits its wait for the leader.
+    fn local(&self, timeout: Duration) -> PartHandler {
+        PartHandler { console: self.console.clone(), caller: Some(self.request_context(timeout)) }
     }
 
-    /// Returns statistics that reflect every write that has been acknowledged so far.
-    async fn snapshot(&self) -> Result<Arc<StatsSnapshot>, Status> {
-        self.catch_up().await?;
-        let snapshot = self.console.stats.current_snapshot(self.node()).await;
-        snapshot.ok_or_else(shutting_down)
+    /// Returns the broker groups that the request covers. `method` is its permission key.
+    async fn broker_groups(&self, method: &'static str) -> BrokerGroups<'_> {
+        BrokerGroups::select(self.node(), method, self.broker_group.as_deref()).await
     }
+
+    /// Rejects a request of a producer or consumer that this node's broker group cannot serve.
+    async fn check_local(&self, topic: &str) -> Result<(), Status> {
+        let node = self.node();
+        let is_other = |name: &String| !name.is_empty() && *name != node.config.broker_group;
+        let mut other = self.broker_group.clone().filter(is_other);
+        let is_unknown = other.is_none() && node.state.read().topic(topic).is_none();
+        if is_unknown && node.is_authorized(&self.access, Resources::topic(topic)) {
+            other = node.ordered_topic_owner(topic).await;
+        }
+        other.map_or(Ok(()), |name| {
+            Err(Status::failed_precondition(format!(
+                "send this request for topic {topic} to a node of broker group {name}"
+            )))
+        })
+    }
+}
+
+/// Calls `all` or `first` of `$broker_groups` with the method `$method` of `ConsolePart`.
+macro_rules! fan_out {
+    ($broker_groups:ident.$mode:ident, $local:ident.$method:ident($request:ident)) => {{
+        let remote = |channel| -> Part<'static, _> {
+            let client = ConsolePartClient::new(channel);
+            let (mut client, request) =
+                (client.max_decoding_message_size(PART_BYTES_MAX), $request.to_owned());
+            Box::pin(async move { client.$method(request).await.map(Response::into_inner) })
+        };
+        let local = $local.$method(Request::new($request.to_owned())).map_ok(Response::into_inner);
+        $broker_groups.$mode(Box::pin(local), &remote).await
+    }};
 }
 
 #[tonic::async_trait]
 impl wire::console_server::Console for ConsoleHandler {
     async fn get_overview(
         &self,
-        _: Request<wire::GetOverviewRequest>,
+        request: Request<wire::GetOverviewRequest>,
     ) -> AdminResult<wire::Overview> {
         self.authorize(Resources::default())?;
-        let (node, service) = (self.node(), &self.console.service);
-        let context = self.request_context(LEADER_TIMEOUT);
-        let admin_service = AdminService::new(node.clone(), AdminOrigin::ThisNode);
-        let (cluster, traffic, send_ms, snapshot) = tokio::join!(
-            admin_service.cluster_status(Request::new(wire::ClusterStatusRequest {})),
-            service.call(&context, &GetThroughput),
-            service.call(&context, &GetSendLatency),
-            self.console.stats.snapshot_or_stale(node),
-        );
-        let (cluster, snapshot) = (cluster?.into_inner(), snapshot.ok_or_else(shutting_down)?);
-        let traffic = traffic.ok().map(|flows| flows.map(|flow| flow.per_second[0]));
-        let mut lagging: Vec<_> = snapshot.groups.iter().map(|row| &row.stats).collect();
-        lagging.retain(|group| group.lag_ms > 0);
-        lagging.sort_by_key(|group| Reverse(group.lag_ms));
-        let (oldest_ms, topic_count, group_count) = {
-            let state = node.state.read();
-            (state.oldest_message_ms(), state.topics.len() as u64, state.groups.len() as u64)
-        };
-        let log_age_ms = if oldest_ms == 0 { 0 } else { now_ms().saturating_sub(oldest_ms) };
-        let retention = (node.config.retention.as_millis() as u64, node.config.retention_bytes);
-        let time_to_full = |member: &wire::MemberStatus| {
-            let full_after_ms = disk_full_after_ms(member, log_age_ms, retention)?;
-            Some((full_after_ms, member.node_id))
-        };
-        let first_full = cluster.members.iter().filter_map(time_to_full).min();
-        Ok(Response::new(wire::Overview {
-            leader_since_ms: self.console.stats.leader_since_ms(),
-            sent_per_second: traffic.map(|[sent, _]| sent),
-            received_per_second: traffic.map(|[_, received]| received),
-            send_ms: send_ms.ok(),
-            topic_count,
-            group_count,
-            lagging: lagging.into_iter().take(LAGGING_MAX).cloned().collect(),
-            dead_letter_count: self.console.stats.new_dead_letters(&snapshot),
-            disk_full_after_ms: first_full.map(|(after_ms, _)| after_ms),
-            disk_full_node_id: first_full.map_or(0, |(_, node_id)| node_id),
-            cluster: Some(cluster),
-        }))
+        let (request, broker_groups) =
+            (request.into_inner(), self.broker_groups("cluster_status").await);
+        let local = self.local(LEADER_TIMEOUT);
+        Ok(Response::new(merge::overview(fan_out!(
+            broker_groups.all,
+            local.get_overview(request)
+        )?)))
     }
 
     async fn get_traffic_history(
         &self,
-        _: Request<wire::GetTrafficHistoryRequest>,
+        request: Request<wire::GetTrafficHistoryRequest>,
     ) -> AdminResult<wire::TrafficHistory> {
         self.authorize(Resources::default())?;
-        let samples = self.console.stats.traffic(stats::Totals::from_node(self.node()));
+        let (request, broker_groups) =
+            (request.into_inner(), self.broker_groups("cluster_status").await);
+        let local = self.local(REQUEST_TIMEOUT);
+        let history =
+            merge::traffic(fan_out!(broker_groups.all, local.get_traffic_history(request))?);
         let drawn = run_blocking(self.node(), move |_| {
-            let sent = samples.iter().map(|sample| (sample.time_ms, sample.sent_per_second));
-            let received =
-                samples.iter().map(|sample| (sample.time_ms, sample.received_per_second));
+            let samples = history.samples.iter();
+            let sent = samples.clone().map(|sample| (sample.time_ms, sample.sent_per_second));
+            let received = samples.map(|sample| (sample.time_ms, sample.received_per_second));
             let sent_svg = plot::draw(sent, &plot::COUNT, now_ms())?;
             let received_svg = plot::draw(received, &plot::COUNT, now_ms())?;
-            Ok(wire::TrafficHistory { samples, sent_svg, received_svg })
+            Ok(wire::TrafficHistory { sent_svg, received_svg, ..history })
         });
         drawn.await.map(Response::new)
     }
@@ -180,13 +170,21 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::PageRequest>,
     ) -> AdminResult<wire::PageTopicsResponse> {
         self.authorize(Resources::default())?;
-        let (snapshot, request) = (self.snapshot().await?, request.into_inner());
+        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
+        let (count, broker_groups) =
+            (page_size(&request)?, self.broker_groups("list_topics").await);
+        // The rows of a single broker group are paged in place, because there may be millions.
+        let (snapshot, parts) = if broker_groups.is_local_only() {
+            (Some(local.snapshot().await?), None)
+        } else {
+            (None, Some(fan_out!(broker_groups.all, local.page_topics(request))?))
+        };
         let page = run_blocking(self.node(), move |_| {
-            let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)?;
-            let (topics, total_count) = stats::page(&snapshot.topics, &request, count, |topic| {
-                (topic.name.as_str(), topic.message_count, topic.sent_per_second)
-            });
-            Ok(wire::PageTopicsResponse { topics, total_count })
+            let merged = parts.map(merge::topics).unwrap_or_default();
+            let rows = snapshot.iter().flat_map(|snapshot| &snapshot.topics);
+            let all = rows.map(|row| &row.stats).chain(&merged.topics);
+            let (topics, total_count) = stats::page(all, &request, count, stats::topic_key);
+            Ok(wire::PageTopicsResponse { topics, total_count, ..merged })
         });
         page.await.map(Response::new)
     }
@@ -196,13 +194,21 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::PageRequest>,
     ) -> AdminResult<wire::PageGroupsResponse> {
         self.authorize(Resources::default())?;
-        let (snapshot, request) = (self.snapshot().await?, request.into_inner());
+        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
+        let (count, broker_groups) =
+            (page_size(&request)?, self.broker_groups("list_groups").await);
+        // The rows of a single broker group are paged in place, because there may be millions.
+        let (snapshot, parts) = if broker_groups.is_local_only() {
+            (Some(local.snapshot().await?), None)
+        } else {
+            (None, Some(fan_out!(broker_groups.all, local.page_groups(request))?))
+        };
         let page = run_blocking(self.node(), move |_| {
-            let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)?;
-            let (groups, total_count) = stats::page(&snapshot.groups, &request, count, |group| {
-                (group.name.as_str(), group.lag_count, group.received_per_second)
-            });
-            Ok(wire::PageGroupsResponse { groups, total_count })
+            let merged = parts.map(merge::groups).unwrap_or_default();
+            let rows = snapshot.iter().flat_map(|snapshot| &snapshot.groups);
+            let all = rows.map(|row| &row.stats).chain(&merged.groups);
+            let (groups, total_count) = stats::page(all, &request, count, stats::group_key);
+            Ok(wire::PageGroupsResponse { groups, total_count, ..merged })
         });
         page.await.map(Response::new)
     }
@@ -211,18 +217,17 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::GetLagHistoryRequest>,
     ) -> AdminResult<wire::LagHistory> {
-        let name = &request.get_ref().group;
-        self.authorize(Resources::group(name))?;
-        self.catch_up().await?;
-        let group_id = self.node().state.read().group(name).map(|group| group.id());
-        let group_id = group_id.ok_or_else(|| admin::group_not_found(name))?;
-        let samples = self.console.stats.lags(group_id);
+        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
+        self.authorize(Resources::group(&request.group))?;
+        let broker_groups = self.broker_groups("describe_group").await;
+        let history = merge::lags(fan_out!(broker_groups.all, local.get_lag_history(request))?);
         let drawn = run_blocking(self.node(), move |_| {
-            let counts = samples.iter().map(|sample| (sample.time_ms, sample.lag_count as f64));
-            let ages = samples.iter().map(|sample| (sample.time_ms, sample.lag_ms as f64));
+            let samples = history.samples.iter();
+            let counts = samples.clone().map(|sample| (sample.time_ms, sample.lag_count as f64));
+            let ages = samples.map(|sample| (sample.time_ms, sample.lag_ms as f64));
             let count_svg = plot::draw(counts, &plot::COUNT, now_ms())?;
             let age_svg = plot::draw(ages, &plot::TIME, now_ms())?;
-            Ok(wire::LagHistory { samples, count_svg, age_svg })
+            Ok(wire::LagHistory { count_svg, age_svg, ..history })
         });
         drawn.await.map(Response::new)
     }
@@ -231,71 +236,30 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::ListDelayedRequest>,
     ) -> AdminResult<wire::ListDelayedResponse> {
-        let wire::ListDelayedRequest { topic, count, after } = request.into_inner();
+        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
         // An empty name selects all topics, so the caller needs permission for all topics.
-        self.authorize(Resources::topic(&topic))?;
-        self.catch_up().await?;
-        let count = validate_limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
-        let (topic_id, next_due_ms) = {
-            let state = self.node().state.read();
-            let topic_id = match topic.as_str() {
-                "" => None,
-                name => {
-                    Some(state.topic(name).ok_or_else(|| admin::topic_not_found(name))?.record.id())
-                }
-            };
-            (topic_id, state.next_due_ms)
-        };
-        let from = first_timer(&after, next_due_ms)?;
-        let listed = run_blocking(self.node(), move |node| {
-            let (mut found, mut scanned, mut stopped_at) = (Vec::new(), 0, None);
-            state::timers_starting_at(node.raft.store(), &from, |timer, record, entry| {
-                // Skip the timers that are not for delayed messages: those that trigger transaction
-                // checks, and those that track the newest message of a key in a compacted topic.
-                let is_delayed = !record.check && record.newest.is_none();
-                if is_delayed && topic_id.is_none_or(|topic_id| topic_id == record.topic_id()) {
-                    found.push((timer, record, entry.stored_ms));
-                }
-                scanned += 1;
-                let should_continue = found.len() < count && scanned < TIMERS_MAX;
-                stopped_at = (!should_continue).then_some(timer);
-                should_continue
-            });
-            let messages =
-                node.state.flat_map_in_steps(&found, |state, (timer, record, stored_ms)| {
-                    Some(wire::DelayedMessage {
-                        topic: state.topics.get(&record.topic_id())?.record.name.clone(),
-                        message_id: String::from_utf8_lossy(&record.message_id).into_owned(),
-                        stored_ms: *stored_ms,
-                        due_ms: timer.due_ms,
-                        recall_handle: handle::encode_recall(record.topic_id(), timer),
-                    })
-                });
-            let stopped_at_ms = stopped_at.map(|timer| timer.due_ms);
-            let next = stopped_at
-                .map(|timer| handle::encode_recall(TopicId(0), &timer))
-                .unwrap_or_default();
-            Ok(wire::ListDelayedResponse { messages, stopped_at_ms, next })
-        });
-        listed.await.map(Response::new)
+        self.authorize(Resources::topic(&request.topic))?;
+        let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)? as usize;
+        let broker_groups = self.broker_groups("list_transactions").await;
+        let parts = fan_out!(broker_groups.all, local.list_delayed(request))?;
+        Ok(Response::new(merge::delayed(parts, count)))
     }
 
     async fn recall_delayed(
         &self,
         request: Request<wire::RecallDelayedRequest>,
     ) -> AdminResult<wire::RecallDelayedResponse> {
-        self.authorize(Resources::topic(&request.get_ref().topic))?;
-        let details = format!("{:?}", request.get_ref());
-        let wire::RecallDelayedRequest { topic, recall_handle } = request.into_inner();
-        let recall = Recall { topic, recall_handle };
-        let recalled =
-            self.console.service.call(&self.request_context(REQUEST_TIMEOUT), &recall).await;
-        let recalled = recalled.map_err(|error| to_status(&error));
-        self.audit(&details, &recalled);
-        Ok(Response::new(wire::RecallDelayedResponse { message_id: recalled? }))
+        let request = request.into_inner();
+        self.authorize(Resources::topic(&request.topic))?;
+        let broker_groups = self.broker_groups("recall_message").await;
+        let local = self.local(REQUEST_TIMEOUT);
+        let recalled = fan_out!(broker_groups.first, local.recall_delayed(request));
+        self.audit(&admin_api::RequestJson::from_message(&request), &recalled);
+        recalled.map(Response::new)
     }
 
     async fn send(&self, request: Request<wire::SendRequest>) -> AdminResult<wire::SendResponse> {
+        self.check_local(&request.get_ref().topic).await?;
         let (service, context) = (&self.console.service, self.request_context(REQUEST_TIMEOUT));
         let topic = request.get_ref().topic.clone();
         let sent = grpc::json_api::send(service, &context, request.into_inner()).await;
@@ -304,8 +268,8 @@ impl wire::console_server::Console for ConsoleHandler {
         // audit log.
         if self.is_from_browser {
             let id = sent.as_ref().map_or("", |sent| sent.message_id.as_str());
-            let details = format!("topic: {topic:.127}, message_id: {id}");
-            self.audit(&details, &sent);
+            let fields = serde_json::json!({ "topic": format!("{topic:.127}"), "message_id": id });
+            self.audit(&admin_api::RequestJson::from_fields(&fields), &sent);
         }
         sent.map(Response::new)
     }
@@ -314,6 +278,7 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::ReceiveRequest>,
     ) -> AdminResult<wire::ReceiveResponse> {
+        self.check_local(&request.get_ref().topic).await?;
         let (service, context) = (&self.console.service, self.request_context(REQUEST_TIMEOUT));
         let received = grpc::json_api::receive(service, &context, request.into_inner()).await;
         received.map(Response::new).map_err(|error| to_status(&error))
@@ -323,78 +288,35 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::AcknowledgeRequest>,
     ) -> AdminResult<wire::AcknowledgeResponse> {
+        self.check_local(&request.get_ref().topic).await?;
         let wire::AcknowledgeRequest { topic, group, receipt_handles } = request.into_inner();
         let ack = Ack { topic, group, receipt_handles };
         let outcomes =
             self.console.service.call(&self.request_context(REQUEST_TIMEOUT), &ack).await;
-        let outcomes = outcomes.map_err(|error| to_status(&error))?.into_iter();
-        let error = |outcome: Result<(), RequestError>| {
-            outcome.err().map_or_else(String::new, |error| error.to_string())
+        let outcomes = outcomes.map_err(|error| to_status(&error))?;
+        let Some(first) = outcomes.iter().find_map(|outcome| outcome.as_ref().err()) else {
+            return Ok(Response::new(wire::AcknowledgeResponse {}));
         };
-        Ok(Response::new(wire::AcknowledgeResponse { errors: outcomes.map(error).collect() }))
+        let rejected = outcomes.iter().enumerate().filter(|(_, outcome)| outcome.is_err());
+        let indexes: Vec<_> = rejected.map(|(index, _)| index.to_string()).collect();
+        let text = match outcomes.len() {
+            1 => first.to_string(),
+            count => format!(
+                "{} of {count} messages were acknowledged; receipt_handles[{}] failed: {first}",
+                count - indexes.len(),
+                indexes.join(", ")
+            ),
+        };
+        Err(Status::new(to_status(first).code(), text))
     }
 }
 
-/// Returns the timer at which a page of delayed messages starts. `after` encodes the last timer
-/// that the previous page scanned, and is empty for the first page. No timer is due before
-/// `next_due_ms`, so the page never starts earlier.
-fn first_timer(after: &str, next_due_ms: u64) -> Result<wire::Timer, Status> {
-    let first = wire::Timer { due_ms: next_due_ms, ..Default::default() };
-    if after.is_empty() {
-        return Ok(first);
+/// Validates a request for a page of topics or consumer groups, and returns the size of the page.
+fn page_size(request: &wire::PageRequest) -> Result<u32, Status> {
+    if !request.after.is_empty() && request.order() != wire::page_request::Order::Name {
+        return Err(Status::invalid_argument(
+            "`after` requires the order NAME; use `from` instead",
+        ));
     }
-    let Some((_, last)) =
-        handle::decode_recall(after).filter(|decoded| decoded.1.due_ms < u64::MAX)
-    else {
-        return Err(Status::invalid_argument("`after` must be the `next` of the previous page"));
-    };
-    let next = wire::Timer { offset: last.offset.saturating_add(1), ..last };
-    Ok(if next.due_ms < next_due_ms { first } else { next })
-}
-
-fn shutting_down() -> Status {
-    Status::unavailable("this node is shutting down")
-}
-
-/// Estimates the time until a node's disk is full, assuming that the log keeps growing at its
-/// average rate. Returns `None` if retention limits the log first, or if the log is empty or too
-/// young for an estimate. A retention limit of 0 means unlimited.
-fn disk_full_after_ms(
-    member: &wire::MemberStatus,
-    log_age_ms: u64,
-    (retention_ms, retention_bytes): (u64, u64),
-) -> Option<u64> {
-    let status = member.status.as_ref().filter(|status| status.log_bytes > 0)?;
-    let (log_bytes, age_ms) = (status.log_bytes as f64, log_age_ms as f64);
-    let bound = |limit: u64, bytes: f64| if limit > 0 { bytes } else { f64::INFINITY };
-    let max_log_bytes = bound(retention_ms, log_bytes * retention_ms as f64 / age_ms)
-        .min(bound(retention_bytes, retention_bytes as f64));
-    let free_bytes = status.disk_free_bytes.saturating_sub(member.disk_reserve_bytes) as f64;
-    let is_filling = log_age_ms >= LOG_AGE_MIN_MS && max_log_bytes - log_bytes > free_bytes;
-    is_filling.then(|| (free_bytes * age_ms / log_bytes) as u64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disk_is_predicted_to_fill_unless_retention_limits_the_log() {
-        const HOUR_MS: u64 = 3_600_000;
-        let status =
-            wire::NodeStatusResponse { log_bytes: 100, disk_free_bytes: 250, ..Default::default() };
-        let member = wire::MemberStatus {
-            status: Some(status),
-            disk_reserve_bytes: 50,
-            ..Default::default()
-        };
-        let after_ms = |retention_ms, retention_bytes| {
-            disk_full_after_ms(&member, HOUR_MS, (retention_ms, retention_bytes))
-        };
-        assert_eq!(after_ms(0, 0), Some(2 * HOUR_MS));
-        assert_eq!(after_ms(4 * HOUR_MS, 0), Some(2 * HOUR_MS));
-        assert_eq!(after_ms(3 * HOUR_MS, 0), None);
-        assert_eq!(after_ms(0, 300), None);
-        assert_eq!(disk_full_after_ms(&member, 0, (0, 0)), None);
-    }
+    validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)
 }

@@ -13,6 +13,7 @@
 //! - `routes` maps each route to its gRPC method and permission.
 //! - `api` transcodes between JSON and protobuf, and `error` builds error responses.
 //! - `handlers` implements the `Console` service, which exists only on the HTTP port.
+//! - `part` computes one broker group's statistics, and `merge` combines those of all.
 //! - `stats` caches statistics about topics and consumer groups, and `plot` draws them.
 //! - `openapi` generates the OpenAPI document from the routes.
 //!
@@ -27,7 +28,9 @@ mod access;
 mod api;
 mod error;
 mod handlers;
+mod merge;
 mod openapi;
+mod part;
 mod plot;
 mod routes;
 mod stats;
@@ -39,6 +42,8 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::middleware::{Next, from_fn, map_response};
 use axum::response::Response;
+use raftmq_proto::raftmq::console_part_server::ConsolePartServer;
+use raftmq_raft_store::PeerRoutes;
 use raftmq_transport::{ConnectionInfo, Plaintext, is_loopback};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -48,7 +53,7 @@ use self::access::Sessions;
 pub use self::api::fuzz;
 pub use self::routes::HttpRoute;
 use self::stats::Stats;
-use raftmq_core::service::Service;
+use raftmq_core::service::{Service, with_peer_service};
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -92,6 +97,13 @@ impl Console {
     /// Samples statistics for rates and history plots until `stop` is cancelled.
     pub async fn run_sampler(self, stop: CancellationToken) {
         stop.run_until_cancelled(self.stats.run_sampler(&self.service.node)).await;
+    }
+
+    /// Adds the service with which the consoles of other broker groups read this one's statistics
+    /// to the `routes` of the peer port.
+    pub fn serve_part(&self, routes: PeerRoutes) -> PeerRoutes {
+        let handler = part::PartHandler { console: self.clone(), caller: None };
+        with_peer_service(&self.service.node, routes, ConsolePartServer::new(handler))
     }
 
     /// Returns the table of the console's routes: the API and the pages.

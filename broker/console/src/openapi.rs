@@ -11,9 +11,8 @@ use serde_json::{Map, Value, json};
 use crate::routes::{ROUTES, has_raw_body, method};
 
 const ABOUT: &str = "Request fields may also be passed as query parameters: use a dot for a nested \
-                     field (`stored.from_ms=0`), and repeat the parameter for a list. The response \
-                     to a change contains `missing_broker_groups` if some broker groups are \
-                     unreachable and will apply it later. With access control, use HTTP basic \
+                     field (`stored.from_ms=0`), and repeat the parameter for a list. Responses cover \
+                     all broker groups, except those in `missing_broker_groups`. With access control, use HTTP basic \
                      authentication (`curl --user ACCESS_KEY:SECRET_KEY`).";
 
 static DOCUMENT: LazyLock<String> = LazyLock::new(|| build_document().to_string());
@@ -37,7 +36,13 @@ fn build_document() -> Value {
         let fields =
             input.fields().filter(|field| !is_in_body(field.name()) && field.name() != "body");
         let parameters = fields.flat_map(|field| parameters(&field, &in_path, &mut schemas));
-        let parameters = parameters.collect::<Vec<_>>();
+        let mut parameters = parameters.collect::<Vec<_>>();
+        parameters.push(json!({
+            "name": crate::api::BROKER_GROUP_PARAMETER,
+            "in": "query",
+            "description": "Restricts the request to this broker group.",
+            "schema": text,
+        }));
         let mut operation = json!({
             "operationId": method.name(),
             "description": comment(&method.parent_file(), method.path()),

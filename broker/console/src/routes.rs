@@ -61,6 +61,7 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
         "Admin/ListMissingTopics",
         "list_missing_topics",
     ),
+    ("GET", "/v1/cluster/nodes/{node_id}/metrics", "Admin/GetMetrics", "get_metrics"),
     ("GET", "/v1/cluster/broker-groups", "Admin/ListBrokerGroups", "list_broker_groups"),
     ("POST", "/v1/cluster/drain", "Admin/DrainBrokerGroup", "drain_broker_group"),
     ("POST", "/v1/cluster/snapshot", "Admin/TriggerSnapshot", "trigger_snapshot"),

@@ -13,8 +13,8 @@ use std::time::Duration;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::page_request::Order;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::Leadership;
 
 use raftmq_core::gauges::Lag;
@@ -90,6 +90,8 @@ pub(super) struct StatsSnapshot {
     build_time: Duration,
     pub(super) topics: Vec<Row<TopicId, wire::TopicFigures>>,
     pub(super) groups: Vec<Row<GroupId, wire::GroupFigures>>,
+    /// The names of the topics that are not synced to other broker groups.
+    pub(super) unshared_topics: Vec<String>,
     dead_letters: u64,
     passed: PassedCounts,
 }
@@ -268,7 +270,12 @@ impl StatsSnapshot {
             baseline.map_or(f64::INFINITY, |baseline| (at - baseline.taken_at).as_secs_f64());
         let (groups, passed) = group_rows(node, baseline, seconds);
         let (topics, dead_letters) = topic_rows(node, baseline, seconds, &passed);
-        Self { taken_at: at, build_time: at.elapsed(), topics, groups, dead_letters, passed }
+        let unshared_topics = node.state.filter_map_topics(|topic| {
+            let name = &topic.record.name;
+            (topic.is_ordered() || names::validate_new_topic(name).is_err()).then(|| name.clone())
+        });
+        let build_time = at.elapsed();
+        Self { taken_at: at, build_time, topics, groups, unshared_topics, dead_letters, passed }
     }
 }
 
@@ -350,18 +357,36 @@ fn topic_rows(
     (topics, dead_letters)
 }
 
+/// Returns a row's name, and the count and the rate that it can be sorted by.
+type Key<T> = fn(&T) -> (&str, u64, f64);
+
+pub(super) fn topic_key(topic: &wire::TopicFigures) -> (&str, u64, f64) {
+    (&topic.name, topic.message_count, topic.sent_per_second)
+}
+
+pub(super) fn group_key(group: &wire::GroupFigures) -> (&str, u64, f64) {
+    (&group.name, group.lag_count, group.received_per_second)
+}
+
+/// Returns the rows whose name contains `text`, ignoring case.
+pub(super) fn search<'a, T: 'a>(
+    rows: impl Iterator<Item = &'a T>,
+    text: &str,
+    key: Key<T>,
+) -> impl Iterator<Item = &'a T> {
+    let text = text.to_lowercase();
+    rows.filter(move |row| key(row).0.to_lowercase().contains(&text))
+}
+
 /// Filters, sorts and paginates `rows`, which must be sorted by name. Returns the page and the
-/// total number of matches. `key` returns a row's (name, count, rate).
-pub(super) fn page<Id, T: Clone>(
-    rows: &[Row<Id, T>],
+/// total number of matches.
+pub(super) fn page<'a, T: Clone + 'a>(
+    rows: impl Iterator<Item = &'a T>,
     request: &wire::PageRequest,
     count: u32,
-    key: impl Fn(&T) -> (&str, u64, f64),
+    key: Key<T>,
 ) -> (Vec<T>, u64) {
-    let search = request.search.to_lowercase();
-    let all = rows.iter().map(|row| &row.stats);
-    let mut found: Vec<&T> =
-        all.filter(|row| key(row).0.to_lowercase().contains(&search)).collect();
+    let mut found: Vec<&T> = search(rows, &request.search, key).collect();
     match request.order() {
         Order::Name => (),
         Order::Count => found.sort_by_key(|row| Reverse(key(row).1)),
@@ -462,18 +487,14 @@ mod tests {
     fn pages_are_searched_and_sorted() {
         let row = |name: &str, message_count, sent_per_second| {
             let name = name.to_owned();
-            let stats =
-                wire::TopicFigures { name, message_count, sent_per_second, ..Default::default() };
-            Row { id: 0, total: 0, stats }
+            wire::TopicFigures { name, message_count, sent_per_second, ..Default::default() }
         };
         let rows = [row("Orders", 1, 3.0), row("orders-eu", 5, 2.0), row("payments", 9, 1.0)];
         let names = |search: &str, order: Order, from, count| {
             let mut request =
                 wire::PageRequest { search: search.into(), from, ..Default::default() };
             request.set_order(order);
-            let (page, total) = page(&rows, &request, count, |topic| {
-                (topic.name.as_str(), topic.message_count, topic.sent_per_second)
-            });
+            let (page, total) = page(rows.iter(), &request, count, topic_key);
             (page.into_iter().map(|topic| topic.name).collect::<Vec<_>>().join(" "), total)
         };
         assert_eq!(names("", Order::Name, 1, 1), ("orders-eu".into(), 3));
@@ -481,7 +502,7 @@ mod tests {
         assert_eq!(names("", Order::Rate, 0, 2), ("Orders orders-eu".into(), 3));
         assert_eq!(names("none", Order::Name, 0, 9), (String::new(), 0));
         let next = wire::PageRequest { after: "Orders".to_owned(), ..Default::default() };
-        let (next, total) = page(&rows, &next, 1, |topic| (topic.name.as_str(), 0, 0.0));
+        let (next, total) = page(rows.iter(), &next, 1, topic_key);
         assert_eq!((next[0].name.as_str(), total), ("orders-eu", 3));
     }
 }

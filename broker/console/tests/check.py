@@ -27,7 +27,7 @@ from harness import OTHER_NAME, SCREENS, SECRET, Browser, Cluster, Node, in_para
 TOPICS = int(os.environ.get("TOPICS", "10000"))
 # The address of each page, and texts that it must show.
 PAGES = {
-    "overview": ("#/", "1 of 3 nodes may fail", "broker-a-", "Send latency", "highest"),
+    "overview": ("#/", "3 of 3 nodes up", "broker-a-", "Send latency", "highest"),
     "topics": ("#/topics", "orders", "tenant-00000-events"),
     "topic": ("#/topics/orders", "billing", "shipping", "Next offset"),
     "groups": ("#/groups", "billing", "tenant-00000-sync"),
@@ -150,10 +150,10 @@ def topics(browser, cluster):
         assert message["system_properties"].items() >= {"tag": "new", "keys": ["a", "b"], **stored}.items(), message
         assert (base64.b64decode(message["body"]), message["user_properties"]) == (b"-1 'by hand'", {"color": "red"}), message
     browser.open("#/topics/new-normal")
-    browser.act("Edit the topic", "update_topic", rate="500", queues="3", minutes="90")
+    browser.act("Edit the topic", "update_topic", preview="will expire immediately: 0", rate="500", queues="3", minutes="90")
     assert here.get("topics/new-normal")["topic"].items() >= {"send_rate_max": 500, "queue_count": 3, "retention_ms": 5_400_000}.items()
     browser.sees("500/s", "90 min")
-    browser.act("Delete the topic", "delete_topic", name="new-normal")
+    browser.act("Delete the topic", "delete_topic", preview="will be deleted: 1.", name="new-normal")
     assert here.status("GET", "topics/new-normal") == 404
 
 
@@ -173,9 +173,9 @@ def groups(browser, cluster):
     for offset, place in [(0, {"to": "first"}), (3, {"to": "last"}), (1, {"to": "offset", "offset": "1", "queue": "0"}), (0, {"to": "time", "at": "2020-01-01T00:00"})]:
         command = browser.act("Reset offsets", "reset_offset", preview="From", topic="payments", **place)
         assert [it["next_offset"] for it in here.get("groups/archive")["progress"]] == [offset], place
-        # Without this option, the command would reset the offsets in all broker groups.
-        assert "--broker-group broker-a" in command
-    browser.act("Delete the consumer group", "delete_group", name="archive")
+        # The dialog resets the offsets in all broker groups, and so must its command.
+        assert "--broker-group" not in command
+    browser.act("Delete the consumer group", "delete_group", preview="payments", name="archive")
     assert here.status("GET", "groups/archive") == 404
 
 
@@ -423,7 +423,7 @@ def nodes(browser, cluster):
     added = started(4)
     browser.act("Add a node", "add_node", address=added.peer)
     has_voters({1, 2, 3, 4})
-    browser.act("Remove", "remove_node", of=added.name, name=added.name)
+    browser.act("Remove", "remove_node", preview="keep a copy", of=added.name, name=added.name)
     has_voters({1, 2, 3})
     added.kill()
     old = cluster.follower()
@@ -438,16 +438,16 @@ def failover(browser, cluster):
         cluster.here.post("cluster/leader", {"to_node_id": cluster.follower().number})
     old = until("another leader", lambda: cluster.leader() is not cluster.here and cluster.leader())
     browser.open("#/")
-    browser.sees(old.name, "1 of 3 nodes may fail", within=".figures")
+    browser.sees(old.name, "3 of 3 nodes up", within=".figures")
     browser.js("window.isSamePage = true")
     old.kill()
     begun = time.monotonic()
-    browser.sees("0 of 3 nodes may fail", f"{old.name}: unreachable")
+    browser.sees("2 of 3 nodes up", f"{old.name}: unreachable")
     until("the new leader on the page", lambda: (new := cluster.leader()) and new.name in browser.texts(".figures")[0])
     measured("console_shows_new_leader_ms", 1000 * (time.monotonic() - begun))
     look(browser, "overview-after-kill")
     old.start()
-    browser.sees("1 of 3 nodes may fail")
+    browser.sees("3 of 3 nodes up")
     assert browser.js("window.isSamePage")
     browser.enter(old)
     old.kill()

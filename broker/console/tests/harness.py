@@ -99,10 +99,10 @@ class Node:
             return refused.args[0]
 
     def audited(self):
-        """Returns the names of the admin's successful requests in this node's audit log, excluding dry runs."""
+        """Returns the names of the admin's successful requests in this node's audit log."""
         lines = [json.loads(line) for line in self.log.read_text().split("\n")[:-1] if '"target":"audit"' in line]
         done = [it for it in (line.get("fields", line) for line in lines) if it["message"] == "done" and it["user"] == USER]
-        return [it["request"] for it in done if "dry_run: true" not in it["asked"]]
+        return [it["request"] for it in done]
 
 
 class Cluster:
@@ -342,9 +342,13 @@ class Browser:
         self.fill("dialog", **fields)
         command = self.try_command("dialog")
         if preview:
-            self.press("Preview")
+            if self.texts("dialog button.main") == ["Preview"]:
+                assert "--execute" not in command, command
+                self.press("Preview")
             self.sees(preview, within="dialog [aria-live]")
             assert audited() == before, "the preview changed something"
+            command = self.try_command("dialog")
+            assert "--execute" in command and self.texts("dialog button.danger"), command
         self.driver.find_element(By.CSS_SELECTOR, "dialog button.main").click()
         until(f"{button} to finish", lambda: self.js("!!document.querySelector('[role=alert]') || !document.querySelector('dialog') && isLoaded()"))
         assert not self.texts("[role=alert]"), self.texts("[role=alert]")

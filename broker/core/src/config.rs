@@ -86,6 +86,11 @@ macro_rules! broker_settings {
             "Listen address for admin commands"
             => admin_listen: String = "127.0.0.1:8083".to_owned();
 
+        admin_advertise("HOST:PORT"): String,
+            "Address of the admin port that is advertised to admin commands [default: \
+             admin_listen, with a wildcard host replaced by that of client_advertise]"
+            => admin_advertise: Option<String> = None;
+
         http_listen("HOST:PORT"): String,
             "Listen address for the web console, metrics and health probes"
             => http_listen: String = "127.0.0.1:8084".to_owned();
@@ -336,6 +341,18 @@ impl Config {
         address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0)
     }
 
+    /// Returns the address at which admin commands connect to this node.
+    pub fn advertised_admin_address(&self) -> String {
+        let default = || replace_wildcard(&self.admin_listen, &self.client_advertise);
+        self.admin_advertise.clone().unwrap_or_else(default)
+    }
+
+    /// Returns the address at which admin commands read the metrics of this node.
+    pub fn advertised_http_address(&self) -> String {
+        let reachable = self.admin_advertise.as_ref().unwrap_or(&self.client_advertise);
+        replace_wildcard(&self.http_listen, reachable)
+    }
+
     /// Returns the first remoting port as advertised to clients.
     pub fn advertised_remoting_port(&self) -> u16 {
         self.remoting_advertise_port.unwrap_or(self.remoting_port())
@@ -399,5 +416,15 @@ impl Config {
     /// Returns the broker name of this node in routes: `<group>-<node id>`.
     pub fn broker_name(&self) -> String {
         format!("{}-{}", self.broker_group, self.node_id)
+    }
+}
+
+/// Returns `listen`, with a wildcard host replaced by the host of the address `reachable`.
+fn replace_wildcard(listen: &str, reachable: &str) -> String {
+    match (listen.parse::<std::net::SocketAddr>(), reachable.rsplit_once(':')) {
+        (Ok(listen), Some((host, _))) if listen.ip().is_unspecified() => {
+            format!("{host}:{}", listen.port())
+        }
+        _ => listen.to_owned(),
     }
 }

@@ -1,5 +1,6 @@
 //! The routes of the admin port.
 
+use raftmq_proto::raftmq::PortKind;
 use raftmq_transport::{AdmissionError, BudgetedService};
 use tonic::Status;
 use tonic::service::Routes;
@@ -8,11 +9,13 @@ use crate::STREAM_BYTES;
 use raftmq_core::admission::memory::request_budget_exceeded;
 use raftmq_core::node::Node;
 use raftmq_core::service::admin_api::{AdminGrpcServer, AdminOrigin, AdminService};
+use raftmq_core::service::discovery;
 
 /// Returns the routes of the admin port.
 pub fn routes(node: Node) -> Routes {
     let server = AdminGrpcServer::new(AdminService::new(node.clone(), AdminOrigin::AdminPort));
-    Routes::new(budgeted(server, &node, STREAM_BYTES))
+    let discovery = budgeted(discovery::server(&node, PortKind::Admin), &node, STREAM_BYTES);
+    Routes::new(budgeted(server, &node, STREAM_BYTES)).add_service(discovery)
 }
 
 /// Wraps a service that reports errors as standard gRPC statuses. As in the client API, its requests

@@ -4,13 +4,15 @@
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use raftmq_proto::{raftmq as wire, v2};
+use raftmq_proto::{ClientKey, raftmq as wire, v2};
 
 use crate::MessagingService;
 use crate::receive::{convert, parse_receive};
+use crate::telemetry::profile;
 use raftmq_core::api_types::resource;
+use raftmq_core::clients::ClientKind;
 use raftmq_core::log::clock::now_ms;
-use raftmq_core::request::{RequestContext, RequestError};
+use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 
 const INVISIBLE_DEFAULT_MS: u64 = 30_000;
@@ -59,9 +61,27 @@ pub async fn receive(
         ..Default::default()
     };
     let receive = parse_receive(&service.node, &request, caller).await?;
+    register_consumer(service, caller, &receive.group);
     let received = service.call(caller, &receive).await?;
+    register_consumer(service, caller, &receive.group);
     let messages = convert(&service.node, caller, received, topic, receive.invisible).await?;
     Ok(wire::ReceiveResponse { messages })
+}
+
+/// Lists the caller as a consumer of `group`. The JSON API has no heartbeats, so the start and the
+/// end of each receive count as one.
+fn register_consumer(service: &Service, caller: &RequestContext, group: &str) {
+    let node = &service.node;
+    if node.group_id(group).is_err() || !node.is_authorized(&caller.access, Resources::group(group))
+    {
+        return;
+    }
+    // One client per consumer group, so that each expires when its receives stop.
+    let id = format!("{}#{group}", caller.client_key.id());
+    let client_key = ClientKey::new(caller.client_key.user(), &id);
+    let consumer = RequestContext { client_key, ..caller.clone() };
+    // The receive does not depend on the registration, which fails if the registry is full.
+    let _ = service.register_client(&consumer, profile(caller, ClientKind::JsonApi, group));
 }
 
 /// Builds the message that a gRPC client would send.

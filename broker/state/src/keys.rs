@@ -19,7 +19,7 @@
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
 //! | 7 message ID | hour stored (4), generation (4), shard (4), spill (4) | rows; see `lookup_table` |
-//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, cluster ID |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, cluster ID, other broker groups |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |

@@ -136,6 +136,8 @@ pub struct State {
     pub cluster_id: u64,
     /// Whether this broker group has ever exchanged metadata with another one.
     pub has_other_groups: bool,
+    /// The other broker groups that this one has seen, by name.
+    pub known_broker_groups: BTreeMap<String, wire::KnownBrokerGroup>,
     /// Whether producers should send to other broker groups instead.
     pub is_draining: bool,
     /// The progress of every consumer group in every topic.
@@ -631,6 +633,11 @@ impl State {
         self.lost_messages = number(&[table::COUNTERS, 5]);
         self.cluster_id = number(&[table::COUNTERS, 6]);
         self.has_other_groups = store.get(&[table::COUNTERS, 7]).is_some();
+        if let Some(value) = store.get(&[table::COUNTERS, 8]) {
+            let known = <wire::KnownBrokerGroups as prost::Message>::decode(&value[..]);
+            let known = known.expect("the applier wrote a valid record").broker_groups.into_iter();
+            self.known_broker_groups = known.map(|known| (known.name.clone(), known)).collect();
+        }
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 

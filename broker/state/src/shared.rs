@@ -203,7 +203,7 @@ impl<G> Drop for StateGuard<G> {
             Some(count) if cpu_time > WRITE_CPU_MAX => {
                 tracing::error!(
                     caller = %self.caller,
-                    cpu_time = ?cpu_time,
+                    cpu_time_ms = cpu_time.as_millis(),
                     "a writer held the state lock for too long"
                 );
                 count.fetch_add(1, Ordering::Relaxed);
@@ -211,7 +211,7 @@ impl<G> Drop for StateGuard<G> {
             None if cpu_time > READ_CPU_MAX => {
                 tracing::error!(
                     caller = %self.caller,
-                    cpu_time = ?cpu_time,
+                    cpu_time_ms = cpu_time.as_millis(),
                     "a reader held the state lock for too long"
                 );
                 LONG_READS.lock().insert(self.caller.to_string());

@@ -96,10 +96,7 @@ pub async fn http(address: &str, request: &[u8]) -> Outcome {
 fn http_status(response: &str) -> String {
     let body = response.split_once("\r\n\r\n").unwrap_or_default().1;
     if response.starts_with("HTTP/1.1 2") {
-        // An acknowledgement reports one error for each handle, which is empty on success.
-        let errors = body.split_once(r#"{"errors":["#).map_or("]", |(_, errors)| errors);
-        let error = errors.trim_start_matches(['"', ',']);
-        return if error.starts_with(']') { "OK".to_owned() } else { format!("Ignored {error}") };
+        return "OK".to_owned();
     }
     let error = &serde_json::from_str::<serde_json::Value>(body).unwrap_or_default()["error"];
     let words = error["code"].as_str().unwrap_or_default().split_inclusive('_');

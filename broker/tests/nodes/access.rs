@@ -352,7 +352,8 @@ async fn a_redrive_requires_send_permission_on_the_target_topics() {
     let cluster = start_with(1, |_| ()).await;
     let redrive = async |topic: &str| {
         let (group, topic) = ("g".to_owned(), topic.to_owned());
-        let redrive = wire::DeadLettersRequest { group, topic, ..Default::default() };
+        let redrive =
+            wire::DeadLettersRequest { group, topic, execute: true, ..Default::default() };
         let response = cluster.admin(0).await.redrive_dead_letters(signed_by("app", redrive)).await;
         response.err().map_or(Grpc::Ok, |status| status.code())
     };

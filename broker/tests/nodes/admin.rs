@@ -76,6 +76,7 @@ fn reset(to: To) -> wire::ResetOffsetRequest {
         group: "g".into(),
         topic: "t".into(),
         to: Some(to),
+        execute: true,
         ..Default::default()
     }
 }
@@ -93,12 +94,17 @@ async fn an_offset_reset_redelivers_or_skips_messages() {
     assert_eq!(first.len(), 4);
     cluster::ack(&mut cluster.client(0).await, "t", "g", &first[..3]).await;
 
-    let dry = wire::ResetOffsetRequest { dry_run: true, ..reset(To::Offset(1)) };
+    let dry = wire::ResetOffsetRequest { execute: false, ..reset(To::Offset(1)) };
     let queues = admin.reset_offset(dry).await.unwrap().into_inner().queues;
-    let expected =
-        wire::ResetQueue { queue_id: 0, from_offset: 4, to_offset: 1, inflight_count: 1 };
+    let expected = wire::ResetQueue {
+        queue_id: 0,
+        from_offset: 4,
+        to_offset: 1,
+        inflight_count: 1,
+        ..Default::default()
+    };
     assert_eq!(queues, [expected]);
-    assert!(receive(&cluster, "t").await.is_empty(), "a dry run changes nothing");
+    assert!(receive(&cluster, "t").await.is_empty(), "a preview changes nothing");
 
     let done = admin.reset_offset(reset(To::Offset(1))).await.unwrap().into_inner();
     assert_eq!(done.queues, queues);
@@ -148,7 +154,7 @@ async fn invalid_offset_resets_are_rejected() {
 }
 
 fn all_dead_letters() -> wire::DeadLettersRequest {
-    wire::DeadLettersRequest { group: "g".into(), count: 100, ..Default::default() }
+    wire::DeadLettersRequest { group: "g".into(), count: 100, execute: true, ..Default::default() }
 }
 
 fn counts(response: &wire::DeadLettersResponse) -> (u64, u64, Option<u64>) {
@@ -170,10 +176,10 @@ async fn dead_letters_are_redriven_page_by_page() {
     assert_eq!((listed.len(), listed[0].count), (1, 3));
     assert!(listed[0].oldest_stored_ms <= listed[0].newest_stored_ms);
 
-    let dry = wire::DeadLettersRequest { dry_run: true, ..all_dead_letters() };
+    let dry = wire::DeadLettersRequest { execute: false, ..all_dead_letters() };
     let preview = admin.redrive_dead_letters(dry).await.unwrap().into_inner();
     assert_eq!(counts(&preview), (3, 0, None));
-    assert!(receive(&cluster, "t").await.is_empty(), "a dry run changes nothing");
+    assert!(receive(&cluster, "t").await.is_empty(), "a preview changes nothing");
 
     let page = wire::DeadLettersRequest { count: 2, ..all_dead_letters() };
     let one = admin.redrive_dead_letters(page.clone()).await.unwrap().into_inner();
@@ -229,7 +235,7 @@ async fn dead_letters_of_a_deleted_topic_can_be_purged_but_not_redriven() {
     let mut admin = cluster.admin(0).await;
     send(&cluster, vec![message("t", "id", "x")]).await;
     dead_letter(&cluster, 1).await;
-    admin.delete_topic(wire::DeleteTopicRequest { name: "t".into() }).await.unwrap();
+    admin.delete_topic(wire::DeleteTopicRequest { name: "t".into(), execute: true }).await.unwrap();
     let response = admin.redrive_dead_letters(all_dead_letters()).await.unwrap().into_inner();
     assert_eq!(counts(&response), (0, 1, None));
     let response = admin.purge_dead_letters(all_dead_letters()).await.unwrap().into_inner();

@@ -68,8 +68,7 @@ async fn a_follower_serves_the_whole_json_api() {
     let received = http_ok(&cluster, node, receive, &Value::Null).await;
     let handle = &received["messages"][0]["system_properties"]["receipt_handle"];
     let ack = json!({ "receipt_handles": [handle] });
-    let acked = http_ok(&cluster, node, "POST /v1/groups/billing/topics/orders/ack", &ack).await;
-    assert_eq!(acked["errors"], json!([""]));
+    http_ok(&cluster, node, "POST /v1/groups/billing/topics/orders/ack", &ack).await;
 
     let overview = http_ok(&cluster, node, "GET /v1/overview", &Value::Null).await;
     assert_eq!(overview["cluster"]["members"].as_array().unwrap().len(), 3);

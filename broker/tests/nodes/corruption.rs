@@ -402,7 +402,14 @@ pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
         !ranges.is_empty()
     })
     .await;
-    admin.accept_loss(wire::AcceptLossRequest { ranges }).await.unwrap().into_inner().lost_messages
+    admin
+        .accept_loss(wire::AcceptLossRequest { ranges, execute: true })
+        .await
+        .unwrap()
+        .into_inner()
+        .losses
+        .unwrap()
+        .lost_messages
 }
 
 /// Raft reads an entry from the oldest segment on startup, which must not prevent the start if that

@@ -355,7 +355,12 @@ async fn message_history_lists_every_event_from_store_to_redrive() {
     assert!(events.windows(2).all(|pair| pair[0].log_index <= pair[1].log_index), "{events:#?}");
     assert!(events[0].until_ms == due_ms && events[1].time_ms >= due_ms, "{events:#?}");
 
-    let redrive = wire::DeadLettersRequest { group: "g".into(), count: 9, ..Default::default() };
+    let redrive = wire::DeadLettersRequest {
+        group: "g".into(),
+        count: 9,
+        execute: true,
+        ..Default::default()
+    };
     cluster.admin(0).await.redrive_dead_letters(redrive).await.unwrap();
     let third = receive_one(&cluster).await;
     cluster::ack(&mut cluster.client(0).await, "t", "g", &[third]).await;
@@ -381,6 +386,7 @@ async fn message_history_lists_an_offset_reset_and_the_redelivery() {
         group: "g".into(),
         topic: "t".into(),
         to: Some(wire::reset_offset_request::To::Position(wire::Start::default())),
+        execute: true,
         ..Default::default()
     };
     cluster.admin(0).await.reset_offset(reset).await.unwrap();

@@ -62,7 +62,7 @@ async fn limit_sends(cluster: &Cluster, node: usize, send_rate_max: u32) -> wire
         send_rate_max: Some(send_rate_max),
         ..Default::default()
     };
-    cluster.admin(node).await.update_topic(request).await.unwrap().into_inner()
+    cluster.admin(node).await.update_topic(request).await.unwrap().into_inner().topic.unwrap()
 }
 
 async fn limit_receives(cluster: &Cluster, node: usize, receive_rate_max: u32) {
@@ -106,7 +106,15 @@ async fn sends_over_the_rate_limit_are_rejected_for_that_topic_only() {
     let described = cluster.admin(0).await.describe_topic(request).await.unwrap().into_inner();
     assert_eq!(described.topic.unwrap().send_rate_max, 5);
     let empty_update = wire::UpdateTopicRequest { name: "t".into(), ..Default::default() };
-    let updated = cluster.admin(0).await.update_topic(empty_update).await.unwrap().into_inner();
+    let updated = cluster
+        .admin(0)
+        .await
+        .update_topic(empty_update)
+        .await
+        .unwrap()
+        .into_inner()
+        .topic
+        .unwrap();
     assert_eq!(updated.send_rate_max, 5, "an update keeps omitted settings");
     assert_eq!(limit_sends(&cluster, 0, 0).await.send_rate_max, 0);
     let mut client = cluster.client(0).await;
@@ -183,7 +191,8 @@ async fn queues_can_be_added_while_a_topic_is_consumed() {
         }
     });
     for count in 2..=QUEUES {
-        let updated = admin.update_topic(update("t", count)).await.unwrap().into_inner();
+        let updated =
+            admin.update_topic(update("t", count)).await.unwrap().into_inner().topic.unwrap();
         assert_eq!(updated.queue_count, count);
         cluster::send(&mut client, messages("t", &count.to_string(), 10)).await;
     }
@@ -537,13 +546,13 @@ async fn deleting_a_topic_or_group_removes_its_metrics() {
     assert!(has_series(&page, "rocketmq_half_messages", r#"topic="halves"} 1"#), "{page}");
     assert!(has_series(&page, "rocketmq_consumer_lag_messages", r#"consumer_group="h""#), "{page}");
 
-    let delete = wire::DeleteGroupRequest { name: "h".into() };
+    let delete = wire::DeleteGroupRequest { name: "h".into(), execute: true };
     cluster.admin(0).await.delete_group(delete).await.unwrap();
     let page = cluster.http_get(0, "/metrics").await;
     assert!(!page.contains(r#"consumer_group="h""#), "{page}");
     assert!(has_series(&page, "rocketmq_consumer_lag_messages", r#"consumer_group="g""#), "{page}");
 
-    let delete = wire::DeleteTopicRequest { name: "t".into() };
+    let delete = wire::DeleteTopicRequest { name: "t".into(), execute: true };
     cluster.admin(0).await.delete_topic(delete).await.unwrap();
     let page = cluster.http_get(0, "/metrics").await;
     assert!(!page.contains(r#"topic="t""#), "{page}");

@@ -351,7 +351,12 @@ async fn dead_letters_are_redriven_to_their_lite_topic() {
         assert_eq!(code(&forwarded.unwrap().into_inner().status), Code::Ok);
     }
     let mut admin = cluster.admin(0).await;
-    let redrive = wire::DeadLettersRequest { group: GROUP.into(), count: 1, ..Default::default() };
+    let redrive = wire::DeadLettersRequest {
+        group: GROUP.into(),
+        count: 1,
+        execute: true,
+        ..Default::default()
+    };
     let response = admin.redrive_dead_letters(redrive.clone()).await.unwrap().into_inner();
     assert_eq!((response.done_count, response.skipped_count), (1, 0));
     let redriven = received(client, "c").await;
@@ -360,19 +365,22 @@ async fn dead_letters_are_redriven_to_their_lite_topic() {
     assert_eq!(properties.lite_topic.as_deref(), Some("a"));
 
     // Recreate the same topic, without its lite topics.
-    admin.delete_topic(wire::DeleteTopicRequest { name: TOPIC.into() }).await.unwrap();
+    admin
+        .delete_topic(wire::DeleteTopicRequest { name: TOPIC.into(), execute: true })
+        .await
+        .unwrap();
     let topic = wire::CreateTopicRequest {
         name: TOPIC.into(),
         message_types: vec![MessageType::Lite.into()],
         ..Default::default()
     };
     admin.create_topic(topic).await.unwrap();
-    let dry = wire::DeadLettersRequest { dry_run: true, ..redrive };
+    let dry = wire::DeadLettersRequest { execute: false, ..redrive };
     let preview = admin.redrive_dead_letters(dry).await.unwrap().into_inner();
     assert_eq!((preview.done_count, preview.skipped_count), (1, 0));
     let list = wire::ListLiteTopicsRequest { topic: TOPIC.into(), ..Default::default() };
     let listed = admin.list_lite_topics(list).await.unwrap().into_inner();
-    assert_eq!(listed.total_count, 0, "a dry run created a lite topic");
+    assert_eq!(listed.total_count, 0, "a preview created a lite topic");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -424,6 +432,7 @@ async fn admins_can_list_search_and_reset_lite_topics() {
         topic: TOPIC.into(),
         lite_topic: "a".into(),
         to: Some(wire::reset_offset_request::To::Offset(1)),
+        execute: true,
         ..Default::default()
     };
     assert_eq!(admin.reset_offset(reset).await.unwrap().into_inner().queues.len(), 1);

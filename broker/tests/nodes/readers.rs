@@ -185,6 +185,7 @@ async fn reset(cluster: &Cluster, offset: u64) {
         topic: "t".into(),
         queue_id: Some(0),
         to: Some(To::Offset(offset)),
+        execute: true,
         ..Default::default()
     };
     cluster.admin(cluster.leader().await).await.reset_offset(request).await.unwrap();
@@ -193,7 +194,7 @@ async fn reset(cluster: &Cluster, offset: u64) {
 async fn recreate_topic(cluster: &Cluster, tags: &str) {
     let leader = cluster.leader().await;
     let mut admin = cluster.admin(leader).await;
-    admin.delete_topic(wire::DeleteTopicRequest { name: "t".into() }).await.unwrap();
+    admin.delete_topic(wire::DeleteTopicRequest { name: "t".into(), execute: true }).await.unwrap();
     let create = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
     admin.create_topic(create).await.unwrap();
     Client::new(cluster, leader).await.send(tags).await;

@@ -939,7 +939,7 @@ async fn a_recreated_topic_is_read_from_the_start() {
         client.send("t", &[], &number.to_string()).await;
     }
     let (_, records) = client.pull("t", 0, FLAG_SUBSCRIPTION).await;
-    let delete = wire::DeleteTopicRequest { name: "t".into() };
+    let delete = wire::DeleteTopicRequest { name: "t".into(), execute: true };
     cluster.admin(0).await.delete_topic(delete).await.unwrap();
     let create = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
     cluster.admin(0).await.create_topic(create).await.unwrap();

@@ -560,7 +560,7 @@ async fn retention_ignores_the_modification_time_of_segment_files() {
 async fn offsets(cluster: &Cluster, node: usize, topic: &str) -> (u64, u64) {
     let request = wire::DescribeTopicRequest { name: topic.into(), this_node: true };
     let described = cluster.admin(node).await.describe_topic(request).await.unwrap();
-    let queue = described.into_inner().queues[0];
+    let queue = described.into_inner().queues.remove(0);
     (queue.min_offset, queue.max_offset)
 }
 
@@ -613,6 +613,7 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
     let update = |retention_ms| wire::UpdateTopicRequest {
         name: "long".into(),
         retention_ms: Some(retention_ms),
+        execute: true,
         ..Default::default()
     };
     let mut admin = cluster.admin(0).await;

@@ -93,7 +93,9 @@ async fn execute(address: &str, kind: &str, verb: &str, name: &str) -> Result<()
             let request = wire::CreateTopicRequest { name, queue_count: 1, ..Default::default() };
             node.create_topic(request).await.map(drop)
         }
-        ("topic", "delete") => node.delete_topic(wire::DeleteTopicRequest { name }).await.map(drop),
+        ("topic", "delete") => {
+            node.delete_topic(wire::DeleteTopicRequest { name, execute: true }).await.map(drop)
+        }
         ("topic", _) => {
             let request = wire::DescribeTopicRequest { name, this_node: false };
             node.describe_topic(request).await.map(drop)
@@ -102,7 +104,9 @@ async fn execute(address: &str, kind: &str, verb: &str, name: &str) -> Result<()
             let request = wire::CreateGroupRequest { name, ..Default::default() };
             node.create_group(request).await.map(drop)
         }
-        ("group", "delete") => node.delete_group(wire::DeleteGroupRequest { name }).await.map(drop),
+        ("group", "delete") => {
+            node.delete_group(wire::DeleteGroupRequest { name, execute: true }).await.map(drop)
+        }
         _ => {
             let request = wire::DescribeGroupRequest { name, this_node: false };
             node.describe_group(request).await.map(drop)

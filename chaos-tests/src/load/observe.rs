@@ -130,7 +130,7 @@ async fn read_topic(
             lite_topic,
             ..Default::default()
         };
-        for message in read_queue(&mut node, request, min_offset..max_offset).await? {
+        for message in read_queue(&mut node, "", request, min_offset..max_offset).await? {
             let properties = message.system_properties.unwrap_or_default();
             let stored = Action::Stored {
                 topic: topic.to_owned(),

@@ -1,7 +1,5 @@
 //! Interoperability scenarios between remoting and gRPC clients.
 
-use std::process::Command;
-
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, sorted_bodies};
@@ -17,7 +15,7 @@ async fn raftmq_message(
     args: &[&str],
 ) -> anyhow::Result<Value> {
     let endpoint = ctx.cluster.endpoint();
-    let mut command = Command::new(paths::binary()?);
+    let mut command = paths::command()?;
     command
         .args(["message", "--output", "json", subcommand])
         .args(args)

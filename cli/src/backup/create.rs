@@ -24,15 +24,17 @@ const PART_BYTES: usize = 64 << 20;
 /// The request timeout. It exceeds the one minute that a node allows for building a snapshot.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 
+/// Backs up one broker group.
 pub async fn create(
     admin: &Admin,
+    broker_group: &str,
     store: &BackupStore,
     skip_tiered: bool,
     mut meter: TransferMeter,
 ) -> Result<Manifest, Failure> {
     let begun_ms = parse::now_ms();
     // The node retains the snapshot and the log after it while this stream is open.
-    let (node, mut guard) = begin(admin).await?;
+    let (node, mut guard) = begin(admin, broker_group).await?;
     let source = guard.message().await.map_err(stream_error)?;
     let source = source.ok_or_else(|| interrupted("the node offered no snapshot"))?;
     let snapshot_bytes: u64 = source.files.iter().map(|file| file.size_bytes).sum();
@@ -78,8 +80,6 @@ pub async fn create(
     };
     manifest.write(store).await?;
     let request = NoteBackupRequest { begun_ms };
-    // Record the backup on the source node, because other addresses in `--admin` may belong to
-    // another broker group.
     if let Err(error) = transfer.node.call(request, AdminClient::note_backup).await {
         tracing::warn!(%error, "backup complete, but failed to update raftmq_backup_age_seconds");
     }
@@ -87,15 +87,20 @@ pub async fn create(
 }
 
 /// Requests a snapshot from the first reachable follower, falling back to the leader.
-async fn begin(admin: &Admin) -> Result<(Admin, Streaming<BackupSource>), Failure> {
+async fn begin(
+    admin: &Admin,
+    broker_group: &str,
+) -> Result<(Admin, Streaming<BackupSource>), Failure> {
+    let nodes = admin.per_node_of(broker_group).await?;
+    if nodes.is_empty() {
+        return Err(Failure::new(Exit::Unavailable, "no running node of it was found")
+            .hint("list the broker groups with `raftmq cluster status`"));
+    }
     let (mut causes, mut has_responded) = (Vec::new(), false);
     for at_leader in [false, true] {
         causes.clear();
-        for address in admin.addresses() {
-            let mut node = Admin::new(vec![address.clone()]).with_timeout(REQUEST_TIMEOUT);
-            if let Some(broker_group) = admin.broker_group() {
-                node = node.for_broker_group(broker_group);
-            }
+        for node in &nodes {
+            let node = node.clone().with_timeout(REQUEST_TIMEOUT);
             match node.call(BeginBackupRequest { at_leader }, AdminClient::begin_backup).await {
                 Ok(source) => return Ok((node, source)),
                 Err(AdminError::Unreachable(cause)) => causes.extend(cause),

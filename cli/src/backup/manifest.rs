@@ -1,5 +1,7 @@
 //! The backup manifest: a checksummed JSON file that lists a backup's snapshot files and log parts.
 
+use std::collections::BTreeSet;
+
 use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
 use raftmq_state::command;
 use serde::{Deserialize, Serialize};
@@ -72,7 +74,11 @@ impl Manifest {
     /// Returns the backup's name, for example `broker-a-20261122T101500.123Z`.
     pub fn name(&self) -> String {
         let (seconds, ms) = (self.begun_ms / 1000, self.begun_ms % 1000);
-        let time = output::time_ms(seconds * 1000).replace(['-', ':', 'Z'], "");
+        let time = output::time_in(
+            std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds),
+            &jiff::tz::TimeZone::UTC,
+        )
+        .replace(['-', ':', 'Z'], "");
         // Replace the characters that object stores would escape.
         let is_special =
             |character: char| !character.is_ascii_alphanumeric() && !"-_.".contains(character);
@@ -176,6 +182,18 @@ pub async fn all(store: &BackupStore) -> Result<Vec<Manifest>, Failure> {
     Ok(all)
 }
 
+/// Returns the backups of the broker group with the given name or ID, or else all, oldest first.
+pub async fn all_of(
+    store: &BackupStore,
+    broker_group: Option<&str>,
+) -> Result<Vec<Manifest>, Failure> {
+    let mut all = all(store).await?;
+    all.retain(|backup| {
+        broker_group.is_none_or(|key| key == backup.broker_group || key == backup.broker_group_id)
+    });
+    Ok(all)
+}
+
 /// Returns the newest readable backup of a broker group.
 pub async fn newest_for_group(
     store: &BackupStore,
@@ -197,23 +215,31 @@ pub async fn newest_for_group(
 }
 
 /// Returns the backups of one broker group in log order, ending with the backup `name`, or with the
-/// latest one.
+/// latest one. `broker_group` restricts the choice to the broker group with that name or ID.
 pub async fn list_for_restore(
     store: &BackupStore,
     name: Option<&str>,
+    broker_group: Option<&str>,
 ) -> Result<Vec<Manifest>, Failure> {
-    let mut all = all(store).await?;
+    let mut all = all_of(store, broker_group).await?;
     let is_selected = |manifest: &Manifest| name.is_none_or(|name| manifest.name() == name);
     let Some(selected) = all.iter().rfind(|manifest| is_selected(manifest)) else {
         let text = name.map(|name| format!("there is no backup {name}"));
         let text = text.as_deref().unwrap_or("there are no backups");
-        return Err(Failure::new(Exit::NotFound, text));
+        let scope = broker_group.map(|name| format!(" of broker group {name}")).unwrap_or_default();
+        return Err(Failure::new(Exit::NotFound, format!("{text}{scope}")));
     };
     let broker_group_id = selected.broker_group_id.clone();
     let is_other = |manifest: &Manifest| manifest.broker_group_id != broker_group_id;
     if name.is_none() && all.iter().any(is_other) {
-        let failure = Failure::usage("this location has backups of more than one group");
-        return Err(failure.hint("select one with --backup; `raftmq backup list` shows them"));
+        let describe = |backup: &Manifest| {
+            format!("  {} (ID {})", backup.broker_group, backup.broker_group_id)
+        };
+        let candidates: BTreeSet<_> = all.iter().map(describe).collect();
+        let failure = Failure::usage("this location has backups of more than one broker group:");
+        return Err(failure.details(candidates).hint(
+            "select one with --broker-group and its name or ID, or select a backup with --backup",
+        ));
     }
     all.retain(|manifest| !is_other(manifest));
     // Do not sort by start time, which comes from the clocks of different machines; also, two
@@ -275,14 +301,14 @@ mod tests {
     async fn restore_uses_only_the_backups_of_one_group() {
         let directory = tempfile::tempdir().unwrap();
         let store = BackupStore::open(directory.path().to_str().unwrap()).unwrap();
-        assert!(list_for_restore(&store, None).await.is_err());
+        assert!(list_for_restore(&store, None, None).await.is_err());
         let backups = [manifest("1", 1000), manifest("2", 2000), manifest("1", 3000)];
         for backup in &backups {
             backup.write(&store).await.unwrap();
         }
-        assert!(list_for_restore(&store, None).await.is_err());
+        assert!(list_for_restore(&store, None, None).await.is_err());
         let start_times = async |name: &str| {
-            let backups = list_for_restore(&store, Some(name)).await.unwrap();
+            let backups = list_for_restore(&store, Some(name), None).await.unwrap();
             backups.iter().map(|backup| backup.begun_ms).collect::<Vec<_>>()
         };
         assert_eq!(start_times(&backups[2].name()).await, [1000, 3000]);

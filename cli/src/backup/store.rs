@@ -35,7 +35,7 @@ impl BackupStore {
         if url.is_empty() {
             // This is typically an unset variable in a script, and would write the files to the
             // current directory.
-            return Err(Failure::usage("PLACE is empty: expected a directory or a URL"));
+            return Err(Failure::usage("LOCATION is empty: expected a directory or a URL"));
         }
         ObjectStore::open(url).map(|objects| Self(Arc::new(objects))).map_err(Failure::usage)
     }

@@ -24,10 +24,13 @@ const BLOCK_BYTES: u32 = 1 << 20;
 /// Enough blocks to exceed the write cache of a small disk.
 const SEQUENTIAL_BLOCKS: u32 = 512;
 const FILE: &str = "raftmq-bench-disk.tmp";
+/// The p99 flush latency up to which a disk is fast. `raftmq why slow` uses the same threshold.
+const FAST_P99: Duration = Duration::from_millis(crate::diagnose::slow::SLOW_DISK_WAIT_MS);
 
 #[derive(Args)]
 pub struct DiskArgs {
-    /// Directory on the disk to measure; up to 1 GiB is written there and then removed
+    /// Directory on the disk to measure, which is created if necessary; up to 1 GiB is written
+    /// there and then removed
     #[arg(long, default_value = ".")]
     dir: PathBuf,
 
@@ -48,6 +51,8 @@ struct Report {
     latency: Percentiles,
     /// The throughput of 1 MiB appends with a single `fdatasync` at the end.
     sequential_mb_per_s: f64,
+    /// Whether the p99 latency is below [`FAST_P99`].
+    is_fast_enough: bool,
 }
 
 pub async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
@@ -55,8 +60,17 @@ pub async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
     let measured = tokio::task::spawn_blocking(move || measure(&args.dir, duration)).await;
     let report = measured.map_err(Failure::failed)??;
     output.print(&report, |report| {
+        let limit = crate::output::duration(FAST_P99);
+        let verdict = if report.is_fast_enough {
+            format!("fast enough: 99% of the flushes take less than {limit}")
+        } else {
+            format!(
+                "too slow: over 1% of the flushes take {limit} or more, and every send waits for \
+                 one; use a dedicated SSD"
+            )
+        };
         format!(
-            "append of 4 KiB and fdatasync: {:.0}/s\n  {}\nsequential: {:.0} MB/s",
+            "append of 4 KiB and fdatasync: {:.0}/s\n  {}\nsequential: {:.0} MB/s\n{verdict}",
             report.syncs_per_s,
             report.latency.text(),
             report.sequential_mb_per_s
@@ -65,6 +79,8 @@ pub async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
 }
 
 fn measure(dir: &Path, duration: Duration) -> Result<Report, Failure> {
+    std::fs::create_dir_all(dir)
+        .map_err(|error| Failure::failed(format!("failed to create {}: {error}", dir.display())))?;
     let path = dir.join(FILE);
     let io_failure =
         |error: io::Error| Failure::failed(format!("I/O error on {}: {error}", path.display()));
@@ -81,6 +97,7 @@ fn measure(dir: &Path, duration: Duration) -> Result<Report, Failure> {
         syncs_per_s: (latencies.len() as f64 / elapsed.as_secs_f64()).round(),
         latency: Percentiles::from(&latencies),
         sequential_mb_per_s: sequential_mb_per_s.round(),
+        is_fast_enough: Duration::from_micros(latencies.value_at_quantile(0.99)) < FAST_P99,
     })
 }
 

@@ -19,6 +19,9 @@ use crate::output::OutputArgs;
 
 /// An invisible duration long enough to prevent redeliveries during the benchmark.
 const INVISIBLE_DURATION: Duration = Duration::from_secs(600);
+/// The time without any message after which the topic counts as drained. One empty response is not
+/// enough, because it covers only one broker group.
+const IDLE_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Args, Serialize)]
 pub struct ReceiveArgs {
@@ -86,7 +89,7 @@ pub async fn run(
         started,
         end: started + duration,
         batch: args.batch,
-        drained: AtomicBool::new(false),
+        drained: AtomicBool::new(true),
         stats: Mutex::new(ReceiveStats {
             receives: LoadStats::default(),
             body_bytes: 0,
@@ -127,6 +130,7 @@ struct Drain {
     started: Instant,
     end: Instant,
     batch: u32,
+    /// Cleared by a worker that runs out of time.
     drained: AtomicBool,
     stats: Mutex<ReceiveStats>,
 }
@@ -136,19 +140,23 @@ impl Drain {
         let receive = ReceiveOptions {
             count_max: self.batch,
             invisible: INVISIBLE_DURATION,
-            ..ReceiveOptions::default()
+            wait: IDLE_TIME,
         };
-        while Instant::now() < self.end && !self.drained.load(Ordering::Relaxed) {
+        while Instant::now() < self.end {
             match self.receive(consumer, receive).await {
-                // A full long poll returned nothing, so the polled broker group has no deliverable
-                // messages left. This stops all workers.
-                Ok(0) => self.drained.store(true, Ordering::Relaxed),
+                Ok(0) if self.is_idle() => return,
                 Ok(_) => {}
                 Err(error) => {
                     *self.stats.lock().receives.errors.entry(error_label(&error)).or_default() += 1;
                 }
             }
         }
+        self.drained.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns whether no worker has received a message for [`IDLE_TIME`].
+    fn is_idle(&self) -> bool {
+        self.started.elapsed() >= self.stats.lock().receives.elapsed + IDLE_TIME
     }
 
     async fn receive(
@@ -157,7 +165,7 @@ impl Drain {
         receive: ReceiveOptions,
     ) -> Result<usize, RpcError> {
         let requested_at = Instant::now();
-        let deliveries = consumer.receive(receive).await?.deliveries;
+        let deliveries = consumer.receive_round_robin(receive).await?.deliveries;
         let received_at = Instant::now();
         if deliveries.is_empty() {
             return Ok(0);

@@ -216,7 +216,7 @@ pub async fn run(
         .build()?;
     let scale = Scale {
         endpoint: endpoint.clone(),
-        baseline: EndpointArgs { endpoint: args.alone.clone() },
+        baseline: EndpointArgs { endpoint: Some(args.alone.clone()) },
         admin: args.admin.admin(),
         args,
         output,

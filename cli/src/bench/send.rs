@@ -130,7 +130,7 @@ pub async fn load(
 /// Runs a send load over the remoting protocol. Like a RocketMQ 4 client, it chooses the queue of
 /// each request itself.
 async fn remoting_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<LoadStats, Failure> {
-    let name_server = endpoint.endpoints().swap_remove(0);
+    let name_server = endpoint.endpoints().join(",");
     let clients = (0..args.connections).map(|_| Cluster::new(name_server.clone()));
     let clients: Arc<[Cluster]> = clients.collect();
     let queues = clients[0].queues(&args.topic).await?.filter(|queues| !queues.is_empty());

@@ -1,10 +1,13 @@
-//! `raftmq backup`: creates, lists, verifies and restores backups of a broker group.
+//! `raftmq backup`: creates, lists, verifies and restores backups.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
+use raftmq_client::Admin;
 use raftmq_proto::names;
+use raftmq_proto::raftmq::MissingBrokerGroup;
 use raftmq_raft_store::offline::{Recovery, Report};
 use serde::Serialize;
 
@@ -12,7 +15,7 @@ use super::AdminArgs;
 use crate::backup::manifest::Manifest;
 use crate::backup::recovery::{MissingView, ScratchDir, until_interrupted};
 use crate::backup::{BackupStore, RestorePlan, TransferMeter, manifest};
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::{COMMON_OPTIONS, OutputArgs, Table};
 use crate::{backup, output, parse};
 
@@ -25,10 +28,11 @@ Examples:
   raftmq backup restore /backups --data-dir ./restored
   raftmq backup restore /backups --data-dir ./restored --until 2026-01-31T10:00:00Z
 
-A backup contains a whole broker group. Later backups in the same location are incremental. A
-restore creates a new broker group with one node, to which you add the others: see docs/backup.md.";
+`create` makes one backup of each broker group. Later backups in the same location are incremental.
+A restore creates a new broker group with one node, to which you add the others; select the broker
+group with --broker-group if the location has several. See docs/backup.md.";
 
-/// Back up a running broker group, and verify or restore backups.
+/// Back up a running cluster, and verify or restore backups.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct BackupArgs {
@@ -59,7 +63,7 @@ struct BackupSelection {
 
 #[derive(Subcommand)]
 enum BackupCommand {
-    /// Back up the broker group at --admin, reading from a follower if one is reachable there
+    /// Back up every broker group, reading from a follower if one is reachable
     Create {
         #[command(flatten)]
         location: BackupLocation,
@@ -73,7 +77,8 @@ enum BackupCommand {
         #[command(flatten)]
         location: BackupLocation,
     },
-    /// Verify a backup by reading all of it and rebuilding its state in a temporary directory
+    /// Verify the newest backup of each broker group by rebuilding its state in a temporary
+    /// directory
     Verify {
         #[command(flatten)]
         location: BackupLocation,
@@ -85,7 +90,7 @@ enum BackupCommand {
         scratch: Option<PathBuf>,
         /// For a backup made with --skip-tiered: check that the old messages exist in this tiered
         /// storage (tier_to) [default: only count their objects]
-        #[arg(long, value_name = "PLACE")]
+        #[arg(long, value_name = "LOCATION")]
         tier_to: Option<String>,
     },
     /// Restore a backup into an empty data directory, for the first node of a new broker group
@@ -97,12 +102,13 @@ enum BackupCommand {
         /// Data directory of the new node; created if it is missing
         #[arg(long, value_name = "DIRECTORY")]
         data_dir: PathBuf,
-        /// Restore the broker group to this point in time [default: the end of the backup]
-        #[arg(long, value_parser = parse::time, value_name = "TIME")]
+        /// Restore the broker group to this time, such as '2026-01-31 10:00' (local time) or 2h
+        /// (two hours ago) [default: the end of the backup]
+        #[arg(long, value_parser = parse::past_time, value_name = "TIME")]
         until: Option<SystemTime>,
         /// Tiered storage (tier_to) of the backed-up broker group; data that the backup lacks is
         /// restored from there, including later messages
-        #[arg(long, value_name = "PLACE")]
+        #[arg(long, value_name = "LOCATION")]
         tier_to: Option<String>,
         /// Restore a corrupt backup, skipping the log entries that cannot be read
         #[arg(long)]
@@ -119,41 +125,54 @@ impl BackupArgs {
 
 pub async fn run(args: BackupArgs) -> Result<(), Failure> {
     let output = args.output;
-    let meter = TransferMeter::new(output, args.bytes_per_second);
+    let meter = || TransferMeter::new(output, args.bytes_per_second);
+    let broker_group = args.admin.broker_group.as_deref();
     match args.command {
         BackupCommand::Create { location, skip_tiered } => {
             let store = BackupStore::open(&location.place)?;
-            let backup = backup::create(&args.admin.admin(), &store, skip_tiered, meter).await?;
-            output.print(&BackupView::from(backup), |view| {
-                format!("{}: backed up everything up to entry {}", view.name, view.last_index)
-            })
+            create(&args.admin.admin(), &store, skip_tiered, meter, output).await
         }
         BackupCommand::List { location } => {
-            let backups = manifest::all(&BackupStore::open(&location.place)?).await?;
+            let backups =
+                manifest::all_of(&BackupStore::open(&location.place)?, broker_group).await?;
             let backups: Vec<_> = backups.into_iter().map(BackupView::from).collect();
             output.print(&backups[..], text)
         }
         BackupCommand::Verify { location, selection, scratch, tier_to } => {
             let store = BackupStore::open(&location.place)?;
             let tier = tier_to.as_deref().map(BackupStore::open).transpose()?;
-            let backups = manifest::list_for_restore(&store, selection.backup.as_deref()).await?;
-            let plan = RestorePlan::new(&backups, u64::MAX)?;
-            let verify = async {
-                let scratch = ScratchDir::new(scratch)?;
-                plan.verify(&store, tier.as_ref(), &scratch.0, meter).await
-            };
-            let report = until_interrupted(verify).await?;
-            let count = report.objects.len();
-            let view = VerifiedView {
-                restored: RestoredView::new(&backups, &report, None),
-                tiered_objects: count,
-                unchecked_objects: if tier.is_some() { 0 } else { count },
-            };
-            output.print(&view, VerifiedView::text)
+            let (name, all) =
+                (selection.backup.as_deref(), manifest::all_of(&store, broker_group).await?);
+            let mut scopes: BTreeSet<_> =
+                all.iter().map(|backup| Some(&*backup.broker_group_id)).collect();
+            if name.is_some() || scopes.is_empty() {
+                scopes = [broker_group].into();
+            }
+            for scope in scopes {
+                let backups = manifest::list_for_restore(&store, name, scope).await?;
+                let verify = async {
+                    let plan = RestorePlan::new(&backups, u64::MAX)?;
+                    let scratch = ScratchDir::new(scratch.clone())?;
+                    plan.verify(&store, tier.as_ref(), &scratch.0, meter()).await
+                };
+                let subject = backups.last().map_or_else(String::new, Manifest::name);
+                let report =
+                    until_interrupted(verify).await.map_err(|failure| failure.about(&subject))?;
+                let count = report.objects.len();
+                let view = VerifiedView {
+                    restored: RestoredView::new(&backups, &report, None),
+                    tiered_objects: count,
+                    unchecked_objects: if tier.is_some() { 0 } else { count },
+                };
+                output.report(&view, VerifiedView::text)?;
+            }
+            Ok(())
         }
         BackupCommand::Restore { location, selection, data_dir, until, tier_to, accept_damage } => {
             let store = BackupStore::open(&location.place)?;
-            let backups = manifest::list_for_restore(&store, selection.backup.as_deref()).await?;
+            let backups =
+                manifest::list_for_restore(&store, selection.backup.as_deref(), broker_group)
+                    .await?;
             let until_ms = until.map(parse::unix_time_ms).transpose();
             let until_ms = until_ms.map_err(Failure::usage)?.unwrap_or(u64::MAX);
             let plan = RestorePlan::new(&backups, until_ms)?;
@@ -163,21 +182,60 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
                     u64::from_str_radix(&backup.broker_group_id, 16).map_err(Failure::failed)?;
                 recovery.add_object_store(BackupStore::open(&url)?.objects().clone(), group_id);
             }
-            let report = plan.restore(&store, recovery, &data_dir, accept_damage, meter).await?;
+            let report = plan.restore(&store, recovery, &data_dir, accept_damage, meter()).await?;
             output.print(&RestoredView::new(&backups, &report, Some(data_dir)), |view| {
                 let directory = view.data_dir.as_deref().unwrap_or_default();
                 format!(
-                    "{}{directory} contains the broker group as it was at {}\n\
+                    "{}{directory} contains broker group {} as it was at {}\n\
                      Start a node on this directory with its usual configuration. It forms a new \
                      broker group; add the other nodes with `raftmq cluster add-node`.\n  \
                      raftmq broker --data-dir {}",
                     view.missing.text(),
+                    view.broker_group,
                     view.last_written,
                     names::shell_quote(directory)
                 )
             })
         }
     }
+}
+
+/// Backs up the selected broker group, or one broker group after another, and prints each backup. A
+/// broker group that fails does not keep the others from being backed up.
+async fn create(
+    admin: &Admin,
+    store: &BackupStore,
+    skip_tiered: bool,
+    meter: impl Fn() -> TransferMeter,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let (names, incomplete) = match admin.broker_group() {
+        Some(name) => ([name.to_owned()].into(), String::new()),
+        None => admin.broker_group_names().await?,
+    };
+    let mut missing = Vec::new();
+    for name in &names {
+        match backup::create(admin, name, store, skip_tiered, meter()).await {
+            Ok(backup) => output.report(&BackupView::from(backup), |view| {
+                let BackupView { name, broker_group, last_index, .. } = view;
+                format!("{name}: backed up broker group {broker_group} up to entry {last_index}")
+            })?,
+            Err(failure) if names.len() == 1 => {
+                return Err(failure.about(&format!("broker group {name} was not backed up")));
+            }
+            Err(failure) => {
+                let reason = failure.message().to_owned();
+                missing.push(MissingBrokerGroup { name: name.clone(), reason });
+            }
+        }
+    }
+    Failure::check_complete(&missing)?;
+    if names.is_empty() || !incomplete.is_empty() {
+        let text = format!("the backup may lack a broker group: {incomplete}");
+        let text = if names.is_empty() { "no broker group has formed yet" } else { &text };
+        return Err(Failure::new(Exit::Unavailable, text).hint("check `raftmq cluster status`"));
+    }
+    Ok(())
 }
 
 #[derive(Serialize)]
@@ -217,6 +275,7 @@ impl From<Manifest> for BackupView {
 #[derive(Serialize)]
 struct RestoredView {
     backup: String,
+    broker_group: String,
     last_index: u64,
     last_written: String,
     data_dir: Option<String>,
@@ -228,6 +287,10 @@ impl RestoredView {
     fn new(backups: &[Manifest], restored: &Report, data_dir: Option<PathBuf>) -> Self {
         Self {
             backup: backups.last().map_or_else(String::new, Manifest::name),
+            broker_group: backups
+                .last()
+                .map(|backup| backup.broker_group.clone())
+                .unwrap_or_default(),
             last_index: restored.last_index,
             last_written: output::time_ms(restored.last_written_ms),
             data_dir: data_dir.map(|directory| directory.display().to_string()),
@@ -252,7 +315,7 @@ impl VerifiedView {
             (count, 0) => format!("\nAll {count} objects with its old messages are present."),
             (_, count) => format!(
                 "\nIts old messages are stored in {count} objects of tiered storage, which were \
-                 not checked: add --tier-to PLACE."
+                 not checked: add --tier-to LOCATION."
             ),
         };
         let RestoredView { backup, last_index, .. } = &self.restored;
@@ -263,7 +326,7 @@ impl VerifiedView {
 fn text(backups: &[BackupView]) -> String {
     Table::new(backups)
         .column("NAME", |backup| &backup.name)
-        .column("GROUP ID", |backup| &backup.broker_group_id)
+        .column("BROKER GROUP ID", |backup| &backup.broker_group_id)
         .column("LAST WRITTEN", |backup| &backup.last_written)
         .column(">LAST ENTRY", |backup| backup.last_index)
         .column(">SIZE", |backup| output::bytes(backup.bytes))

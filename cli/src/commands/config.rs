@@ -21,7 +21,7 @@ use crate::output::Table;
 
 pub const AFTER_HELP: &str = "\
 Examples:
-  raftmq config show                            show every broker's settings and their sources
+  raftmq config show                            show the settings of a broker group's nodes
   raftmq config set log_level debug --node 2    until node 2 restarts
   raftmq config set log_level info,raftmq_raft_store=debug
   raftmq config set transfer_bytes_per_second 10000000
@@ -54,12 +54,12 @@ pub enum ConfigCommand {
 }
 
 pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin(), args.output);
+    let (admin, output) = (args.admin.admin().for_one_broker_group().await?, args.output);
     match args.command {
         ConfigCommand::Show { node } => {
             let members = members(&admin, node).await?;
             let nodes = join_all(members.iter().map(|member| settings(&admin, member))).await;
-            output.print(&nodes[..], list_text)
+            output.print(&nodes[..], titled_text)
         }
         ConfigCommand::Set { key, value, node } => {
             let mut nodes = Vec::new();
@@ -79,9 +79,10 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
                 let (key, value) = (key.clone(), value.clone());
                 let request = ChangeSettingRequest { node_id, key, value };
                 let changed = admin.call(request, AdminClient::change_setting).await?;
-                nodes.push(NodeView { node_id, settings: vec![changed.into()], problem: None });
+                let (broker_group, settings) = (broker_group(&admin), vec![changed.into()]);
+                nodes.push(NodeView { broker_group, node_id, settings, problem: None });
             }
-            output.print(&nodes[..], list_text)
+            output.print(&nodes[..], titled_text)
         }
     }
 }
@@ -115,11 +116,17 @@ async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
         }
         Err(reason) => (Vec::new(), Some(format!("node {node_id} is unreachable: {reason}"))),
     };
-    NodeView { node_id, settings: settings.into_iter().map(SettingView::from).collect(), problem }
+    let settings = settings.into_iter().map(SettingView::from).collect();
+    NodeView { broker_group: broker_group(admin), node_id, settings, problem }
+}
+
+fn broker_group(admin: &Admin) -> String {
+    admin.broker_group().unwrap_or_default().to_owned()
 }
 
 #[derive(Serialize)]
 struct NodeView {
+    broker_group: String,
     node_id: u64,
     settings: Vec<SettingView>,
     /// The reason why the node is unreachable or would fail to restart.
@@ -150,6 +157,11 @@ impl From<Setting> for SettingView {
         let Setting { key, value, after_restart, .. } = setting;
         Self { key, value, source, after_restart }
     }
+}
+
+fn titled_text(nodes: &[NodeView]) -> String {
+    let title = nodes.first().map(|node| format!("broker group {}", node.broker_group));
+    output::lines(title) + &list_text(nodes)
 }
 
 /// Formats the settings as a table in which nodes with the same value share a row.
@@ -188,7 +200,7 @@ mod tests {
                 after_restart: after.map(str::to_owned),
             };
             let settings = vec![setting("group", "a", None), setting("flush", flush, Some("sync"))];
-            NodeView { node_id, settings, problem: None }
+            NodeView { broker_group: String::new(), node_id, settings, problem: None }
         };
         let text = list_text(&[node(1, "async"), node(2, "sync"), node(3, "async")]);
         let expected = [

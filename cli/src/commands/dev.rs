@@ -194,9 +194,9 @@ fn banner(args: &DevArgs) -> String {
         nodes => format!("{nodes} nodes"),
     };
     // With the default port, the suggested commands need no address flags.
-    let (admin, endpoint) = match args.port {
-        PORT_DEFAULT => (String::new(), String::new()),
-        port => (format!(" --admin {HOST}:{}", port + 102), format!(" --endpoint {HOST}:{port}")),
+    let endpoint = match args.port {
+        PORT_DEFAULT => String::new(),
+        port => format!(" --endpoint {HOST}:{port}"),
     };
     format!(
         "\
@@ -207,7 +207,7 @@ RaftMQ is ready: {nodes}, data in {data_dir}
   metrics                           http://{HOST}:{http}/metrics
 
 Next, in another terminal:
-  raftmq topic create demo{admin}
+  raftmq topic create demo{endpoint}
   raftmq message send demo 'hello'{endpoint}
 
 Press Ctrl-C to stop; all data is kept.
@@ -256,7 +256,7 @@ mod tests {
     fn banner_adds_address_flags_for_non_default_ports() {
         assert!(banner(&args(3, 8081)).contains("raftmq topic create demo\n"));
         let text = banner(&args(3, 9081));
-        assert!(text.contains("topic create demo --admin 127.0.0.1:9183\n"), "{text}");
+        assert!(text.contains("topic create demo --endpoint 127.0.0.1:9081\n"), "{text}");
         assert!(text.contains("--endpoint 127.0.0.1:9081\n"), "{text}");
     }
 

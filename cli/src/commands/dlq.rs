@@ -4,8 +4,6 @@
 mod peek;
 mod sweep;
 
-use std::collections::BTreeMap;
-
 use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
@@ -22,7 +20,7 @@ pub const AFTER_HELP: &str = "\
 Examples:
   raftmq dlq list
   raftmq dlq peek readers --count 3
-  raftmq dlq redrive readers                      dry run: count the messages to send back
+  raftmq dlq redrive readers                      count the messages, then ask for confirmation
   raftmq dlq redrive readers --rate 100/s --execute
   raftmq dlq purge readers --topic orders --filter 'stale' --execute
 
@@ -35,9 +33,9 @@ pub enum DlqCommand {
     /// Show the dead letters of a consumer group
     Peek(peek::PeekArgs),
     /// Send dead letters back to their original topics, as new messages that every consumer group
-    /// receives; a dry run without --execute
+    /// receives; asks for confirmation
     Redrive(sweep::SweepArgs),
-    /// Delete dead letters permanently; a dry run without --execute
+    /// Delete dead letters permanently; asks for confirmation
     Purge(sweep::SweepArgs),
 }
 
@@ -46,10 +44,10 @@ pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
     match args.command {
         DlqCommand::List => {
             let request = ListDeadLettersRequest {};
-            let parts = admin.query_all(request, AdminClient::list_dead_letters).await?;
-            let queues = merge(parts.into_iter().flat_map(|(_, part)| part.queues));
-            let queues: Vec<_> = queues.into_iter().map(QueueView::from).collect();
-            output.print(&queues[..], list_text)
+            let listed = admin.call(request, AdminClient::list_dead_letters).await?;
+            let queues: Vec<_> = listed.queues.into_iter().map(QueueView::from).collect();
+            output.print(&queues[..], list_text)?;
+            Failure::check_complete(&listed.missing_broker_groups)
         }
         DlqCommand::Peek(peek) => peek::run(peek, &admin, output).await,
         DlqCommand::Redrive(args) => sweep::run(SweepAction::Redrive, args, &admin, output).await,
@@ -60,23 +58,8 @@ pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
 /// Fails if no broker group knows the consumer group. A missing dead-letter topic does not prove
 /// that, because the topic is created with the first dead letter.
 async fn check_group(admin: &Admin, group: &str) -> Result<(), AdminError> {
-    let request =
-        DeadLettersRequest { group: group.to_owned(), dry_run: true, ..Default::default() };
-    admin.query_any(request, AdminClient::purge_dead_letters).await.map(drop)
-}
-
-/// Merges each consumer group's dead-letter queues across broker groups.
-fn merge(queues: impl Iterator<Item = DeadLetterQueueStatus>) -> Vec<DeadLetterQueueStatus> {
-    let mut merged = BTreeMap::<String, DeadLetterQueueStatus>::new();
-    for queue in queues {
-        let add = |known: &mut DeadLetterQueueStatus| {
-            known.count += queue.count;
-            known.oldest_stored_ms = known.oldest_stored_ms.min(queue.oldest_stored_ms);
-            known.newest_stored_ms = known.newest_stored_ms.max(queue.newest_stored_ms);
-        };
-        merged.entry(queue.group.clone()).and_modify(add).or_insert(queue);
-    }
-    merged.into_values().collect()
+    let request = DeadLettersRequest { group: group.to_owned(), ..Default::default() };
+    admin.call(request, AdminClient::purge_dead_letters).await.map(drop)
 }
 
 #[derive(Serialize)]

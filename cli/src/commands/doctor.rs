@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde::Serialize;
 
-use super::{AdminArgs, EndpointArgs};
+use super::AdminArgs;
 use crate::diagnose::health::SkippedCheck;
 use crate::diagnose::{Collector, Finding, health};
 use crate::exit::Failure;
@@ -16,7 +16,7 @@ use crate::output::OutputArgs;
 const AFTER_HELP: &str = "\
 Examples:
   raftmq doctor                       on the machine that runs `raftmq dev`
-  raftmq doctor --endpoint namesrv-1:8081,namesrv-2:8081 --admin broker-1:8083,broker-2:8083
+  raftmq doctor --endpoint namesrv-1:8081,namesrv-2:8081
   raftmq doctor --endpoint broker-1:8081 --topic orders      without a name server or admin port
 
 Run this command on a client's machine. Without an admin port, it checks only addresses,
@@ -35,15 +35,13 @@ pub struct DoctorArgs {
     #[arg(long, value_name = "TOPIC")]
     topic: Option<String>,
     #[command(flatten)]
-    endpoint: EndpointArgs,
-    #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 #[derive(Serialize)]
-struct Report {
+pub(super) struct Report {
     findings: Vec<FindingView>,
     endpoint_count: usize,
     address_count: usize,
@@ -62,23 +60,28 @@ struct FindingView {
 }
 
 pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
-    let collector = Collector { admin: args.admin.admin(), endpoints: args.endpoint.endpoints() };
-    let observations = Box::pin(collector.health(args.topic.as_deref())).await;
+    let collector =
+        Collector { admin: args.admin.admin(), endpoints: args.admin.endpoint.endpoints() };
+    let report = check(&collector, args.topic.as_deref()).await;
+    args.output.report(&report, text)?;
+    if report.findings.is_empty() { Ok(()) } else { Err(Failure::failed("problems were found")) }
+}
+
+pub(super) async fn check(collector: &Collector, topic: Option<&str>) -> Report {
+    let observations = Box::pin(collector.health(topic)).await;
     let view = |Finding { problem, fix, .. }| FindingView { wrong: problem, fix };
     let topology = &observations.topology;
-    let report = Report {
+    Report {
         findings: health::diagnose(&observations).into_iter().map(view).collect(),
         endpoint_count: topology.endpoints.len(),
         address_count: observations.advertised.len(),
         node_count: topology.members().count(),
         restrictions: Box::pin(collector.restrictions(topology)).await,
         unchecked: observations.unchecked,
-    };
-    args.output.print(&report, text)?;
-    if report.findings.is_empty() { Ok(()) } else { Err(Failure::failed("problems were found")) }
+    }
 }
 
-fn text(report: &Report) -> String {
+pub(super) fn text(report: &Report) -> String {
     let mut text = String::new();
     for FindingView { wrong, fix } in &report.findings {
         text.push_str(&output::lines([wrong, &format!("  {fix}")]));
@@ -91,8 +94,10 @@ fn text(report: &Report) -> String {
     }
     let Report { endpoint_count, address_count, node_count, unchecked, .. } = report;
     text.push_str(&format!(
-        "checked {endpoint_count} endpoints, {address_count} broker addresses and {node_count} \
-         nodes\n"
+        "checked {}, {} and {}\n",
+        output::plural(endpoint_count, "endpoint"),
+        output::plural(address_count, "broker port"),
+        output::plural(node_count, "node")
     ));
     for SkippedCheck { what, how } in unchecked {
         text.push_str(&output::lines([format!("not checked: {what}"), format!("  {how}")]));

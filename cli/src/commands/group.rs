@@ -16,7 +16,10 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::create::BackoffView;
+pub use self::create::{ATTEMPTS_DEFAULT, parse_backoff_update};
+use super::impact::ImpactView;
 use super::{AdminCommand, ReadArgs, messages_per_second};
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::Table;
@@ -58,7 +61,7 @@ pub enum GroupCommand {
         /// Delay before each retry: a list such as 1s,5s,30s,
         /// exponential:initial=5s,max=2h,multiplier=2, or the word default for the client API's
         /// backoff
-        #[arg(long, value_parser = create::parse_backoff_update, value_name = "DELAYS")]
+        #[arg(long, value_parser = parse_backoff_update, value_name = "DELAYS")]
         backoff: Option<Backoff>,
         /// Maximum lite topic subscriptions per client and topic, up to 100000
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
@@ -85,13 +88,14 @@ pub enum GroupCommand {
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Reset the offsets of a consumer group to replay or skip messages; a dry run without
-    /// --execute
+    /// Reset the offsets of a consumer group to replay or skip messages; asks for confirmation
     ResetOffset(reset::ResetArgs),
-    /// Delete a consumer group and its offsets
+    /// Delete a consumer group and its offsets; asks for confirmation
     Delete {
         /// Consumer group to delete
         name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
 }
 
@@ -119,37 +123,57 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                 broadcasting_disabled: broadcasting.map(|is_allowed| !is_allowed),
                 paused,
             };
-            let group = admin.query_any(request, AdminClient::update_group).await?;
+            let group = admin.call(request, AdminClient::update_group).await?;
             output.print(&GroupView::from(group), |group| {
                 let (name, attempts) = (&group.name, group.max_attempts);
                 let state = if group.paused { "is paused; once resumed, it" } else { "now" };
                 format!(
-                    "consumer group {name} {state} receives {}, with at most {attempts} attempts \
+                    "consumer group {name} {state} receives {}, with at most {} \
                      per message, backoff {}",
                     messages_per_second(group.receive_rate_max),
+                    crate::output::plural(attempts, "attempt"),
                     group.backoff()
                 )
             })
         }
         GroupCommand::List { read } => {
             let request = ListGroupsRequest { this_node: read.this_node };
-            let admin = read.scoped_admin(&admin);
-            let parts = admin.query_all(request, AdminClient::list_groups).await?;
-            let groups = parts.into_iter().flat_map(|(_, part)| part.groups);
-            let groups = groups.map(|group| (group.name.clone(), group));
-            let groups = groups.collect::<BTreeMap<_, _>>().into_values();
-            let groups: Vec<_> = groups.map(GroupView::from).collect();
-            output.print(&groups[..], list_text)
+            let admin = read.scoped_admin(&admin).await?;
+            let listed = admin.call(request, AdminClient::list_groups).await?;
+            let lags = listed.lags.into_iter().map(|lag| (lag.group, lag.lag_count));
+            let lags: BTreeMap<_, _> = lags.collect();
+            let view = |group: ConsumerGroup| ListedView {
+                lag_count: lags.get(&group.name).copied().unwrap_or(0),
+                group: group.into(),
+            };
+            let groups: Vec<_> = listed.groups.into_iter().map(view).collect();
+            output.print(&groups[..], list_text)?;
+            Failure::check_complete(&listed.missing_broker_groups)
         }
         GroupCommand::Describe { name, read } => describe::run(name, read, &admin, output).await,
         GroupCommand::ResetOffset(reset) => reset::run(reset, &admin, output).await,
-        GroupCommand::Delete { name } => {
-            let request = DeleteGroupRequest { name: name.clone() };
-            admin.query_any(request, AdminClient::delete_group).await?;
+        GroupCommand::Delete { name, confirm } => {
+            let request = |execute| DeleteGroupRequest { name: name.clone(), execute };
+            if !confirm.execute {
+                let preview = admin.call(request(false), AdminClient::delete_group).await?;
+                let view = ImpactView::new(preview.impact, &preview.missing_broker_groups);
+                let summary = format!("consumer group {name} would lose its offsets and retries");
+                let question = format!("Delete consumer group {name}?");
+                confirm.confirm(output, &view, |view| view.text(&summary), &question)?;
+            }
+            admin.call(request(true), AdminClient::delete_group).await?;
             output
                 .print(&json!({ "deleted": name }), |_| format!("consumer group {name} is deleted"))
         }
     }
+}
+
+#[derive(Serialize)]
+struct ListedView {
+    #[serde(flatten)]
+    group: GroupView,
+    /// The number of unconsumed messages in all topics.
+    lag_count: u64,
 }
 
 #[derive(Serialize)]
@@ -210,13 +234,14 @@ fn position_text(start: Start) -> String {
     }
 }
 
-fn list_text(groups: &[GroupView]) -> String {
+fn list_text(groups: &[ListedView]) -> String {
     Table::new(groups)
-        .column("NAME", |group| &group.name)
-        .column(">MAX ATTEMPTS", |group| group.max_attempts)
-        .column("ORDER", |group| group.order())
-        .column("START", |group| &group.start)
-        .column("PAUSED", |group| if group.paused { "yes" } else { "no" })
-        .column("CREATED", |group| &group.created)
+        .column("NAME", |row| &row.group.name)
+        .column(">LAG", |row| row.lag_count)
+        .column(">MAX ATTEMPTS", |row| row.group.max_attempts)
+        .column("ORDER", |row| row.group.order())
+        .column("START", |row| &row.group.start)
+        .column("PAUSED", |row| if row.group.paused { "yes" } else { "no" })
+        .column("CREATED", |row| &row.group.created)
         .text_or("no consumer groups yet; create one with `raftmq group create NAME`")
 }

@@ -29,9 +29,7 @@ server if it follows --name-server, or if its first name starts with namesrv.
 Certificates are valid for one year. To renew them, run the same command again; the CA and the first
 user are kept. Servers reload changed files within a minute, or immediately after SIGHUP.
 
-Commands connect with TLS when these variables are set:
-  export RAFTMQ_TLS_CA=security/ca.crt
-  export RAFTMQ_TLS_CERTIFICATE=security/operator.crt RAFTMQ_TLS_KEY=security/operator.key";
+The output shows how to create a profile, with which commands connect to the secured cluster.";
 
 /// File stems reserved for the CA and the operator. Server files are named after their host.
 const CA: &str = "ca";
@@ -153,6 +151,9 @@ fn text(written: &GeneratedFiles) -> String {
     let name = written.brokers.first().map_or("broker-1", String::as_str);
     let [brokers, name_servers] = [&written.brokers, &written.name_servers]
         .map(|names| if names.is_empty() { "none".to_owned() } else { names.join(", ") });
+    let first =
+        if written.name_servers.is_empty() { &written.brokers } else { &written.name_servers };
+    let endpoint = first.iter().map(|host| format!("{host}:8081")).collect::<Vec<_>>().join(",");
     let path = |file: &str| written.directory.join(file).display().to_string();
     let [ca, certificate, key, first_user] =
         ["ca.crt", "operator.crt", "operator.key", "first-user"]
@@ -174,9 +175,9 @@ Name servers need only the first three, with their own certificate and key.
 To secure a running cluster, follow docs/security.md.
 
 Operators:
-  export RAFTMQ_TLS_CA={ca}
-  export RAFTMQ_TLS_CERTIFICATE={certificate} RAFTMQ_TLS_KEY={key}
-  export RAFTMQ_ACCESS_KEY=admin RAFTMQ_SECRET_KEY=$(cut -d: -f2 {first_user})
+  raftmq profile create production --use --endpoint {endpoint} \
+    --tls-ca {ca} --tls-certificate {certificate} \
+    --tls-key {key} --credentials @{first_user}
   raftmq user create shop
 
 Clients, with the secret key that the last command prints:
@@ -201,8 +202,8 @@ mod tests {
     fn printed_paths_are_shell_quoted() {
         let (brokers, name_servers) = (vec!["broker-1".to_owned()], Vec::new());
         let written = text(&GeneratedFiles { directory: "my files".into(), brokers, name_servers });
-        assert!(written.contains("RAFTMQ_TLS_CA='my files/ca.crt'\n"), "{written}");
-        assert!(written.contains("$(cut -d: -f2 'my files/first-user')\n"), "{written}");
+        assert!(written.contains("--tls-ca 'my files/ca.crt' "), "{written}");
+        assert!(written.contains("--credentials @'my files/first-user'\n"), "{written}");
     }
 
     #[test]

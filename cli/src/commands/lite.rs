@@ -45,8 +45,11 @@ pub async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
         count: limit,
         this_node: read.this_node,
     };
-    let listed = admin.call(request, AdminClient::list_lite_topics).await?;
-    output.print(&PageView::new(topic, listed), text)
+    let admin = read.scoped_admin(&admin).await?;
+    let mut listed = admin.call(request, AdminClient::list_lite_topics).await?;
+    let missing = std::mem::take(&mut listed.missing_broker_groups);
+    output.print(&PageView::new(topic, listed), text)?;
+    Failure::check_complete(&missing)
 }
 
 #[derive(Serialize)]
@@ -62,6 +65,9 @@ struct PageView {
 
 #[derive(Serialize)]
 struct LiteTopicView {
+    /// The lite topic's broker group, or empty if the cluster has only one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    broker_group: String,
     name: String,
     min_offset: u64,
     max_offset: u64,
@@ -104,6 +110,7 @@ impl From<LiteTopic> for LiteTopicView {
             client_ids: group.client_ids,
         };
         Self {
+            broker_group: lite.broker_group,
             name: lite.name,
             min_offset: lite.min_offset,
             max_offset: lite.max_offset,
@@ -141,8 +148,12 @@ fn text(page: &PageView) -> String {
         rows.extend(lite.groups.iter().skip(1).map(|group| (None, Some(group))));
     }
     let message_count = |lite: &LiteTopicView| lite.max_offset.saturating_sub(lite.min_offset);
+    let name = |lite: &LiteTopicView| match lite.broker_group.as_str() {
+        "" => lite.name.clone(),
+        broker_group => format!("{broker_group}:{}", lite.name),
+    };
     let table = Table::new(&rows)
-        .column("LITE TOPIC", |(lite, _)| cell_or(lite.map(|lite| &lite.name), ""))
+        .column("LITE TOPIC", |(lite, _)| cell_or(lite.map(name), ""))
         .column(">MESSAGES", |(lite, _)| cell_or(lite.map(message_count), ""))
         .column("LAST USED", |(lite, _)| cell_or(lite.map(|lite| &lite.last_used), ""))
         .column("GROUP", |(_, group)| cell_or(group.map(|group| &group.group), "-"))
@@ -177,12 +188,14 @@ mod tests {
             ..LiteTopicGroup::default()
         };
         let lite = LiteTopic {
+            broker_group: String::new(),
             name: "s1".to_owned(),
             max_offset: 5,
             groups: vec![group("g", 3, 2), group("h", 5, 0)],
             ..LiteTopic::default()
         };
         let listed = ListLiteTopicsResponse {
+            missing_broker_groups: Vec::new(),
             lite_topics: vec![lite],
             next_name: "s 2".to_owned(),
             total_count: 9,

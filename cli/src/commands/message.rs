@@ -21,6 +21,8 @@ Examples:
   raftmq message recall reminders HANDLE
   raftmq message receive demo --group readers --count 10 --wait 20s
   raftmq message receive demo --group readers --filter 'greeting || farewell' --no-ack
+  raftmq message receive demo --group readers --sql \"region = 'eu' AND size > 3\"
+  raftmq message receive demo --group readers --follow   until Ctrl-C
   raftmq message pull demo --group readers --queue 0 --offset 100
   raftmq message peek demo --count 3             show messages without consuming them
   raftmq message find demo --id ID --history     show its location and delivery history
@@ -30,8 +32,8 @@ Examples:
 /// Send, receive and inspect messages.
 ///
 /// send, recall, receive and pull behave like an official client: they fetch the topic's route from
-/// --endpoint and then connect to the brokers in the route. peek and find use an admin port
-/// (--admin).
+/// --endpoint and then connect to the brokers in the route. peek and find use the admin ports
+/// that --endpoint leads to.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct MessageArgs {

@@ -33,9 +33,12 @@ pub struct MigrateArgs {
     #[arg(long, value_name = "HOST:PORT")]
     from: String,
 
-    /// Name server of the target cluster, at its port for RocketMQ 4 clients
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9876")]
-    to: String,
+    /// Name server of the target cluster [default: --endpoint]
+    #[arg(long, value_name = "HOST:PORT")]
+    to: Option<String>,
+
+    #[command(flatten)]
+    endpoint: super::EndpointArgs,
 
     /// Topics to copy [default: all]
     topics: Vec<String>,
@@ -51,8 +54,9 @@ pub struct MigrateArgs {
 
 pub async fn run(args: MigrateArgs) -> Result<(), Failure> {
     let stop = stop::requested()?;
+    let to = args.to.unwrap_or_else(|| args.endpoint.endpoints().join(","));
     let migration =
-        Migration::start(Cluster::new(args.from), Cluster::new(args.to), args.topics).await?;
+        Migration::start(Cluster::new(args.from), Cluster::new(to), args.topics).await?;
     tokio::select! {
         reported = report(migration, args.once, args.output) => reported,
         () = stop => Ok(()),
@@ -97,8 +101,10 @@ fn text(report: &Report<'_>) -> String {
     let Report { topic, copied, left, groups, trouble } = report;
     let left = left.map_or("?".to_owned(), |left| left.to_string());
     let trouble = trouble.as_ref().map_or(String::new(), |text| format!("; {text}"));
-    let line =
-        format!("{topic}: {copied} copied, {left} left, offsets of {groups} groups{trouble}");
+    let line = format!(
+        "{topic}: {copied} copied, {left} left, offsets of {}{trouble}",
+        output::plural(groups, "group")
+    );
     output::lines([line])
 }
 

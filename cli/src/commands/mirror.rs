@@ -33,13 +33,16 @@ const DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct MirrorArgs {
-    /// Name server of the first cluster, at its port for RocketMQ 4 clients
+    /// Name server of the first cluster
     #[arg(value_name = "HOST:PORT")]
     one: String,
 
-    /// Name server of the second cluster, at its port for RocketMQ 4 clients
+    /// Name server of the second cluster [default: --endpoint]
     #[arg(value_name = "HOST:PORT")]
-    other: String,
+    other: Option<String>,
+
+    #[command(flatten)]
+    endpoint: super::EndpointArgs,
 
     /// Topics to mirror [default: all]
     #[arg(value_name = "TOPIC")]
@@ -62,7 +65,10 @@ pub async fn run(args: MirrorArgs) -> Result<(), Failure> {
 }
 
 async fn mirror(args: MirrorArgs) -> Result<(), Failure> {
-    let MirrorArgs { one, other, topics, interval, output } = args;
+    let MirrorArgs { one, mut other, endpoint, mut topics, interval, output } = args;
+    // Without a second address, the second argument is a topic. No topic name contains a colon.
+    topics.extend(other.take_if(|argument| !argument.contains(':')));
+    let other = other.unwrap_or_else(|| endpoint.endpoints().join(","));
     let mut mirror =
         Mirror::start([one, other].map(Cluster::new), topics.into_iter().collect()).await?;
     report_exclusions(&mirror, output)?;
@@ -97,7 +103,11 @@ async fn report(mirror: &Mirror, output: OutputArgs) -> Result<(), Failure> {
     }
     let groups = mirror.group_count();
     output.report(&json!({ "groups": groups, "trouble": error_text }), |_| {
-        output::lines([format!("offsets of {groups} groups{}", error_suffix(&error_text))])
+        output::lines([format!(
+            "offsets of {}{}",
+            output::plural(groups, "group"),
+            error_suffix(&error_text)
+        )])
     })
 }
 

@@ -1,18 +1,21 @@
 //! `raftmq policy`: manages the access control policies of users.
 
 use clap::{Subcommand, ValueEnum};
+use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{ListUsersRequest, Policy, UpdatePoliciesRequest, User};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{AdminCommand, ReadArgs};
 use crate::exit::{Exit, Failure};
+use crate::logging;
 use crate::output::Table;
 
 pub const AFTER_HELP: &str = "\
 Examples:
   raftmq policy create app --resources 'Topic:orders*' --actions Pub
-  raftmq policy create app --resources Topic:invoices,Group:app --actions Sub --source-ips 10.0.0.0/8
+  raftmq policy create app --resources Topic:invoices,Group:app --actions Sub \\
+    --source-ips 10.0.0.0/8
   raftmq policy create app --resources 'Topic:orders-test*' --actions All --decision deny
   raftmq policy list app
   raftmq policy delete app --resources 'Topic:orders*'
@@ -57,7 +60,10 @@ pub enum PolicyCommand {
     },
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
 pub enum Decision {
     /// Allow the actions
     #[default]
@@ -80,10 +86,17 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
     let request = match args.command {
         PolicyCommand::List { user, read } => {
             let request = ListUsersRequest { this_node: read.this_node };
+            let admin = read.scoped_admin(&admin).await?;
             let mut users = admin.call(request, AdminClient::list_users).await?.users;
+            let all = users.iter().map(|candidate| candidate.name.as_str());
+            let similar = user.as_ref().and_then(|user| names::suggestion(user, all));
+            let advice = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
             users.retain(|candidate| user.as_ref().is_none_or(|user| *user == candidate.name));
             if let (Some(user), []) = (&user, &users[..]) {
-                return Err(Failure::new(Exit::NotFound, format!("user {user} does not exist")));
+                return Err(Failure::new(
+                    Exit::NotFound,
+                    format!("user {user} does not exist{advice}"),
+                ));
             }
             let policies: Vec<_> = users.into_iter().flat_map(views).collect();
             return output.print(&policies[..], text);
@@ -102,8 +115,30 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
             UpdatePoliciesRequest { user, removed: resources, added: Vec::new() }
         }
     };
+    let users = admin.call(ListUsersRequest::default(), AdminClient::list_users).await?.users;
+    let before = users.into_iter().find(|user| user.name == request.user).unwrap_or_default();
     let user = admin.call(request, AdminClient::update_policies).await?;
+    for notice in before.policies.iter().filter_map(|old| replacement_notice(old, &user)) {
+        logging::print(&format!("warning: {}\n", crate::output::escape(&notice)));
+    }
     output.print(&views(user)[..], text)
+}
+
+/// Returns a notice if `user` has a different policy in place of `old`.
+fn replacement_notice(old: &Policy, user: &User) -> Option<String> {
+    let is_successor = |new: &&Policy| (&new.resource, new.deny) == (&old.resource, old.deny);
+    let new = user.policies.iter().find(is_successor).filter(|new| *new != old)?;
+    let text = |policy: &Policy| match &policy.source_ips[..] {
+        [] => policy.actions.join(","),
+        networks => format!("{} from {}", policy.actions.join(","), networks.join(",")),
+    };
+    Some(format!(
+        "this replaced the earlier policy for {}: it had {}, and now has only {}. To keep an action, \
+         list it in --actions too",
+        old.resource,
+        text(old),
+        text(new)
+    ))
 }
 
 fn views(user: User) -> Vec<PolicyView> {

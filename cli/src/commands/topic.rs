@@ -1,9 +1,9 @@
 //! `raftmq topic`: creates, updates, lists, describes, deletes and restores topics.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
@@ -15,9 +15,11 @@ use raftmq_proto::v2::MessageType;
 use serde::Serialize;
 use serde_json::json;
 
+use super::impact::ImpactView;
 use super::{AdminCommand, ReadArgs, messages_per_second};
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 use crate::{output, parse};
 
 pub const AFTER_HELP: &str = "\
@@ -38,7 +40,8 @@ Examples:
 pub enum TopicCommand {
     /// Create a topic
     Create(CreateArgs),
-    /// Update a topic; omitted settings keep their values
+    /// Update a topic; omitted settings keep their values, and a shorter retention asks for
+    /// confirmation
     #[command(group(
         ArgGroup::new("change")
             .args(["send_rate", "queues", "retention", "lite_topics", "lite_expiration", "permission"])
@@ -58,10 +61,13 @@ pub enum TopicCommand {
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Delete a topic and all its messages; undelete can restore it within 24 hours
+    /// Delete a topic and all its messages; undelete can restore it within 24 hours. Asks for
+    /// confirmation
     Delete {
         /// Topic to delete
         name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Restore a deleted topic with its messages and consumer offsets
     Undelete {
@@ -125,9 +131,11 @@ pub struct UpdateArgs {
     /// rejected) or none
     #[arg(long, value_parser = parse_permission, value_name = "PERMISSION")]
     permission: Option<TopicPermission>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
-fn parse_permission(text: &str) -> Result<TopicPermission, String> {
+pub fn parse_permission(text: &str) -> Result<TopicPermission, String> {
     use TopicPermission::{NoAccess, ReadOnly, ReadWrite, WriteOnly};
     let mut all = [ReadWrite, ReadOnly, WriteOnly, NoAccess].into_iter();
     all.find(|permission| permission.name() == text)
@@ -136,7 +144,7 @@ fn parse_permission(text: &str) -> Result<TopicPermission, String> {
 
 /// The topic type, which determines the messages that a topic accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum TopicType {
+pub enum TopicType {
     /// Ordinary messages
     #[default]
     Normal,
@@ -161,7 +169,7 @@ impl TopicType {
     const MIXED: [MessageType; 4] =
         [MessageType::Normal, MessageType::Fifo, MessageType::Delay, MessageType::Transaction];
 
-    fn message_types(self) -> &'static [MessageType] {
+    pub fn message_types(self) -> &'static [MessageType] {
         match self {
             TopicType::Normal | TopicType::Compacted => &[MessageType::Normal],
             TopicType::Fifo => &[MessageType::Fifo],
@@ -190,12 +198,14 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 lite_topics_max: create.lite_topics.unwrap_or_default(),
                 lite_expiration_ms: create.lite_expiration.map_or(0, ms),
                 permission: TopicPermission::ReadWrite.into(),
+                validate_only: false,
             };
             let created = admin.call(request, AdminClient::create_topic).await?;
             output.print(&TopicView::from(created), created_text)
         }
         TopicCommand::Update(update) => {
             let request = UpdateTopicRequest {
+                execute: true,
                 name: update.name,
                 send_rate_max: update.send_rate,
                 queue_count: update.queues,
@@ -204,50 +214,75 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 lite_expiration_ms: update.lite_expiration.map(ms),
                 permission: update.permission.map(i32::from),
             };
-            let topic = admin.query_any(request, AdminClient::update_topic).await?;
+            if !update.confirm.execute {
+                confirm_update(&request, update.confirm, &admin, output).await?;
+            }
+            let updated = admin.call(request, AdminClient::update_topic).await?;
+            Failure::check_complete(&updated.missing_broker_groups)?;
+            let topic = updated.topic.unwrap_or_default();
             output.print(&TopicView::from(topic), updated_text)
         }
         TopicCommand::List { read } => {
             let request = ListTopicsRequest { this_node: read.this_node };
-            let admin = read.scoped_admin(&admin);
-            let parts = admin.query_all(request, AdminClient::list_topics).await?;
-            let topics = merge(parts.into_iter().flat_map(|(_, part)| part.topics));
-            let topics: Vec<_> = topics.into_iter().map(TopicView::from).collect();
-            output.print(&topics[..], list_text)
+            let admin = read.scoped_admin(&admin).await?;
+            let listed = admin.call(request, AdminClient::list_topics).await?;
+            let topics: Vec<_> = listed.topics.into_iter().map(TopicView::from).collect();
+            output.print(&topics[..], list_text)?;
+            Failure::check_complete(&listed.missing_broker_groups)
         }
         TopicCommand::Describe { name, read } => {
             let request = DescribeTopicRequest { name, this_node: read.this_node };
-            let admin = read.scoped_admin(&admin);
-            let parts = admin.query_all(request, AdminClient::describe_topic).await?;
-            output.print(&DescriptionView::from_responses(parts), describe_text)
+            let admin = read.scoped_admin(&admin).await?;
+            let mut described = admin.call(request, AdminClient::describe_topic).await?;
+            let missing = std::mem::take(&mut described.missing_broker_groups);
+            output.print(&DescriptionView::from(described), describe_text)?;
+            Failure::check_complete(&missing)
         }
-        TopicCommand::Delete { name } => {
-            let request = DeleteTopicRequest { name: name.clone() };
-            admin.query_any(request, AdminClient::delete_topic).await?;
+        TopicCommand::Delete { name, confirm } => {
+            let request = |execute| DeleteTopicRequest { name: name.clone(), execute };
+            if !confirm.execute {
+                let preview = admin.call(request(false), AdminClient::delete_topic).await?;
+                let view = ImpactView::new(preview.impact, &preview.missing_broker_groups);
+                let count = view.message_count;
+                let summary = format!("messages of topic {name} that would be deleted: {count}");
+                let question = format!("Delete topic {name}?");
+                confirm.confirm(output, &view, |view| view.text(&summary), &question)?;
+            }
+            let deleted = admin.call(request(true), AdminClient::delete_topic).await?;
+            Failure::check_complete(&deleted.missing_broker_groups)?;
             output.print(&json!({ "deleted": name }), |_| format!("topic {name} is deleted"))
         }
         TopicCommand::Undelete { name: deleted_name, new_name } => {
             let name = new_name.unwrap_or_else(|| deleted_name.clone());
             let request = UndeleteTopicRequest { name, deleted_name };
-            let topic = admin.query_any(request, AdminClient::undelete_topic).await?;
+            let topic = admin.call(request, AdminClient::undelete_topic).await?;
             output
                 .print(&TopicView::from(topic), |topic| format!("topic {} is restored", topic.name))
         }
     }
 }
 
-/// Merges the parts of each topic from all broker groups, summing their queue and lite topic
-/// counts.
-fn merge(parts: impl Iterator<Item = Topic>) -> Vec<Topic> {
-    let mut topics: BTreeMap<String, Topic> = BTreeMap::new();
-    for part in parts {
-        let add = |known: &mut Topic| {
-            known.queue_count += part.queue_count;
-            known.lite_topic_count += part.lite_topic_count;
-        };
-        topics.entry(part.name.clone()).and_modify(add).or_insert(part);
+/// Asks for confirmation if `request` shortens the time for which messages are kept.
+async fn confirm_update(
+    request: &UpdateTopicRequest,
+    confirm: ConfirmArgs,
+    admin: &Admin,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    // The broker applies any other update immediately.
+    if request.retention_ms.max(request.lite_expiration_ms).unwrap_or(0) == 0 {
+        return Ok(());
     }
-    topics.into_values().collect()
+    let preview = UpdateTopicRequest { execute: false, ..request.clone() };
+    let preview = admin.call(preview, AdminClient::update_topic).await?;
+    if preview.impact.is_none() && preview.missing_broker_groups.is_empty() {
+        return Ok(());
+    }
+    let view = ImpactView::new(preview.impact, &preview.missing_broker_groups);
+    let (name, count) = (&request.name, view.message_count);
+    let summary = format!("messages of topic {name} that would expire immediately: {count}");
+    let question = format!("Keep the messages of topic {name} for a shorter time?");
+    confirm.confirm(output, &view, |view| view.text(&summary), &question)
 }
 
 #[derive(Serialize)]
@@ -314,7 +349,7 @@ impl From<Topic> for TopicView {
             message_types,
             permission: topic.permission().name(),
             name: topic.name,
-            queue_count: topic.queue_count,
+            queue_count: topic.total_queue_count,
             send_rate_max: topic.send_rate_max,
             retention_ms: (topic.retention_ms > 0).then_some(topic.retention_ms),
             lite,
@@ -342,25 +377,18 @@ impl TopicView {
     }
 }
 
-impl DescriptionView {
-    /// Merges the responses of all broker groups.
-    fn from_responses(parts: Vec<(String, DescribeTopicResponse)>) -> Self {
-        let topics = parts.iter().filter_map(|(_, part)| part.topic.clone());
-        let topic = merge(topics).pop().unwrap_or_default();
-        let (mut queues, mut groups) = (Vec::new(), BTreeSet::new());
-        for (broker_group, part) in parts {
-            for QueueRange { queue_id, min_offset, max_offset, message_count, .. } in part.queues {
-                queues.push(QueueView {
-                    broker_group: broker_group.clone(),
-                    queue_id,
-                    min_offset,
-                    max_offset,
-                    message_count: message_count.unwrap_or(max_offset.saturating_sub(min_offset)),
-                });
-            }
-            groups.extend(part.groups);
+impl From<DescribeTopicResponse> for DescriptionView {
+    fn from(described: DescribeTopicResponse) -> Self {
+        let view =
+            |QueueRange { broker_group, queue_id, min_offset, max_offset, message_count }| {
+                let message_count = message_count.unwrap_or(max_offset.saturating_sub(min_offset));
+                QueueView { broker_group, queue_id, min_offset, max_offset, message_count }
+            };
+        Self {
+            topic: described.topic.unwrap_or_default().into(),
+            queues: described.queues.into_iter().map(view).collect(),
+            groups: described.groups,
         }
-        Self { topic: topic.into(), queues, groups: groups.into_iter().collect() }
     }
 }
 
@@ -386,20 +414,22 @@ fn created_text(topic: &TopicView) -> String {
         "TRANSACTION" => "from a program, in a transaction".to_owned(),
         _ => format!("raftmq message send {quoted_name} 'hello'{option}"),
     };
+    let queues = crate::output::plural(topic.queue_count, "queue");
     format!(
-        "topic {name} is ready with {count} queues\n  \
+        "topic {name} is ready with {queues}\n  \
          send to it:       {send}\n  \
          receive from it:  raftmq group create readers\n                    \
-         raftmq message receive {quoted_name} --group readers",
-        count = topic.queue_count
+         raftmq message receive {quoted_name} --group readers"
     )
 }
 
 fn updated_text(topic: &TopicView) -> String {
     let TopicView { name, queue_count, lite, .. } = topic;
     let parts = match lite {
-        Some(LiteView { topics_max, .. }) => format!("up to {topics_max} lite topics"),
-        None => format!("{queue_count} queues"),
+        Some(LiteView { topics_max, .. }) => {
+            format!("up to {}", crate::output::plural(topics_max, "lite topic"))
+        }
+        None => crate::output::plural(queue_count, "queue"),
     };
     format!(
         "topic {name} now has {parts}, accepts {}{}, permission {}",
@@ -452,7 +482,7 @@ fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
         ms => format!("{} after the last send", output::duration_ms(ms)),
     };
     format!(
-        "topic {name}\n  type LITE{}, accepts {}, created {}\n  {} lite topics, at most {}; a lite \
+        "topic {name}\n  type LITE{}, accepts {}, created {}\n  lite topics: {}, at most {}; a lite \
          topic without subscribers is deleted {expiration}\n  consumer groups: {}\n  list them: \
          raftmq lite list {}",
         topic.restriction(),

@@ -4,9 +4,7 @@ use clap::{Args, Subcommand};
 use raftmq_client::Admin;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
-use raftmq_proto::raftmq::{
-    ListTransactionsRequest, ListTransactionsResponse, ResolveTransactionRequest, Transaction,
-};
+use raftmq_proto::raftmq::{ListTransactionsRequest, ResolveTransactionRequest, Transaction};
 use serde::Serialize;
 use serde_json::json;
 
@@ -56,8 +54,9 @@ pub async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> 
     match args.command {
         TransactionCommand::List { topic, count } => {
             let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
-            let parts = admin.query_all(request, AdminClient::list_transactions).await?;
-            output.print(&merge(parts, count), text)
+            let listed = admin.call(request, AdminClient::list_transactions).await?;
+            output.print(&ListView::new(listed.transactions, listed.total_count), text)?;
+            Failure::check_complete(&listed.missing_broker_groups)
         }
         TransactionCommand::Commit(args) => resolve(&admin, args, Resolution::Commit, output).await,
         TransactionCommand::Rollback(args) => {
@@ -79,17 +78,9 @@ async fn resolve(
     let text = format!("transaction {transaction_id} of topic {topic} is {outcome}");
     let request =
         ResolveTransactionRequest { topic, transaction_id, resolution: resolution.into() };
-    admin.apply_to_all(request, AdminClient::resolve_transaction).await?;
-    output.print(&view, |_| output::lines([text]))
-}
-
-/// Merges the responses of all broker groups and keeps the `count` oldest transactions.
-fn merge(parts: Vec<(String, ListTransactionsResponse)>, count: u32) -> ListView {
-    let total_count = parts.iter().map(|(_, part)| part.total_count).sum();
-    let mut all: Vec<_> = parts.into_iter().flat_map(|(_, part)| part.transactions).collect();
-    all.sort_by_key(|transaction| transaction.stored_ms);
-    all.truncate(count as usize);
-    ListView { total_count, transactions: all.into_iter().map(TransactionView::from).collect() }
+    let resolved = admin.call(request, AdminClient::resolve_transaction).await?;
+    output.print(&view, |_| output::lines([text]))?;
+    Failure::check_complete(&resolved.missing_broker_groups)
 }
 
 #[derive(Serialize)]
@@ -98,8 +89,17 @@ struct ListView {
     transactions: Vec<TransactionView>,
 }
 
+impl ListView {
+    fn new(transactions: Vec<Transaction>, total_count: u64) -> Self {
+        Self { total_count, transactions: transactions.into_iter().map(Into::into).collect() }
+    }
+}
+
 #[derive(Serialize)]
 struct TransactionView {
+    /// The transaction's broker group, or empty if the cluster has only one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    broker_group: String,
     topic: String,
     transaction_id: String,
     stored: String,
@@ -112,6 +112,7 @@ struct TransactionView {
 impl From<Transaction> for TransactionView {
     fn from(transaction: Transaction) -> Self {
         Self {
+            broker_group: transaction.broker_group,
             topic: transaction.topic,
             transaction_id: transaction.transaction_id,
             stored: output::time_ms(transaction.stored_ms),
@@ -139,7 +140,7 @@ fn text(list: &ListView) -> String {
         0 => String::new(),
         _ => format!(", the oldest {shown} are shown"),
     };
-    format!("{table}\n{} transactions are pending{rest}\n", list.total_count)
+    format!("{table}\n{} pending{rest}\n", crate::output::plural(list.total_count, "transaction"))
 }
 
 #[cfg(test)]
@@ -149,13 +150,9 @@ mod tests {
     #[test]
     fn pending_transactions_are_listed_with_their_age() {
         let transaction = Transaction { pending_ms: 90_000, checks: 3, ..Transaction::default() };
-        let list = |total_count| {
-            let transactions = vec![transaction.clone()];
-            let response = ListTransactionsResponse { transactions, total_count };
-            text(&merge(vec![(String::new(), response)], 100))
-        };
+        let list = |total_count| text(&ListView::new(vec![transaction.clone()], total_count));
         assert!(list(1).contains("90.0 s"), "{}", list(1));
-        assert!(list(1).ends_with("\n1 transactions are pending\n"));
-        assert!(list(7).ends_with("7 transactions are pending, the oldest 1 are shown\n"));
+        assert!(list(1).ends_with("\n1 transaction pending\n"));
+        assert!(list(7).ends_with("7 transactions pending, the oldest 1 are shown\n"));
     }
 }

@@ -37,7 +37,7 @@ pub enum UserCommand {
     Create {
         /// User name, which is also the access key: up to 64 letters, digits and % | - _
         name: String,
-        /// Secret key of 6 to 256 bytes, or @FILE to read it from a file [default: generated and
+        /// Secret key of 12 to 256 bytes, or @FILE to read it from a file [default: generated and
         /// printed]
         #[arg(long, value_name = "KEY")]
         secret_key: Option<SecretString>,
@@ -104,12 +104,14 @@ pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
         UserCommand::Update { name, secret_key, is_super, disabled } => {
             let secret = secret_key.as_ref().map(SecretString::read).transpose()?;
             let secret = secret.map(|key| Secret { key });
-            let request = UpdateUserRequest { name, secret, is_super, disabled };
+            let request =
+                UpdateUserRequest { name, secret, is_super, disabled, validate_only: false };
             let user = admin.call(request, AdminClient::update_user).await?;
             output.print(&UserView::from(user), |user| format!("user {} is updated", user.name))
         }
         UserCommand::List { read } => {
             let request = ListUsersRequest { this_node: read.this_node };
+            let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, AdminClient::list_users).await?;
             let users: Vec<_> = listed.users.into_iter().map(UserView::from).collect();
             output.print(&users[..], list_text)

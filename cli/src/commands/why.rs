@@ -2,17 +2,19 @@
 
 use clap::{Args, Subcommand};
 
-use super::{AdminArgs, DEFAULT_ENDPOINT, EndpointArgs};
+use super::{AdminArgs, DEFAULT_ENDPOINT};
 use crate::diagnose::{Collector, Finding, lag, liveness, not_writable, slow};
 use crate::exit::Failure;
-use crate::output;
 use crate::output::OutputArgs;
+use crate::{output, status};
 
 const AFTER_HELP: &str = "\
 Examples:
   raftmq why lag readers            a consumer group is lagging
   raftmq why not-writable orders    sends to a topic fail
-  raftmq why slow                   send latency is high";
+  raftmq why slow                   send latency is high
+
+The exit code is 4 if a broker group is unreachable or has no leader.";
 
 /// Diagnose a problem and suggest the next command to run.
 #[derive(Args)]
@@ -20,8 +22,6 @@ Examples:
 pub struct WhyArgs {
     #[command(subcommand)]
     command: WhyCommand,
-    #[command(flatten)]
-    endpoint: EndpointArgs,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -48,23 +48,30 @@ enum WhyCommand {
 }
 
 pub async fn run(args: WhyArgs) -> Result<(), Failure> {
-    let collector = Collector { admin: args.admin.admin(), endpoints: args.endpoint.endpoints() };
+    let collector =
+        Collector { admin: args.admin.admin(), endpoints: args.admin.endpoint.endpoints() };
+    let topology = Box::pin(collector.liveness()).await;
     let finding = match args.command {
         WhyCommand::Lag { group } => {
-            let topology = collector.liveness().await;
-            liveness::diagnose(&topology, lag::diagnose(&collector.lag(group).await?))
+            liveness::diagnose(&topology, lag::diagnose(&collector.lag(&topology, group).await?))
         }
         WhyCommand::NotWritable { topic, user } => {
             let mut observations = collector.topic(topic, user).await?;
             observations.is_default_endpoint = collector.endpoints == [DEFAULT_ENDPOINT];
-            not_writable::diagnose(&observations)
+            let found = not_writable::diagnose(&observations);
+            // Producers use the other broker groups, so any other cause is more likely.
+            if found.problem.starts_with(not_writable::HEALTHY) {
+                liveness::diagnose(&topology, found)
+            } else {
+                found
+            }
         }
         WhyCommand::Slow => {
-            let topology = collector.liveness().await;
             liveness::diagnose(&topology, slow::diagnose(&collector.latency().await?))
         }
     };
-    args.output.print(&finding, text)
+    args.output.report(&finding, text)?;
+    status::check_available(&topology.broker_groups, &topology.down_groups())
 }
 
 fn text(Finding { problem, fix, evidence }: &Finding) -> String {

@@ -184,6 +184,12 @@ fn validate(config: &Config) -> Result<(), Failure> {
     ] {
         host(key, address)?;
     }
+    if let Some(address) = &config.admin_advertise
+        && is_wildcard(host("admin_advertise", address)?)
+    {
+        return Err(Failure::usage(format!("admin commands cannot connect to {address}"))
+            .hint("set admin_advertise to the host and port at which they can reach this node"));
+    }
     for address in &config.name_servers {
         host("name_servers", address)?;
     }
@@ -312,7 +318,7 @@ mod tests {
         writeln!(file, "segment_byte = 1").unwrap();
         let config_args = ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
         let error = BrokerSettings::default().with_file(&config_args).unwrap_err().to_string();
-        assert!(error.contains("unknown field `segment_byte`"), "{error}");
+        assert!(error.contains("unknown setting `segment_byte`"), "{error}");
         assert!(error.contains("segment_bytes"), "{error}");
     }
 

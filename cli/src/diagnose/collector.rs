@@ -3,7 +3,7 @@
 
 mod client_ports;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,10 @@ use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, RpcError, probe, remoting};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, FilterConflict,
-    ListGroupsRequest, ListMissingTopicsRequest, ListRoutesResponse, ListSettingsRequest,
-    ListTopicsRequest, ListTransactionsRequest, ListUsersRequest, MemberStatus, MissingTopic,
-    RouteMember, SharedClientId, TopicPermission, Transaction,
+    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, DescribeTopicResponse,
+    FilterConflict, ListGroupsRequest, ListMissingTopicsRequest, ListRoutesResponse,
+    ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest, ListUsersRequest,
+    MemberStatus, MissingTopic, RouteMember, SharedClientId, TopicPermission, Transaction,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -26,7 +26,7 @@ use super::{health, lag, not_writable, slow};
 use crate::exit::{Exit, Failure};
 use crate::parse::now_ms;
 use crate::status;
-use crate::status::LagView;
+use crate::status::{LagView, Overview};
 
 /// The timeout for connecting to a server and receiving its first response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,20 +51,26 @@ impl Collector {
     /// addresses if no name server or admin port is reachable.
     pub async fn health(&self, topic: Option<&str>) -> health::Observations {
         let mut requested_ms = now_ms();
-        let nodes = async { (status::status_of_all_groups(&self.admin).await, now_ms()) };
+        let nodes = async { (status::overview(&self.admin).await, now_ms()) };
         let ((nodes, mut responded_ms), endpoints) = join(nodes, self.probe_endpoints()).await;
         // A failure is expected here: clients need not reach admin ports, and not every user may
         // read node status.
-        let (broker_groups, mut unchecked) = match nodes {
-            Ok((broker_groups, _)) => (broker_groups, Vec::new()),
-            Err(failure) => (Vec::new(), vec![skipped_admin_checks(&failure)]),
-        };
+        let (mut status_error, mut unchecked) = (None, Vec::new());
+        let Overview { broker_groups, missing, .. } = nodes.unwrap_or_else(|error| {
+            if is_declined_by_a_broker(&error, &endpoints) {
+                status_error = Some(error.to_string());
+            } else {
+                unchecked.push(skipped_admin_checks(&error));
+            }
+            Overview::default()
+        });
         let restart_problems = restart_problems(&self.admin, &broker_groups).await;
         let oldest_transactions = oldest_transactions(&self.admin, &broker_groups).await;
         let (filter_conflicts, shared_client_ids) =
             member_conflicts(&self.admin, &broker_groups).await;
-        let missing_topics = missing_topics(&self.admin, &broker_groups).await;
-        let topology = Topology { endpoints, broker_groups };
+        let (missing_topics, missing_consumer_groups) =
+            missing_resources(&self.admin, &broker_groups).await;
+        let topology = Topology { endpoints, broker_groups, missing };
         let mut targets = advertised(&topology);
         // Neither a name server nor an admin port has listed any address, so ask the endpoints that
         // are brokers. They respond with `Ok(None)` instead of a list of routes.
@@ -89,6 +95,8 @@ impl Collector {
             filter_conflicts,
             shared_client_ids,
             missing_topics,
+            missing_consumer_groups,
+            status_error,
             servers,
             requested_ms,
             responded_ms,
@@ -107,53 +115,51 @@ impl Collector {
         {
             return found;
         }
-        let topics = admin.query_all(ListTopicsRequest::default(), AdminClient::list_topics).await;
-        for topic in topics.into_iter().flatten().flat_map(|(_, part)| part.topics) {
+        let topics = admin.call(ListTopicsRequest::default(), AdminClient::list_topics).await;
+        for topic in topics.unwrap_or_default().topics {
             if topic.permission() != TopicPermission::ReadWrite {
                 let permission = topic.permission().name();
                 found.insert(format!("topic {} has permission {permission}", topic.name));
             }
         }
-        let groups = admin.query_all(ListGroupsRequest::default(), AdminClient::list_groups).await;
-        let groups = groups.into_iter().flatten().flat_map(|(_, part)| part.groups);
+        let groups = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
+        let groups = groups.unwrap_or_default().groups.into_iter();
         let paused = groups.filter(|group| group.paused);
         found.extend(paused.map(|group| format!("consumer group {} is paused", group.name)));
         found
     }
 
-    /// Collects enough of the topology to find broker groups that are down. Returns an empty
-    /// topology if the user has restricted the command to one broker group.
+    /// Collects enough of the topology to find broker groups that are down or have no leader. Omits
+    /// the endpoints if the user has restricted the command to one broker group.
     pub async fn liveness(&self) -> Topology {
-        let mut topology = Topology::default();
-        if self.admin.broker_group().is_none() {
-            topology.endpoints = self.probe_endpoints().await;
-        }
-        if topology.endpoints.iter().any(|endpoint| !endpoint.expired_groups.is_empty()) {
-            topology.broker_groups = broker_groups(&self.admin).await.unwrap_or_default();
-        }
-        topology
+        let (overview, mut endpoints) =
+            join(status::overview(&self.admin), self.probe_endpoints()).await;
+        endpoints.retain(|_| self.admin.broker_group().is_none());
+        // Ignore errors, because not every user may read node status.
+        let Overview { broker_groups, missing, .. } = overview.unwrap_or_default();
+        Topology { endpoints, broker_groups, missing }
     }
 
     /// Samples a consumer group twice, in the broker group where its lag is largest. If a broker
     /// group has no leader, returns only that group's status.
-    pub async fn lag(&self, name: String) -> Result<lag::Observations, Failure> {
+    pub async fn lag(
+        &self,
+        topology: &Topology,
+        name: String,
+    ) -> Result<lag::Observations, Failure> {
         let admin = &self.admin;
-        // Ignore errors, because not every user may read node status.
-        let mut broker_groups = broker_groups(admin).await.unwrap_or_default().into_iter();
-        let leaderless = broker_groups.find(|status| status::leader(status).is_none());
+        let mut broker_groups = topology.broker_groups.iter();
+        let leaderless = broker_groups.find(|status| status::leader(status).is_none()).cloned();
         if leaderless.is_some() {
             return Ok(lag::Observations { leaderless, ..lag::Observations::default() });
         }
         let request = DescribeGroupRequest { name, this_node: false };
-        let parts =
-            admin.query_all(request.clone(), AdminClient::describe_group).await?.into_iter();
-        // If the lags are equal, prefer a broker group that reports progress for the consumer
-        // group. A FIFO-only or compacted topic exists in one broker group, so the rest report none
-        // for it.
-        let most_lagging = parts.max_by_key(|(_, part)| {
-            (LagView::total(&part.progress).lag_count, !part.progress.is_empty())
-        });
-        let admin = admin.for_listed_group(&most_lagging.unwrap_or_default().0);
+        let mut lags: BTreeMap<String, u64> = BTreeMap::new();
+        for queue in admin.call(request.clone(), AdminClient::describe_group).await?.progress {
+            *lags.entry(queue.broker_group.clone()).or_default() += LagView::from(&queue).lag_count;
+        }
+        let most_lagging = lags.into_iter().max_by_key(|(_, lag_count)| *lag_count);
+        let admin = scoped(admin, &most_lagging.unwrap_or_default().0);
         let describe = async || admin.call(request.clone(), AdminClient::describe_group).await;
         let (before, started_at) = (describe().await?, Instant::now());
         let interval = if lag::has_offset_consumer(&before) {
@@ -177,13 +183,8 @@ impl Collector {
     ) -> Result<not_writable::Observations, Failure> {
         let admin = &self.admin;
         let request = DescribeTopicRequest { name: name.clone(), this_node: false };
-        let parts = admin.query_all(request.clone(), AdminClient::describe_topic).await;
-        let (part_name, before) = match parts {
-            Ok(parts) => {
-                let chosen = parts.into_iter().max_by_key(|(_, part)| !part.refused.is_empty());
-                let (part_name, part) = chosen.unwrap_or_default();
-                (part_name, Ok(part))
-            }
+        let (part_name, before) = match describe_one_part(admin, &request).await {
+            Ok((part_name, part)) => (part_name, Ok(part)),
             // A permission error concerns the caller and reveals nothing about the topic.
             Err(
                 error @ AdminError::Rejected {
@@ -195,7 +196,7 @@ impl Collector {
         };
         let (before, started_at) = (TopicSample::from(before), Instant::now());
         let worst = worst_broker_group(admin).await?;
-        let admin = admin.for_listed_group(&part_name);
+        let admin = scoped(admin, &part_name);
         // A leaderless broker group could not respond, so assume that it has the topic too, unless
         // the topic is of a type that exists in only one broker group.
         let may_have_topic = status::leader(&worst).is_none() && !before.is_in_one_broker_group();
@@ -209,11 +210,7 @@ impl Collector {
             (endpoint.clone(), route.map(drop))
         }));
         let (routes, ()) = join(routes, tokio::time::sleep(SAMPLE_INTERVAL)).await;
-        let after = admin.query_all(request, AdminClient::describe_topic).await;
-        // `admin` now targets the broker group of the first sample, so there is only one response.
-        // If the first sample failed, any broker group's response will do.
-        let after = after.map(|parts| parts.into_iter().next().unwrap_or_default().1);
-        let after = TopicSample::from(after);
+        let after = TopicSample::from(admin.call(request, AdminClient::describe_topic).await);
         let mut observations = not_writable::Observations {
             broker_group,
             before,
@@ -270,25 +267,42 @@ impl Collector {
     }
 }
 
+/// Restricts `admin` to the broker group that an item of a response names. The name is empty if the
+/// response covers only one broker group.
+fn scoped(admin: &Admin, broker_group: &str) -> Admin {
+    if broker_group.is_empty() { admin.clone() } else { admin.for_broker_group(broker_group) }
+}
+
+/// Describes a topic in one of the broker groups that have it, because each enforces the rate limit
+/// separately. Prefers one that rejects sends.
+async fn describe_one_part(
+    admin: &Admin,
+    request: &DescribeTopicRequest,
+) -> Result<(String, DescribeTopicResponse), AdminError> {
+    let whole = admin.call(request.clone(), AdminClient::describe_topic).await?;
+    let names: BTreeSet<_> = whole.queues.iter().map(|queue| queue.broker_group.clone()).collect();
+    let mut parts = Vec::new();
+    for name in names.into_iter().filter(|name| !name.is_empty()) {
+        let part = scoped(admin, &name).call(request.clone(), AdminClient::describe_topic).await;
+        parts.extend(part.map(|part| (name, part)));
+    }
+    let chosen = parts.into_iter().max_by_key(|(_, part)| !part.refused.is_empty());
+    Ok(chosen.unwrap_or((String::new(), whole)))
+}
+
 /// Returns the status of the broker group that the user selected. Without a selection, chooses a
-/// leaderless group or else the group with the slowest disk.
+/// leaderless one, or else one with an unreachable node, or else the one with the slowest disk.
 async fn worst_broker_group(admin: &Admin) -> Result<ClusterStatusResponse, Failure> {
-    let worst = broker_groups(admin).await?.into_iter().max_by_key(|broker_group| {
-        let disk_waits = status::statuses(broker_group).map(|status| status.disk_wait_ms);
-        (status::leader(broker_group).is_none(), disk_waits.max())
-    });
+    let worst =
+        status::overview(admin).await?.broker_groups.into_iter().max_by_key(|broker_group| {
+            let disk_waits = status::statuses(broker_group).map(|status| status.disk_wait_ms);
+            let is_degraded = broker_group.members.iter().any(|member| member.status.is_none());
+            (status::leader(broker_group).is_none(), is_degraded, disk_waits.max())
+        });
     worst.ok_or_else(|| {
         let name = admin.broker_group().unwrap_or_default();
         Failure::new(Exit::Unavailable, format!("no node of broker group {name} is reachable"))
     })
-}
-
-/// Returns the status of the selected broker group, or of all groups if none is selected.
-async fn broker_groups(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
-    let (mut broker_groups, _) = status::status_of_all_groups(admin).await?;
-    broker_groups
-        .retain(|broker_group| admin.broker_group().is_none_or(|name| name == broker_group.group));
-    Ok(broker_groups)
 }
 
 async fn measure_read_latency(admin: &Admin, this_node: bool) -> Duration {
@@ -307,10 +321,17 @@ async fn measure_read_latency(admin: &Admin, this_node: bool) -> Duration {
     fastest
 }
 
-fn skipped_admin_checks(failure: &Failure) -> SkippedCheck {
-    // Drop the hint on the second line, which is meant for commands that require an admin port.
-    let text = failure.to_string();
-    let cause = text.lines().next().unwrap_or_default();
+/// Returns whether a running broker, rather than a name server without routes, declined a request.
+fn is_declined_by_a_broker(error: &AdminError, endpoints: &[Endpoint]) -> bool {
+    let is_name_server = |address: &String| {
+        let mut endpoints = endpoints.iter().filter(|endpoint| endpoint.address == *address);
+        endpoints.any(|endpoint| matches!(endpoint.response, Ok(Some(_))))
+    };
+    matches!(error, AdminError::Unavailable(causes)
+        if !causes.iter().any(|(address, _)| is_name_server(address)))
+}
+
+fn skipped_admin_checks(cause: &AdminError) -> SkippedCheck {
     SkippedCheck {
         what: format!("versions, settings, disks and replication of the nodes: {cause}"),
         how: "pass their admin ports with --admin, or also run `raftmq doctor` on a broker's \
@@ -349,18 +370,23 @@ fn reachable_members<'a>(
     members.collect()
 }
 
-/// Returns the missing topics that clients recently requested, each with the node that they asked.
-async fn missing_topics(
+/// Returns the missing topics and the missing consumer groups that clients recently requested, each
+/// with the node that they asked.
+async fn missing_resources(
     admin: &Admin,
     broker_groups: &[ClusterStatusResponse],
-) -> Vec<(String, MissingTopic)> {
+) -> (Vec<(String, MissingTopic)>, Vec<(String, MissingTopic)>) {
     let lists = reachable_members(admin, broker_groups).into_iter().map(async |(admin, member)| {
         let request = ListMissingTopicsRequest { node_id: member.node_id };
         let listed = admin.call(request, AdminClient::list_missing_topics).await;
-        let topics = listed.unwrap_or_default().topics.into_iter();
-        topics.map(|topic| (member.broker_name.clone(), topic)).collect::<Vec<_>>()
+        (member.broker_name.clone(), listed.unwrap_or_default())
     });
-    join_all(lists).await.into_iter().flatten().collect()
+    let (mut topics, mut groups) = (Vec::new(), Vec::new());
+    for (broker, listed) in join_all(lists).await {
+        topics.extend(listed.topics.into_iter().map(|topic| (broker.clone(), topic)));
+        groups.extend(listed.consumer_groups.into_iter().map(|group| (broker.clone(), group)));
+    }
+    (topics, groups)
 }
 
 /// Describes each node that would fail to restart with its current configuration or certificates.

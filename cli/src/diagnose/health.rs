@@ -42,6 +42,12 @@ pub struct Observations {
     pub shared_client_ids: Vec<SharedClientId>,
     /// The missing topics that clients recently requested from brokers, each with the broker name.
     pub missing_topics: Vec<(String, MissingTopic)>,
+    /// The missing consumer groups for which brokers recently rejected consumers, each with the
+    /// broker name.
+    pub missing_consumer_groups: Vec<(String, MissingTopic)>,
+    /// The error with which the running nodes declined to report their status, as they do until a
+    /// broker group with access control has formed.
+    pub status_error: Option<String>,
     /// Data read from the client ports of servers for which no admin port reported a status.
     pub servers: Vec<ServerInfo>,
     /// The local time just before the servers' clocks were queried, as Unix time in milliseconds.
@@ -89,8 +95,13 @@ fn unreachable_finding(problem: &str, cause: &str, fix: &str) -> Finding {
 /// Returns every problem that the observations reveal.
 pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     let mut findings = Vec::new();
+    if let Some(error) = &observations.status_error {
+        findings.push(Finding::new(error, status::NOT_SERVING_HINT));
+    }
     for broker_group in &observations.topology.broker_groups {
         findings.extend(check_members(broker_group));
+        let absent = status::absent_node_warnings(broker_group).into_iter();
+        findings.extend(absent.map(|(problem, fix)| Finding::new(problem, fix)));
         findings.extend(check_uniformity(broker_group));
         findings.extend(check_disks(broker_group));
         findings.extend(check_certificates(broker_group, observations.responded_ms));
@@ -104,30 +115,48 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     findings.extend(observations.filter_conflicts.iter().map(filter_conflict_finding));
     findings.extend(observations.shared_client_ids.iter().map(shared_client_id_finding));
     findings.extend(check_clocks(observations));
-    findings.extend(check_endpoints(&observations.topology));
+    findings.extend(check_endpoints(observations));
     findings.extend(check_ordered_topics(&observations.topology));
     findings.extend(check_shared_name_servers(&observations.topology));
     findings.extend(check_addresses(observations));
     findings.extend(check_missing_topics(observations));
+    findings.extend(check_missing_consumer_groups(observations));
     findings
 }
 
 fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     if status::leader(broker_group).is_none() {
-        let fix = "start the unreachable nodes, or repair the network between the nodes";
+        let fix = if !status::has_formed(broker_group) {
+            status::NOT_SERVING_HINT
+        } else if status::has_quorum(broker_group) {
+            "start the unreachable nodes, or repair the network between the nodes"
+        } else {
+            "start the unreachable nodes, or repair the network between the nodes; if a majority \
+             is permanently lost, stop the others and run `raftmq cluster recover` \
+             (docs/backup.md#recover-from-quorum-loss)"
+        };
         findings.push(Finding::new(status::no_leader_text(broker_group), fix));
+    }
+    if !status::has_formed(broker_group) {
+        // The finding above quotes the only node that is listed.
+        return findings;
     }
     for member in &broker_group.members {
         let (node_id, name) = (member.node_id, &member.broker_name);
         let problem = member.status.as_ref().map_or("", |status| &status.trouble);
         if !member.unreachable.is_empty() {
             let (peer, cause) = (&member.peer_address, &member.unreachable);
-            let fix = format!(
-                "start the node; if its machine is lost, start a new node and run \
-                 `raftmq cluster replace-node {node_id} HOST:PORT --broker-group {}`",
-                names::shell_quote(&broker_group.group)
-            );
+            // Without a quorum, a node can neither rejoin with an empty disk nor be replaced.
+            let fix = if status::has_quorum(broker_group) {
+                format!(
+                    "start the node; if its machine or disk is lost, start it on any machine with \
+                     node_id {node_id} and an empty data directory \
+                     (docs/operator-commands.md#replace-a-lost-machine)"
+                )
+            } else {
+                "start the node with its data directory".to_owned()
+            };
             let problem = format!("{name} is unreachable from its peers at {peer}");
             findings.push(unreachable_finding(&problem, cause, &fix));
         } else if !problem.is_empty() {
@@ -381,15 +410,21 @@ fn check_client_port_certificates(observations: &Observations) -> Vec<Finding> {
     observations.servers.iter().filter_map(check_server).collect()
 }
 
-fn check_endpoints(topology: &Topology) -> Vec<Finding> {
+fn check_endpoints(observations: &Observations) -> Vec<Finding> {
+    let topology = &observations.topology;
     // A leaderless broker group is expected to be absent from routes.
     let with_leader = topology.broker_groups.iter().filter(|group| status::leader(group).is_some());
     let mut known: BTreeSet<&str> = with_leader.map(|group| &*group.group).collect();
     known.extend(topology.routes().map(|route| &*route.group));
-    let down: BTreeSet<&str> = topology.down_groups().map(|(name, _)| name).collect();
     let fix = "start its nodes; for details, run `raftmq cluster status --admin` with the admin \
-               port of one of them";
-    let mut findings: Vec<_> = down.into_iter().map(|name| down_finding(name, fix)).collect();
+               port of one of them. If a majority is permanently lost, run `raftmq cluster recover`";
+    let down = topology.down_groups();
+    let mut findings: Vec<_> = down.iter().map(|missing| down_finding(missing, fix)).collect();
+    // Only leaders register, so without one, an empty name server is not misconfigured.
+    let has_other_cause = known.is_empty()
+        && (observations.status_error.is_some()
+            || !topology.broker_groups.is_empty()
+            || !down.is_empty());
     for Endpoint { address, response, .. } in &topology.endpoints {
         match response {
             Err(cause) => findings.push(unreachable_finding(
@@ -399,6 +434,7 @@ fn check_endpoints(topology: &Topology) -> Vec<Finding> {
                  RAFTMQ_TLS_CA",
             )),
             Ok(None) => {}
+            Ok(Some(_)) if has_other_cause => {}
             Ok(Some(routes)) => {
                 let lacks =
                     |broker_group: &&str| !routes.iter().any(|route| route.group == **broker_group);
@@ -410,8 +446,13 @@ fn check_endpoints(topology: &Topology) -> Vec<Finding> {
                         format!("name server {address} does not know {}", missing.join(", "))
                     }
                 };
-                let fix =
-                    "add it to `name_servers` on every broker, and make sure they can reach it";
+                let fix = if known.is_empty() {
+                    "start the brokers, and list it in their `name_servers`. A new broker group \
+                     registers once all its `members` run; `raftmq cluster status --admin` with a \
+                     broker's admin port names those that it waits for"
+                } else {
+                    "add it to `name_servers` on every broker, and make sure they can reach it"
+                };
                 findings.push(Finding::new(problem, fix));
             }
         }
@@ -514,8 +555,36 @@ fn check_missing_topics(observations: &Observations) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Reports the consumer groups that do not exist and for which the most consumers were rejected.
+fn check_missing_consumer_groups(observations: &Observations) -> Vec<Finding> {
+    let mut groups: BTreeMap<&str, (u64, Vec<&str>)> = BTreeMap::new();
+    for (broker, group) in &observations.missing_consumer_groups {
+        let (requests, brokers) = groups.entry(&group.name).or_default();
+        *requests += group.requests;
+        brokers.push(broker);
+    }
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(_, (requests, _))| Reverse(*requests));
+    let findings = groups.into_iter().take(MISSING_TOPICS_MAX).map(|(name, (requests, brokers))| {
+        Finding::new(
+            format!(
+                "consumers are rejected because consumer group {name} does not exist (requests: \
+                 {requests}, at {})",
+                brokers.join(", ")
+            ),
+            format!(
+                "create it with `raftmq group create {}`, or correct the name in the client; the \
+                 broker's log names the client's address",
+                names::shell_quote(name)
+            ),
+        )
+    });
+    findings.collect()
+}
+
 fn check_addresses(observations: &Observations) -> Vec<Finding> {
     let down = unreachable_brokers(&observations.topology);
+    let down_groups = observations.topology.down_groups();
     let loopback = loopback_brokers(&observations.topology);
     let mut findings = Vec::new();
     let mut brokers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -533,6 +602,9 @@ fn check_addresses(observations: &Observations) -> Vec<Finding> {
         }
         if let Some(cause) = error
             && !down.contains(&**broker)
+            && !down_groups.iter().any(|down| down.name == broker_group_of(broker))
+            && !observations.topology.has_removed(broker)
+            && !(*is_remoting && has_unreachable_client_port(observations, broker))
         {
             let (clients, key) = if *is_remoting {
                 ("RocketMQ 4 clients", "client_advertise and remoting_advertise_port")
@@ -557,6 +629,12 @@ fn check_addresses(observations: &Observations) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+/// Returns whether the gRPC port of `broker` is unreachable, which explains its other ports too.
+fn has_unreachable_client_port(observations: &Observations, broker: &str) -> bool {
+    let mut all = observations.advertised.iter();
+    all.any(|other| other.broker == broker && !other.is_remoting && other.error.is_some())
 }
 
 /// Returns whether `address` appears to be a load balancer: exactly the nodes of one broker group
@@ -588,403 +666,4 @@ fn loopback_brokers(topology: &Topology) -> BTreeSet<&str> {
 }
 
 #[cfg(test)]
-mod tests {
-    use raftmq_proto::raftmq::GroupRoute;
-    use raftmq_proto::v2::MessageType;
-
-    use super::*;
-
-    const NOW_MS: u64 = 1_770_000_000_000;
-
-    /// Returns the observations of a healthy broker group of three nodes.
-    fn healthy() -> Observations {
-        let member = |node_id: u64| MemberStatus {
-            node_id,
-            broker_name: format!("broker-a-{node_id}"),
-            peer_address: format!("10.0.0.{node_id}:8082"),
-            disk_reserve_bytes: 2 << 30,
-            status: Some(NodeStatusResponse {
-                node_id,
-                role: if node_id == 2 { "leader" } else { "follower" }.to_owned(),
-                version: "0.3.0".to_owned(),
-                client_address: format!("10.0.0.{node_id}:8081"),
-                clock_ms: NOW_MS + 10 * node_id,
-                disk_free_bytes: 80 << 30,
-                disk_total_bytes: 100 << 30,
-                settings: [("retention_ms".to_owned(), "1000".to_owned())].into(),
-                ..NodeStatusResponse::default()
-            }),
-            ..MemberStatus::default()
-        };
-        let advertised = |node_id: u64| AdvertisedAddress {
-            broker: format!("broker-a-{node_id}"),
-            address: format!("10.0.0.{node_id}:8081"),
-            is_remoting: false,
-            error: None,
-        };
-        let route = GroupRoute { group: "broker-a".to_owned(), ..GroupRoute::default() };
-        let broker_group = ClusterStatusResponse {
-            group: "broker-a".to_owned(),
-            members: (1..=3).map(member).collect(),
-            voter_count: 3,
-            ..ClusterStatusResponse::default()
-        };
-        let endpoints = vec![endpoint("ns:8081", Ok(Some(vec![route])))];
-        Observations {
-            topology: Topology { endpoints, broker_groups: vec![broker_group] },
-            advertised: (1..=3).map(advertised).collect(),
-            requested_ms: NOW_MS,
-            responded_ms: NOW_MS + 50,
-            ..Observations::default()
-        }
-    }
-
-    fn endpoint(address: &str, response: Result<Option<Vec<GroupRoute>>, String>) -> Endpoint {
-        Endpoint {
-            address: address.to_owned(),
-            response,
-            expired_groups: Vec::new(),
-            missing_topics: Vec::new(),
-        }
-    }
-
-    fn status(observations: &mut Observations, node_id: usize) -> &mut NodeStatusResponse {
-        observations.topology.broker_groups[0].members[node_id - 1].status.as_mut().unwrap()
-    }
-
-    /// Returns the problems found after applying `change` to the healthy observations.
-    fn problems_after(change: impl Fn(&mut Observations)) -> Vec<String> {
-        let mut observations = healthy();
-        change(&mut observations);
-        diagnose(&observations).into_iter().map(|finding| finding.problem).collect()
-    }
-
-    #[test]
-    fn healthy_cluster_has_no_findings() {
-        assert_eq!(diagnose(&healthy()), []);
-    }
-
-    #[test]
-    fn unreachable_node_is_reported_once() {
-        let problems = problems_after(|observations| {
-            let member = &mut observations.topology.broker_groups[0].members[2];
-            (member.status, member.unreachable) = (None, "connection refused".to_owned());
-            observations.advertised[2].error = Some("connection refused".to_owned());
-        });
-        let expected =
-            "broker-a-3 is unreachable from its peers at 10.0.0.3:8082: connection refused";
-        assert_eq!(problems, [expected]);
-        let mut observations = healthy();
-        observations.topology.broker_groups[0].members[2].unreachable =
-            "connection refused".to_owned();
-        // The command must name the broker group, because another group may also have a node 3.
-        let fix = &diagnose(&observations)[0].fix;
-        assert!(fix.contains("replace-node 3 HOST:PORT --broker-group broker-a`"), "{fix}");
-    }
-
-    #[test]
-    fn only_old_transactions_are_reported() {
-        let problems = |pending_ms| {
-            problems_after(|observations| {
-                let (topic, transaction_id) = ("orders".to_owned(), "A1".to_owned());
-                let oldest =
-                    Transaction { topic, transaction_id, pending_ms, ..Default::default() };
-                observations.oldest_transactions = vec![oldest];
-            })
-        };
-        assert!(problems(TRANSACTION_WARNING_MS).is_empty());
-        assert!(problems(TRANSACTION_WARNING_MS + 1)[0].contains("A1 of topic orders"));
-    }
-
-    #[test]
-    fn different_filters_in_a_group_are_reported() {
-        let problems = problems_after(|observations| {
-            let (group, topic) = ("readers".to_owned(), "orders".to_owned());
-            let expressions = vec!["a".to_owned(), "a||b".to_owned()];
-            observations.filter_conflicts = vec![FilterConflict { group, topic, expressions }];
-        });
-        assert!(problems[0].contains(r#"for topic orders: "a", "a||b""#), "{problems:?}");
-    }
-
-    #[test]
-    fn shared_client_id_is_reported() {
-        let problems = problems_after(|observations| {
-            let (group, client_id) = ("readers".to_owned(), "172.17.0.2@1".to_owned());
-            let process_addresses = vec!["a:1".to_owned(), "b:1".to_owned()];
-            observations.shared_client_ids =
-                vec![SharedClientId { group, client_id, process_addresses }];
-        });
-        assert!(problems[0].contains("client id 172.17.0.2@1 (a:1, b:1)"), "{problems:?}");
-    }
-
-    #[test]
-    fn lagging_voter_is_reported() {
-        let lags = |membership: &str| {
-            problems_after(|observations| {
-                let status = status(observations, 3);
-                status.membership = membership.to_owned();
-                status.not_ready = "this node has yet to apply 90000 log entries".to_owned();
-            })
-        };
-        let expected = "broker-a-3 is falling behind: this node has yet to apply 90000 log entries";
-        assert_eq!(lags("voter"), [expected]);
-        assert!(lags("learner").is_empty(), "a learner is expected to lag");
-    }
-
-    #[test]
-    fn certificate_error_suggests_the_certificate_remedy() {
-        let mut observations = healthy();
-        let expired = "invalid peer certificate: certificate expired".to_owned();
-        observations.topology.endpoints[0].response = Err(expired.clone());
-        observations.advertised[0].error = Some(expired);
-        let fixes: Vec<_> =
-            diagnose(&observations).into_iter().map(|finding| finding.fix).collect();
-        assert_eq!(fixes, [exit::CERTIFICATE_HINT; 2]);
-    }
-
-    #[test]
-    fn leaderless_group_lists_its_unreachable_nodes() {
-        let problems = problems_after(|observations| {
-            for index in [1, 2] {
-                let member = &mut observations.topology.broker_groups[0].members[index];
-                (member.status, member.unreachable) = (None, "timed out".to_owned());
-            }
-        });
-        assert!(problems[0].contains("has no leader: nodes 2, 3 are unreachable"), "{problems:?}");
-        assert_eq!(problems.len(), 3, "{problems:?}");
-    }
-
-    #[test]
-    fn fully_unreachable_group_is_reported() {
-        let problems = problems_after(|observations| {
-            // broker-a is not reported, because it still has a route and its nodes respond.
-            observations.topology.endpoints[0].expired_groups =
-                ["broker-a", "broker-b"].map(str::to_owned).into();
-        });
-        let expected =
-            "broker group broker-b has no leader: name servers no longer receive its heartbeats";
-        assert_eq!(problems, [expected]);
-    }
-
-    #[test]
-    fn duplicate_ordered_topic_is_reported() {
-        let topic = |name: &str, message_type: MessageType| RouteTopic {
-            name: name.to_owned(),
-            message_types: vec![message_type.into()],
-            ..RouteTopic::default()
-        };
-        let problems = |is_draining| {
-            problems_after(|observations| {
-                let route = |broker_group: &str| GroupRoute {
-                    group: broker_group.to_owned(),
-                    topics: vec![
-                        topic("orders", MessageType::Fifo),
-                        topic("logs", MessageType::Normal),
-                    ],
-                    is_draining,
-                    ..GroupRoute::default()
-                };
-                let routes = vec![route("broker-a"), route("broker-b")];
-                observations.topology.endpoints[0].response = Ok(Some(routes));
-            })
-        };
-        let expected =
-            "topic orders exists in broker-a and broker-b, so its messages are not ordered";
-        assert_eq!(problems(false), [expected]);
-        assert!(problems(true).is_empty(), "a topic that is moving may exist twice");
-    }
-
-    #[test]
-    fn clusters_that_share_a_name_server_and_a_topic_are_found() {
-        let problems = |topics: [&str; 2]| {
-            problems_after(|observations| {
-                let route = |broker_group: &str, cluster: &str, topic: &str| GroupRoute {
-                    group: broker_group.to_owned(),
-                    cluster: cluster.to_owned(),
-                    topics: vec![RouteTopic { name: topic.to_owned(), ..RouteTopic::default() }],
-                    ..GroupRoute::default()
-                };
-                let routes = vec![
-                    route("broker-a", "live", topics[0]),
-                    route("broker-b", "test", topics[1]),
-                ];
-                observations.topology.endpoints[0].response = Ok(Some(routes));
-            })
-        };
-        let found = problems(["orders", "orders"]);
-        assert!(found[0].contains("the clusters live and test, and each has a topic orders"));
-        assert!(problems(["orders", "logs"]).is_empty());
-    }
-
-    #[test]
-    fn addresses_that_clients_cannot_use_are_found() {
-        let problems = problems_after(|observations| {
-            observations.advertised[0].error = Some("timed out".to_owned())
-        });
-        assert_eq!(
-            problems,
-            ["broker-a-1 directs clients to 10.0.0.1:8081, which is unreachable: timed out"]
-        );
-        let problems = problems_after(|observations| {
-            observations.advertised[0].address = "127.0.0.1:8081".to_owned();
-            status(observations, 1).client_address = "127.0.0.1:8081".to_owned();
-        });
-        assert_eq!(
-            problems,
-            ["broker-a-1 advertises the loopback address 127.0.0.1:8081 to clients"]
-        );
-        let problems = problems_after(|observations| {
-            observations.advertised[0].address = "10.0.0.3:8081".to_owned()
-        });
-        assert_eq!(
-            problems,
-            ["broker-a-1 and broker-a-3 advertise the same address to clients, 10.0.0.3:8081"]
-        );
-    }
-
-    #[test]
-    fn load_balancer_in_front_of_all_nodes_is_accepted() {
-        let all_at = |address: &str| {
-            problems_after(|observations| {
-                for advertised in &mut observations.advertised {
-                    advertised.address = address.to_owned();
-                }
-            })
-        };
-        assert!(all_at("mq.example.com:8081").is_empty());
-        // All nodes advertise the address of node 1, as if its configuration had been copied.
-        assert_eq!(all_at("10.0.0.1:8081").len(), 1);
-    }
-
-    #[test]
-    fn different_versions_and_settings_are_found() {
-        let problems =
-            problems_after(|observations| status(observations, 3).version = "0.4.0".to_owned());
-        assert_eq!(
-            problems,
-            ["nodes of broker-a have different versions: 0.3.0 at node 1, 2; 0.4.0 at node 3"]
-        );
-        let problems = problems_after(|observations| {
-            status(observations, 1).settings = [("retention_ms".to_owned(), "0".to_owned())].into();
-            status(observations, 2).settings.clear();
-        });
-        assert_eq!(
-            problems,
-            ["retention_ms differs between the nodes of broker-a: 0 at node 1; 1000 at node 3"]
-        );
-    }
-
-    #[test]
-    fn feature_level_mismatch_is_reported() {
-        let problems = problems_after(|observations| status(observations, 3).feature_level = 1);
-        let expected =
-            "feature_level differs between the nodes of broker-a: 0 at node 1, 2; 1 at node 3";
-        assert_eq!(problems, [expected]);
-    }
-
-    #[test]
-    fn certificates_and_clocks_are_checked_via_client_ports() {
-        let problems = problems_after(|observations| {
-            let server = |address: &str, days: u64, ahead_ms: u64| ServerInfo {
-                address: address.to_owned(),
-                certificate_expiry_ms: Some(NOW_MS + days * 86_400_000),
-                clock_ms: Some(NOW_MS + ahead_ms),
-            };
-            observations.topology.broker_groups.clear();
-            observations.servers = vec![server("ns:8081", 13, 0), server("b:8081", 15, 60_050)];
-        });
-        assert_eq!(problems.len(), 2, "{problems:?}");
-        assert!(problems[0].contains("server at ns:8081 expires at 2026-02-15"), "{problems:?}");
-        assert!(problems[1].contains("server at b:8081 is 60.0 s ahead"), "{problems:?}");
-    }
-
-    #[test]
-    fn broker_group_skipped_by_an_upgrade_is_reported() {
-        let mut broker_groups = vec![healthy().topology.broker_groups.remove(0); 2];
-        broker_groups[1].group = "broker-b".to_owned();
-        assert_eq!(check_group_versions(&broker_groups), None);
-        for member in &mut broker_groups[1].members {
-            member.status.as_mut().unwrap().version = "0.4.0".to_owned();
-        }
-        let mut observations = healthy();
-        observations.topology.broker_groups = broker_groups;
-        let found = diagnose(&observations);
-        let expected =
-            "broker groups have different versions: 0.3.0 in broker-a; 0.4.0 in broker-b";
-        assert!(found.iter().any(|finding| finding.problem == expected), "{found:?}");
-    }
-
-    #[test]
-    fn expiring_certificate_is_reported() {
-        let problems = problems_after(|observations| {
-            for (node_id, days) in [(1, 13), (2, 15)] {
-                let status = status(observations, node_id);
-                status.certificate = "tls.crt".to_owned();
-                status.certificate_ends_ms = NOW_MS + days * 86_400_000;
-            }
-        });
-        assert_eq!(problems.len(), 1, "{problems:?}");
-        assert!(
-            problems[0].contains("tls.crt of node 1 of broker-a expires at 2026-02-15"),
-            "{problems:?}"
-        );
-    }
-
-    #[test]
-    fn node_clock_skew_is_distinguished_from_local_skew() {
-        let problems = problems_after(|observations| status(observations, 1).clock_ms += 60_000);
-        assert_eq!(
-            problems,
-            ["the clock of node 1 of broker-a is 60.0 s ahead of this machine's clock"]
-        );
-        let problems = problems_after(|observations| {
-            observations.requested_ms += 60_000;
-            observations.responded_ms += 60_000;
-        });
-        assert_eq!(problems.len(), 1, "{problems:?}");
-        assert!(problems[0].starts_with("the clock of this machine is 60.0 s off"), "{problems:?}");
-        // Local clock skew is also detected with two single-node broker groups.
-        let problems = problems_after(|observations| {
-            observations.requested_ms += 60_000;
-            observations.responded_ms += 60_000;
-            observations.topology.broker_groups[0].members.truncate(1);
-            observations
-                .topology
-                .broker_groups
-                .push(observations.topology.broker_groups[0].clone());
-        });
-        let local =
-            problems.iter().filter(|problem| problem.starts_with("the clock of this machine"));
-        assert_eq!(local.count(), 1, "{problems:?}");
-    }
-
-    #[test]
-    fn disks_and_name_servers_are_checked() {
-        let problems =
-            problems_after(|observations| status(observations, 2).disk_free_bytes = 1 << 30);
-        assert!(problems[0].contains("broker-a-2 () is nearly full: 1.0 GiB free"), "{problems:?}");
-        let problems = problems_after(|observations| {
-            observations.topology.endpoints.push(endpoint("n2:1", Ok(Some(vec![]))));
-            observations.topology.endpoints.push(endpoint("n3:1", Err("no".to_owned())));
-        });
-        assert_eq!(
-            problems,
-            [
-                "name server n2:1 knows no broker group",
-                "no name server or broker is reachable at n3:1: no"
-            ]
-        );
-    }
-
-    #[test]
-    fn requests_for_a_missing_topic_are_summed_over_name_servers_and_brokers() {
-        let missing = |requests| MissingTopic { name: "ordres".to_owned(), requests };
-        let problems = problems_after(|observations| {
-            observations.topology.endpoints[0].missing_topics = vec![missing(4)];
-            observations.missing_topics = vec![("broker-a-2".to_owned(), missing(1))];
-        });
-        let expected = "clients request topic ordres, which does not exist (requests: 5, at \
-                        ns:8081, broker-a-2)";
-        assert_eq!(problems, [expected]);
-    }
-}
+mod tests;

@@ -1,9 +1,13 @@
-//! Detects broker groups that are entirely down. Only name servers remember such a group, so a
-//! diagnosis based on the reachable brokers alone would miss it.
+//! Detects broker groups that are entirely down, which a diagnosis of the reachable ones would miss.
+//! Brokers and name servers both remember them, and a user may have access to only one of the two.
 
-use raftmq_proto::raftmq::{ClusterStatusResponse, GroupRoute, MemberStatus, MissingTopic};
+use raftmq_proto::raftmq::{
+    ClusterStatusResponse, GroupRoute, MemberStatus, MissingBrokerGroup, MissingTopic,
+};
+use raftmq_proto::route::broker_group_of;
 
 use super::{Finding, doctor_command};
+use crate::status;
 
 /// The broker groups of a cluster, as name servers and admin ports report them.
 #[derive(Debug, Default)]
@@ -11,6 +15,8 @@ pub struct Topology {
     pub endpoints: Vec<Endpoint>,
     /// The status of each broker group as its nodes report it. Empty if no admin port is reachable.
     pub broker_groups: Vec<ClusterStatusResponse>,
+    /// The broker groups that the reachable nodes know, but whose status is unavailable.
+    pub missing: Vec<MissingBrokerGroup>,
 }
 
 /// A bootstrap address from `--endpoint`, with the result of probing it.
@@ -37,33 +43,50 @@ impl Topology {
         self.broker_groups.iter().flat_map(|group| &group.members)
     }
 
-    /// Returns each broker group that is down, once per endpoint that reports it. A group is alive
-    /// if it sends heartbeats to at least one name server or responds on an admin port.
-    pub fn down_groups(&self) -> impl Iterator<Item = (&str, &Endpoint)> {
-        let expired = self.endpoints.iter().flat_map(|endpoint| {
-            endpoint.expired_groups.iter().map(move |name| (name.as_str(), endpoint))
-        });
-        expired.filter(|(name, _)| {
-            !self.routes().any(|route| route.group == *name)
+    /// Returns the broker groups whose status is unavailable, and those that send no heartbeats to
+    /// any name server and do not respond on an admin port.
+    pub fn down_groups(&self) -> Vec<MissingBrokerGroup> {
+        let mut down = self.missing.clone();
+        for name in self.endpoints.iter().flat_map(|endpoint| &endpoint.expired_groups) {
+            if !self.routes().any(|route| route.group == *name)
                 && !self.broker_groups.iter().any(|status| status.group == *name)
+            {
+                let reason = "name servers no longer receive its heartbeats".to_owned();
+                down.retain(|known| known.name != *name);
+                down.push(MissingBrokerGroup { name: name.clone(), reason });
+            }
+        }
+        down
+    }
+
+    /// Returns whether the broker with this name is no longer a member, according to a broker group
+    /// that has a leader. Routes list a removed node until the leader's next registration.
+    pub fn has_removed(&self, broker: &str) -> bool {
+        self.broker_groups.iter().any(|broker_group| {
+            broker_group.group == broker_group_of(broker)
+                && status::leader(broker_group).is_some()
+                && !broker_group.members.iter().any(|member| member.broker_name == broker)
         })
     }
 }
 
 /// Builds the finding for a broker group that is down.
-pub fn down_finding(name: &str, fix: &str) -> Finding {
-    let problem =
-        format!("broker group {name} has no leader: name servers no longer receive its heartbeats");
-    Finding::new(problem, fix)
+pub fn down_finding(
+    MissingBrokerGroup { name, reason }: &MissingBrokerGroup,
+    fix: &str,
+) -> Finding {
+    Finding::new(format!("broker group {name} is unavailable: {reason}"), fix)
 }
 
 /// Reports a broker group that is down, with `found` (the diagnosis of the reachable broker groups)
-/// as evidence. Returns `found` unchanged if no group is down.
+/// as evidence. Returns `found` unchanged if no broker group is down.
 pub fn diagnose(topology: &Topology, found: Finding) -> Finding {
-    let Some((name, endpoint)) = topology.down_groups().next() else { return found };
+    let Some(down) = topology.down_groups().into_iter().next() else { return found };
     let mut evidence = found.evidence;
     evidence.insert(0, format!("in the other broker groups: {} ({})", found.problem, found.fix));
-    Finding { evidence, ..down_finding(name, &doctor_command(&endpoint.address)) }
+    let endpoint = topology.endpoints.iter().find(|endpoint| endpoint.response.is_ok());
+    let fix = endpoint.map_or("raftmq doctor".to_owned(), |found| doctor_command(&found.address));
+    Finding { evidence, ..down_finding(&down, &fix) }
 }
 
 #[cfg(test)]
@@ -82,7 +105,7 @@ mod tests {
         let mut topology = Topology::default();
         topology.endpoints.push(name_server(Vec::new(), vec!["broker-b".to_owned()]));
         let found = diagnose(&topology, healthy());
-        assert!(found.problem.starts_with("broker group broker-b has no leader"), "{found:?}");
+        assert!(found.problem.starts_with("broker group broker-b is unavailable"), "{found:?}");
         assert_eq!(found.fix, "raftmq doctor --endpoint ns:8081");
         assert!(found.evidence[0].contains("readers is not behind"), "{found:?}");
         // Another name server still receives its heartbeats.

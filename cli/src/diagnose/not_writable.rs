@@ -11,6 +11,9 @@ use raftmq_proto::v2::{Code, MessageType};
 use super::{Finding, doctor_command, is_at_rate_limit, per_second};
 use crate::status;
 
+/// The start of the finding for a topic that accepts messages.
+pub const HEALTHY: &str = "found nothing wrong";
+
 /// Two samples of a topic, with the status of its broker group and routes.
 #[derive(Debug)]
 pub struct Observations {
@@ -214,7 +217,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
         limit => format!(", at most {limit} messages/s"),
     };
     Finding::new(
-        format!("{name} accepts messages of type {types}{rate}; {restriction}"),
+        format!("{HEALTHY}: {name} accepts messages of type {types}{rate}; {restriction}"),
         format!("raftmq topic describe {quoted_name}"),
     )
 }
@@ -248,8 +251,11 @@ mod tests {
 
     /// Returns the observations of a topic that receives 30 messages/s and has a limit of 100.
     fn recorded() -> Observations {
-        let status =
-            NodeStatusResponse { role: "leader".to_owned(), ..NodeStatusResponse::default() };
+        let status = NodeStatusResponse {
+            role: "leader".to_owned(),
+            membership: "voter".to_owned(),
+            ..NodeStatusResponse::default()
+        };
         let member = MemberStatus { status: Some(status), ..MemberStatus::default() };
         Observations {
             topic: "orders".to_owned(),
@@ -276,6 +282,7 @@ mod tests {
     #[test]
     fn each_cause_suggests_a_matching_command() {
         assert_eq!(next_command_after(|_| ()), "raftmq topic describe orders");
+        assert!(diagnose(&recorded()).problem.starts_with("found nothing wrong: orders accepts"));
         assert_eq!(
             next_command_after(|observed| observed.after = TopicSample::Missing),
             "raftmq topic create orders"

@@ -13,7 +13,7 @@ use crate::{output, status};
 
 /// A disk counts as slow if a recent log append waited this long for it. A good disk flushes in a
 /// few milliseconds.
-const SLOW_DISK_WAIT_MS: u64 = 50;
+pub const SLOW_DISK_WAIT_MS: u64 = 50;
 /// The round trip time at which a network counts as slow. Within one site it is 1 to 2 ms.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(20);
 /// The number of committed but unapplied entries at which the leader counts as overloaded. An entry
@@ -126,9 +126,23 @@ fn find_cause(observations: &Observations) -> Finding {
             "raftmq doctor",
         );
     }
+    let members = observations.broker_group.members.iter();
+    let down = members.filter(|member| !member.unreachable.is_empty());
+    let down: Vec<_> = down.map(|member| format!("node {}", member.node_id)).collect();
+    if !down.is_empty() {
+        return Finding::new(
+            format!(
+                "broker group {} cannot reach {}: sends that clients direct there fail or are \
+                 retried until the clients refresh their routes",
+                observations.broker_group.group,
+                down.join(" and ")
+            ),
+            "raftmq doctor",
+        );
+    }
     Finding::new(
         "disks, nodes and network respond quickly now; measure send latency directly",
-        "raftmq bench send --rate 100 --seconds 10",
+        "raftmq topic create bench; raftmq bench send --rate 100 --seconds 10",
     )
 }
 
@@ -177,7 +191,7 @@ mod tests {
         let found = diagnose(&recorded([3, 300, 200]));
         assert!(found.problem.starts_with("the disk of node 3 delays"), "{found:?}");
         // One slow follower does not matter, because the other two nodes form a quorum.
-        assert!(diagnose(&recorded([3, 300, 4])).fix.starts_with("raftmq bench send"));
+        assert!(diagnose(&recorded([3, 300, 4])).fix.contains("raftmq bench send"));
     }
 
     #[test]
@@ -202,6 +216,18 @@ mod tests {
             "{found:?}"
         );
         assert_eq!(found.fix, "raftmq doctor");
+    }
+
+    #[test]
+    fn unreachable_follower_is_named() {
+        let mut observations = recorded([3, 4, 5]);
+        let member = &mut observations.broker_group.members[2];
+        (member.status, member.unreachable) = (None, "timed out".to_owned());
+        let found = diagnose(&observations);
+        assert!(
+            found.problem.starts_with("broker group broker-b cannot reach node 3"),
+            "{found:?}"
+        );
     }
 
     #[test]

@@ -381,7 +381,7 @@ fn dev_auto_creates_resources_and_limits_can_be_updated() {
     assert_eq!(admin("topic update limited --send-rate 9").json()["send_rate_max"], 9);
     assert_eq!(admin("topic describe limited").json()["send_rate_max"], 9);
     assert_eq!(admin("topic update other --send-rate 9").code(), 3);
-    let updated = admin("topic update limited --queues 12 --retention 1h").json();
+    let updated = admin("topic update limited --queues 12 --retention 1h --execute").json();
     assert_eq!(
         (&updated["queue_count"], &updated["retention_ms"], &updated["send_rate_max"]),
         (&12.into(), &3_600_000.into(), &9.into())
@@ -448,12 +448,12 @@ fn config_show_reports_sources_and_values_after_restart() {
     assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
 
     let changed = config("set log_level debug").json();
-    let initial = Some("openraft=warn,audit=info,info");
-    let debug = expected(["openraft=warn,audit=info,debug", "run time"], initial);
+    let initial = Some("openraft=off,audit=info,info");
+    let debug = expected(["openraft=off,audit=info,debug", "run time"], initial);
     assert_eq!(setting(&changed, "log_level"), debug);
     // The audit log cannot be disabled through the log level.
     let changed = config("set log_level warn,audit=error").json();
-    let warn = expected(["openraft=warn,audit=info,warn", "run time"], initial);
+    let warn = expected(["openraft=off,audit=info,warn", "run time"], initial);
     assert_eq!(setting(&changed, "log_level"), warn);
     assert_eq!(config("set log_level info,audit[{user}]=error").code(), 1);
     assert_eq!(config("set log_level loud").code(), 1);
@@ -536,16 +536,16 @@ fn admin_commands_manage_groups_and_dead_letters() {
     let redrive = |rest: &str| admin(&format!("dlq redrive readers {rest}")).json();
     let swept = redrive("--filter two --execute");
     assert_eq!((&swept["done_count"], &swept["skipped_count"]), (&0.into(), &1.into()));
-    assert_eq!(redrive("")["done_count"], 1);
+    assert_eq!(admin("dlq redrive readers").preview()["done_count"], 1);
     let swept = redrive("--rate 100/s --execute");
     assert_eq!((&swept["done_count"], &swept["executed"]), (&1.into(), &true.into()));
     assert_eq!(redrive("--execute")["done_count"], 0);
     assert_eq!(client(receive).json()["body"], "one");
 
     let reset = |rest: &str| admin(&format!("group reset-offset readers --topic orders {rest}"));
-    let dry = reset("--to first").json();
+    let dry = reset("--to first").preview();
     assert_eq!((&dry["queues"][0]["to_offset"], &dry["executed"]), (&0.into(), &false.into()));
-    assert_eq!(client(&format!("{receive} --wait 1s")).code(), 3, "a dry run changes nothing");
+    assert_eq!(client(&format!("{receive} --wait 1s")).code(), 3, "a preview changes nothing");
     assert_eq!(reset("--to offset:1 --execute").json()["queues"][0]["from_offset"], 3);
     assert_eq!(client(receive).json()["body"], "two");
     assert_eq!(reset("--to offset:99").code(), 1);
@@ -735,11 +735,11 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
         let mut names =
             groups.as_array().unwrap().iter().filter_map(|group| group["name"].as_str());
         let name = names.find(|name| name.starts_with("RAFTMQ_MIRROR_")).unwrap();
-        assert_eq!(admin(&format!("group delete {name}")).code(), 0);
+        assert_eq!(admin(&format!("group delete {name} --execute")).code(), 0);
     }
     let mut mirror = mirror();
     mirror.wait_for("the mirror has no record of which are copies");
-    assert_eq!(other_admin("topic delete orders").code(), 0);
+    assert_eq!(other_admin("topic delete orders --execute").code(), 0);
     mirror.wait_for("orders: 42 copied, 0 left");
     assert_eq!(bodies(&other_admin(peek).out()).len(), 42);
 
@@ -1070,7 +1070,7 @@ fn next_port() -> u16 {
 }
 
 /// Starts `raftmq dev` with one node on free ports. Returns the process and its base port.
-fn start_dev(data_dir: &Path, extra_args: &[&str]) -> (Server, u16) {
+pub fn start_dev(data_dir: &Path, extra_args: &[&str]) -> (Server, u16) {
     let is_new = !data_dir.exists() || std::fs::read_dir(data_dir).unwrap().next().is_none();
     for _ in 0..20 {
         let port = next_port();
@@ -1104,7 +1104,7 @@ fn raftmq(args: &[&str]) -> Output {
 }
 
 /// A long-running child process, which is killed on drop.
-struct Server {
+pub struct Server {
     process: Process,
     out: BufReader<std::process::ChildStdout>,
 }
@@ -1136,7 +1136,7 @@ impl Server {
     }
 
     /// Sends SIGTERM, as a supervisor would, and waits for the process to exit.
-    fn terminate(&mut self) -> ExitStatus {
+    pub fn terminate(&mut self) -> ExitStatus {
         self.process.signal("TERM").unwrap();
         self.process.wait().unwrap()
     }

@@ -151,6 +151,16 @@ async fn sent_message_is_received_and_acknowledged() {
 }
 
 #[tokio::test]
+async fn pull_does_not_fail_over_to_another_broker_group() {
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address()), ("b-1", "127.0.0.1:1")]);
+    let consumer = consumer(&fake).await;
+    let pull = PullOptions { queue_id: 0, offset: 0, count_max: 2, wait: Duration::ZERO };
+    assert!(consumer.pull("a", pull).await.is_ok());
+    assert!(consumer.pull("b", pull).await.is_err());
+}
+
+#[tokio::test]
 async fn pull_returns_the_next_offset() {
     let fake = FakeServer::start().await;
     fake.set_route(&[("a-1", &fake.address())]);
@@ -158,12 +168,12 @@ async fn pull_returns_the_next_offset() {
     producer(&fake).await.send_batch(&messages).await.unwrap();
     let consumer = consumer(&fake).await;
     let from = |offset| PullOptions { queue_id: 0, offset, count_max: 2, wait: Duration::ZERO };
-    let pulled = consumer.pull(from(0)).await.unwrap();
+    let pulled = consumer.pull("a", from(0)).await.unwrap();
     let ids: Vec<_> = pulled.deliveries.iter().map(|delivery| &*delivery.message_id).collect();
     assert_eq!(ids, [messages[0].id.to_string(), messages[1].id.to_string()]);
     assert_eq!(pulled.deliveries[0].broker_name, "a-1");
     assert_eq!(pulled.next_offset, 2);
-    let end = consumer.pull(from(3)).await.unwrap();
+    let end = consumer.pull("a", from(3)).await.unwrap();
     assert_eq!((end.deliveries.len(), end.next_offset), (0, 3));
 }
 

@@ -314,14 +314,14 @@ impl Cluster {
     }
 }
 
-/// Returns a `raftmq` command without the inherited `RAFTMQ_*` variables, which may refer to
-/// another cluster.
+/// Returns a `raftmq` command without the inherited `RAFTMQ_*` variables and the user's profiles,
+/// which may refer to another cluster.
 pub fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raftmq"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFTMQ_")) {
         command.env_remove(name);
     }
-    command.args(args);
+    command.env("XDG_CONFIG_HOME", "/nonexistent").args(args);
     command
 }
 
@@ -345,6 +345,8 @@ pub trait OutputExt {
     fn err(&self) -> String;
     /// Asserts that the command succeeded, and parses its output as JSON.
     fn json(&self) -> Value;
+    /// Asserts that the command was not confirmed, and parses its preview as JSON.
+    fn preview(&self) -> Value;
 }
 
 impl OutputExt for Output {
@@ -358,6 +360,11 @@ impl OutputExt for Output {
 
     fn err(&self) -> String {
         String::from_utf8_lossy(&self.stderr).into_owned()
+    }
+
+    fn preview(&self) -> Value {
+        assert_eq!(self.code(), 6, "{}", self.err());
+        serde_json::from_str(&self.out()).unwrap()
     }
 
     fn json(&self) -> Value {

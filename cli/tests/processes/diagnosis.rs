@@ -13,7 +13,7 @@ use serde_json::Value;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, client, command, eventually};
+use crate::cluster::{Cluster, OutputExt, client, command, eventually};
 
 #[test]
 fn the_doctor_finds_a_follower_that_is_down() {
@@ -37,8 +37,132 @@ fn the_doctor_finds_a_follower_that_is_down() {
     let leader = cluster.leader();
     let other = (0..3).find(|node| ![victim, leader].contains(node)).unwrap();
     cluster.nodes[other].kill();
-    let diagnosis = cluster.ok("why slow");
-    assert!(diagnosis["cause"].as_str().unwrap().contains("has no leader"), "{diagnosis}");
+    for line in ["why slow", "cluster status"] {
+        let output = cluster.cli(line);
+        assert_eq!(output.code(), 4, "{line}: {}", output.err());
+        assert!(output.out().contains("has no leader"), "{line}: {}", output.out());
+    }
+}
+
+#[test]
+fn commands_name_the_node_that_a_secured_broker_group_waits_for() {
+    let mut cluster = Cluster::new(2);
+    let key = "a-long-enough-secret-key";
+    cluster.options = vec!["--require-auth=true".to_owned(), format!("--first-user=admin:{key}")];
+    cluster.run(0);
+    let keys = |key: &str| {
+        vec![("RAFTMQ_ACCESS_KEY", "admin".to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())]
+    };
+    let awaited = cluster.nodes[1].peer();
+    let names_it = |cluster: &Cluster, line: &str| {
+        let output = cluster.cli(line);
+        output.code() != 0 && (output.out() + &output.err()).contains(&awaited)
+    };
+    cluster.cli_env = keys(key);
+    eventually("the node is named", || names_it(&cluster, "cluster status").then_some(()));
+    for line in ["config show", "doctor", "why slow", "why lag g", "why not-writable t"] {
+        assert!(names_it(&cluster, line), "{line}");
+    }
+    cluster.cli_env = keys("a-wrong-secret-key");
+    assert!(!names_it(&cluster, "cluster status"), "the reason requires the first user's key");
+}
+
+#[test]
+fn doctor_reports_a_configured_node_that_waits_to_be_added() {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].stop();
+    let waiting = cluster.add(2);
+    cluster.run(0);
+    cluster.run(waiting);
+    eventually("the node is reported", || {
+        let expected = "broker group broker-a has 1 voter, and node 2 waits to be added";
+        doctor_findings(&cluster).iter().any(|finding| finding == expected).then_some(())
+    });
+    cluster.ok(&format!("cluster add-node {}", cluster.nodes[waiting].peer()));
+    eventually("there are no findings", || doctor_findings(&cluster).is_empty().then_some(()));
+}
+
+#[test]
+fn consumer_of_an_unknown_group_is_logged_and_reported_by_doctor() {
+    let mut cluster = Cluster::new(1);
+    cluster.options = vec!["--auto-create-groups=false".to_owned()];
+    cluster.run(0);
+    cluster.wait_for_voters(&[1]);
+    cluster.ok("topic create t");
+    let endpoint = cluster.nodes[0].client();
+    let mut receive = command(&["message", "receive", "t", "--group", "biling"]);
+    assert_eq!(receive.args(["--endpoint", &endpoint]).output().unwrap().code(), 3);
+    let found = doctor_findings(&cluster);
+    assert!(found[0].contains("consumer group biling does not exist"), "{found:?}");
+    eventually("the rejection is logged", || {
+        cluster.nodes[0].log().contains("whose consumer group does not exist").then_some(())
+    });
+    cluster.ok("group create biling");
+    assert_eq!(doctor_findings(&cluster), [""; 0]);
+}
+
+#[test]
+fn why_lag_counts_a_consumer_of_the_json_api() {
+    let cluster = Cluster::start(1);
+    cluster.ok("group create readers");
+    cluster.send(0);
+    let received = cluster.nodes[0].http_request("POST /v1/groups/readers/topics/t/receive", "{}");
+    assert!(received.contains("receipt_handle"), "{received}");
+    let diagnosis = cluster.ok("why lag readers");
+    assert!(diagnosis["figures"].to_string().contains("1 of 1 known clients"), "{diagnosis}");
+}
+
+#[test]
+fn node_with_a_mistyped_cluster_name_reports_both_names() {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].stop();
+    cluster.options = vec!["--cluster=DefaultClustr".to_owned()];
+    cluster.run(0);
+    assert_ne!(cluster.nodes[0].wait_for_exit(), Some(0));
+    let log = cluster.nodes[0].log();
+    let error = log.lines().find(|line| line.contains("holds the log of")).unwrap();
+    assert!(error.contains("DefaultCluster") && error.contains("DefaultClustr"), "{error}");
+}
+
+#[test]
+fn debug_bundle_covers_all_servers_names_missing_ones_and_has_no_secrets() {
+    let mut name_server = Cluster::new(1);
+    name_server.run_name_server(0);
+    let mut cluster = Cluster::new(3);
+    cluster.name_server = name_server.nodes[0].client();
+    let key = "a-long-enough-secret-key";
+    cluster.options = vec!["--require-auth=true".to_owned(), format!("--first-user=admin:{key}")];
+    cluster.cli_env =
+        vec![("RAFTMQ_ACCESS_KEY", "admin".to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())];
+    // A path that reads like a URL with credentials, which works without an object store.
+    cluster.nodes[0].dir = cluster.dir.path().join(format!("s3://id:{key}@bucket"));
+    (0..3).for_each(|node| cluster.run(node));
+    cluster.wait_for_voters(&[1, 2, 3]);
+    let bundle = |cluster: &Cluster, name: &str| {
+        let path = cluster.dir.path().join(name);
+        let (file, endpoint) = (path.display(), &cluster.name_server);
+        let output = cluster.cli(&format!("debug bundle --file {file} --endpoint {endpoint}"));
+        let mut archive = String::new();
+        let mut decoder = flate2::read::GzDecoder::new(std::fs::File::open(&path).unwrap());
+        std::io::Read::read_to_string(&mut decoder, &mut archive).unwrap();
+        (output, archive)
+    };
+    let (output, archive) = bundle(&cluster, "complete.tar.gz");
+    assert_eq!(output.code(), 0, "{}", output.err());
+    for part in ["status.json", "doctor.txt", "broker-a-3/settings.txt", "routes.json", "REDACTED"]
+    {
+        assert!(archive.contains(part), "{part}");
+    }
+    assert_eq!(archive.matches("\nraftmq_build_info{").count(), 3);
+    assert!(!archive.contains("# failed to read") && !archive.contains(key));
+
+    let victim = cluster.follower();
+    cluster.nodes[victim].kill();
+    let (output, archive) = bundle(&cluster, "partial.tar.gz");
+    let missing = format!("node {} of broker group broker-a", cluster.nodes[victim].id);
+    assert_eq!(output.code(), 4);
+    assert!(output.err().contains(&missing) && archive.contains(&missing), "{}", output.err());
+    assert_eq!(archive.matches("\nraftmq_build_info{").count(), 2);
 }
 
 #[test]

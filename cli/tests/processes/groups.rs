@@ -12,14 +12,14 @@ use crate::cluster::{Cluster, OutputExt, client, command, eventually};
 
 /// A name server and two single-node broker groups that register with it. Initially only group `a`
 /// is running.
-struct BrokerGroups {
-    name_servers: Cluster,
-    a: Cluster,
-    b: Cluster,
+pub struct BrokerGroups {
+    pub name_servers: Cluster,
+    pub a: Cluster,
+    pub b: Cluster,
 }
 
 impl BrokerGroups {
-    fn start() -> Self {
+    pub fn start() -> Self {
         let mut name_servers = Cluster::new(1);
         name_servers.run_name_server(0);
         let broker_group = |name: &str| {
@@ -35,10 +35,12 @@ impl BrokerGroups {
     }
 
     /// Starts group `b` and waits until the name server has its routes.
-    fn run_b(&mut self) {
+    pub fn run_b(&mut self) {
         self.b.run(0);
         eventually("the group is in the cluster", || {
-            let names = field_values(&self.a.ok("cluster status"), "group");
+            let status =
+                Some(self.a.cli("cluster status")).filter(|status| status.status.success())?;
+            let names = field_values(&serde_json::from_slice(&status.stdout).ok()?, "group");
             names.contains("b").then_some(())
         });
     }
@@ -48,6 +50,13 @@ impl BrokerGroups {
 fn field_values(list: &Value, field: &str) -> BTreeSet<String> {
     let entries = list.as_array().into_iter().flatten();
     entries.filter_map(|entry| Some(entry[field].as_str()?.to_owned())).collect()
+}
+
+/// Makes a change while broker group `b` is down, which the command must report.
+fn change_without_b(cluster: &Cluster, line: &str) {
+    let output = cluster.cli(line);
+    let is_pending = output.err().contains("broker group b is missing: the change is stored");
+    assert!(output.code() == 4 && is_pending, "{line}: {}", output.err());
 }
 
 fn topics(cluster: &Cluster) -> BTreeSet<String> {
@@ -70,18 +79,6 @@ fn metadata_propagates_to_every_broker_group() {
     broker_groups.a.ok("group update readers --max-attempts 6");
     assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 6);
 
-    // A node of group `a` refuses to take a backup of group `b`.
-    let backup_dir = broker_groups.a.dir.path().join("backups");
-    let rejected =
-        broker_groups.a.cli(&format!("backup create {} --broker-group b", backup_dir.display()));
-    assert_eq!(rejected.code(), 4);
-    assert!(rejected.err().contains("connect to a node of b"), "{}", rejected.err());
-
-    // With several groups, removing a node requires naming its group.
-    let rejected = broker_groups.a.cli("cluster remove-node 1");
-    assert_eq!(rejected.code(), 2);
-    assert!(rejected.err().contains("--broker-group"), "{}", rejected.err());
-
     // A consumer receives the messages of all groups.
     let name_server = broker_groups.name_servers.nodes[0].client();
     client("message send t x --count 32", &name_server);
@@ -99,7 +96,7 @@ fn metadata_propagates_to_every_broker_group() {
 
     // A group that was down during a deletion catches up.
     broker_groups.b.nodes[0].stop();
-    broker_groups.a.ok("topic delete u");
+    change_without_b(&broker_groups.a, "topic delete u --execute");
     broker_groups.b.run(0);
     eventually("the deletion has propagated", || {
         let output = broker_groups.b.cli("topic list --this-node");
@@ -119,9 +116,16 @@ fn fault_in_one_group_is_diagnosed_through_another_group() {
     let follower = broker_groups.b.follower();
     broker_groups.b.nodes[follower].kill();
     // Name servers keep listing a leaderless group for several seconds.
-    let diagnosis = broker_groups.a.ok("why slow");
-    let cause = diagnosis["cause"].as_str().unwrap();
-    assert!(cause.contains("broker group b has no leader"), "{diagnosis}");
+    let output = broker_groups.a.cli("why slow");
+    assert_eq!(output.code(), 4);
+    assert!(output.out().contains("broker group b has no leader"), "{}", output.out());
+
+    broker_groups.b.nodes.iter_mut().filter(|node| node.is_up()).for_each(|node| node.kill());
+    for line in ["cluster status", "doctor", "why slow"] {
+        let output = broker_groups.a.cli(line);
+        let text = output.out() + &output.err();
+        assert!(output.code() != 0 && text.contains("broker group b is "), "{line}: {text}");
+    }
 }
 
 #[test]
@@ -140,7 +144,7 @@ fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     });
     // The creation may fail, because the stray broker may already have synchronized the topic.
     stray.cli("topic create t");
-    stray.ok("topic delete t");
+    stray.ok("topic delete t --execute");
     assert!(topics(&broker_groups.a).contains("t") && topics(&broker_groups.b).contains("t"));
 }
 
@@ -214,8 +218,8 @@ fn returning_group_stores_nothing_in_a_topic_deleted_while_down() {
     send("orders", "old", &broker);
     broker_groups.b.nodes[0].kill();
     for _ in 0..2 {
-        broker_groups.a.ok("topic delete orders");
-        broker_groups.a.ok("topic create orders");
+        change_without_b(&broker_groups.a, "topic delete orders --execute");
+        change_without_b(&broker_groups.a, "topic create orders");
     }
     broker_groups.b.run(0);
     let sent = send("orders", "new", &broker);
@@ -228,8 +232,8 @@ fn returning_group_holds_sends_until_a_name_server_responds() {
     broker_groups.run_b();
     broker_groups.a.ok("topic create orders");
     broker_groups.b.nodes[0].kill();
-    broker_groups.a.ok("topic delete orders");
-    broker_groups.a.ok("topic create orders");
+    change_without_b(&broker_groups.a, "topic delete orders --execute");
+    change_without_b(&broker_groups.a, "topic create orders");
     broker_groups.name_servers.nodes[0].kill();
     broker_groups.b.run(0);
     let broker = broker_groups.b.nodes[0].client();
@@ -261,8 +265,8 @@ fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     for line in [
         "topic create orders",
         "group create readers",
-        "topic delete orders",
-        "group delete readers",
+        "topic delete orders --execute",
+        "group delete readers --execute",
     ] {
         broker_groups.b.ok(line);
     }
@@ -314,7 +318,7 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     client("message send chats x --lite-topic session", &brokers[1]);
 
     // An accidental deletion is undone in both groups.
-    broker_groups.a.ok("topic delete orders");
+    broker_groups.a.ok("topic delete orders --execute");
     assert!(!topics(&broker_groups.b).contains("orders"));
     broker_groups.b.ok("topic undelete orders");
     first.extend(send_to_both("restored"));
@@ -322,11 +326,11 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
 
     // Group `b` is down while the topic is deleted, recreated, and restored under another name.
     broker_groups.b.nodes[0].kill();
-    broker_groups.a.ok("topic delete orders");
-    broker_groups.a.ok("topic create orders");
+    change_without_b(&broker_groups.a, "topic delete orders --execute");
+    change_without_b(&broker_groups.a, "topic create orders");
     let rejected = broker_groups.a.cli("topic undelete orders");
     assert!(rejected.err().contains("--as NAME"), "{}", rejected.err());
-    broker_groups.a.ok("topic undelete orders --as archive");
+    change_without_b(&broker_groups.a, "topic undelete orders --as archive");
     broker_groups.b.run(0);
     let mut second = send_to_both("second");
 
@@ -362,7 +366,7 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     // the mirror has read as consumed.
     let groups = field_values(&broker_groups.a.ok("group list"), "name");
     for name in groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")) {
-        broker_groups.a.ok(&format!("group delete {name}"));
+        broker_groups.a.ok(&format!("group delete {name} --execute"));
     }
 
     // A draining group is not empty until all its messages are consumed, even after a crash.
@@ -441,14 +445,12 @@ fn a_reset_fails_if_it_could_miss_a_broker_group() {
     broker_groups.b.nodes[0].kill();
     eventually("the route of the dead group expires", || {
         let output = broker_groups.a.cli(reset);
-        assert_ne!(output.code(), 0, "{}", output.out());
-        output.err().contains("no name server lists a leader for broker group b").then_some(())
+        assert_eq!(output.code(), 4, "{}", output.out());
+        output.err().contains("broker group b is missing: its last known leader").then_some(())
     });
     broker_groups.name_servers.nodes[0].kill();
     let rejected = broker_groups.a.cli(reset);
-    assert!(rejected.err().contains("could miss a broker group"), "{}", rejected.err());
-    let rejected = broker_groups.a.cli("cluster remove-node 1");
-    assert!(rejected.err().contains("could miss a broker group"), "{}", rejected.err());
+    assert!(rejected.err().contains("broker group b is missing"), "{}", rejected.err());
     broker_groups.a.ok(&format!("{reset} --broker-group a"));
 }
 

@@ -3,14 +3,21 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod address;
 mod backup;
 mod binary;
 mod client;
 mod cluster;
+mod conventions;
+mod definitions;
+mod destructive;
 mod diagnosis;
+mod examples;
 mod fake;
 mod groups;
 mod members;
+mod observability;
 mod permissions;
 mod recover;
 mod security;
+mod whole_cluster;

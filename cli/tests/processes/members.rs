@@ -106,7 +106,10 @@ fn a_group_grows_and_shrinks_under_load() {
     // sent to node 1, which stays.
     cluster.ok("cluster transfer-leader --to 2");
     for id in [2, 3] {
-        assert_eq!(cluster.ok(&format!("cluster remove-node {id}"))["removed_node_id"], id);
+        assert_eq!(
+            cluster.ok(&format!("cluster remove-node {id} --execute"))["removed_node_id"],
+            id
+        );
     }
     assert_eq!(cluster.voters(), [1, 4, 5]);
     let report: Value = serde_json::from_slice(&load.wait_with_output().unwrap().stdout).unwrap();
@@ -141,17 +144,17 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     let (dead, leader) = (cluster.nodes[victim].id, cluster.nodes[cluster.leader()].id);
     let other = 6 - dead - leader;
     cluster.nodes[victim].kill();
-    let rejected = cluster.cli(&format!("cluster remove-node {other}"));
+    let rejected = cluster.cli(&format!("cluster remove-node {other} --execute"));
     assert_eq!(rejected.code(), 1);
     let stderr = rejected.err();
     assert!(stderr.contains(&format!("node {dead} is unreachable")), "{stderr}");
     assert_eq!(cluster.voters(), [1, 2, 3]);
-    cluster.ok(&format!("cluster remove-node {dead}"));
-    assert_eq!(cluster.cli(&format!("cluster remove-node {dead}")).code(), 3);
+    cluster.ok(&format!("cluster remove-node {dead} --execute"));
+    assert_eq!(cluster.cli(&format!("cluster remove-node {dead} --execute")).code(), 3);
 
     // Shrink the group to one node, which must then work without the others.
-    cluster.ok(&format!("cluster remove-node {other}"));
-    let last = cluster.cli(&format!("cluster remove-node {leader}"));
+    cluster.ok(&format!("cluster remove-node {other} --execute"));
+    let last = cluster.cli(&format!("cluster remove-node {leader} --execute"));
     assert!(last.err().contains("it is the last voter"), "{}", last.err());
     for node in 0..3 {
         cluster.nodes[node].kill();
@@ -399,7 +402,7 @@ fn membership_change_completes_when_the_leader_crashes() {
     cluster.wait_for_voters(&expected);
     let leader = cluster.leader();
     let gone = cluster.nodes[cluster.follower()].id;
-    let remove = spawn(cluster.command(&format!("cluster remove-node {gone}")));
+    let remove = spawn(cluster.command(&format!("cluster remove-node {gone} --execute")));
     eventually("the removal is recorded", || {
         let broker_group = cluster.group_status(leader);
         let member =

@@ -300,9 +300,10 @@ fn an_accepted_loss_removes_messages_and_timers_and_the_group_continues() {
     eventually("both entries are listed", || {
         (cluster.ok("cluster losses")["unavailable_entries"] == listed).then_some(())
     });
-    let intact = cluster.cli(&format!("cluster accept-loss {}", indexes[0] + 1));
+    let intact = cluster.cli(&format!("cluster accept-loss {} --execute", indexes[0] + 1));
     assert!(intact.err().contains("a copy may exist"), "{}", intact.err());
-    let accepted = cluster.ok(&format!("cluster accept-loss {} {}", indexes[0], indexes[1]));
+    let accepted =
+        cluster.ok(&format!("cluster accept-loss {} {} --execute", indexes[0], indexes[1]));
     assert_eq!(
         (&accepted["lost_messages"], &accepted["unavailable_entries"]),
         (&json!(2), &json!([]))

@@ -144,6 +144,13 @@ impl NameServer for FalseGroupLister {
         Ok(Response::new(wire::RegisterResponse::default()))
     }
 
+    async fn announce_node(
+        &self,
+        _: Request<wire::DiscoveredNode>,
+    ) -> Result<Response<wire::AnnounceNodeResponse>, Status> {
+        Ok(Response::new(wire::AnnounceNodeResponse {}))
+    }
+
     async fn list_routes(
         &self,
         _: Request<wire::ListRoutesRequest>,
@@ -382,7 +389,7 @@ fn repeated_remoting_changes_are_not_audited_as_failures() {
     });
     let audited: Vec<_> = log
         .lines()
-        .filter(|line| line.contains("audit") && line.contains(r#"\"repeated\""#))
+        .filter(|line| line.contains("audit") && line.contains(r#""name":"repeated""#))
         .collect();
     assert_eq!(audited.len(), 2, "{log}");
     assert!(audited.iter().all(|line| line.contains("done")), "{log}");

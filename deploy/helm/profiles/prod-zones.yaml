@@ -1,4 +1,4 @@
-# Like prod.yaml, but spread across three zones, so that a group survives the loss of one zone.
+# Like prod.yaml, but spread across three zones, so that a broker group survives the loss of one.
 spread: zones
 broker:
   storage:
@@ -8,7 +8,7 @@ broker:
     limits: {memory: 4Gi}
 security:
   # Clients must use TLS, because a captured request can be replayed. Probes and scrapes need none.
-  plaintext: nobody
+  allowPlaintext: none
 networkPolicy:
   # Metrics reveal the name and traffic of each topic. Adjust this to select your Prometheus.
   metrics:

@@ -7,7 +7,7 @@ broker:
     limits: {memory: 4Gi}
 security:
   # Clients must use TLS, because a captured request can be replayed. Probes and scrapes need none.
-  plaintext: nobody
+  allowPlaintext: none
 networkPolicy:
   # Metrics reveal the name and traffic of each topic. Adjust this to select your Prometheus.
   metrics:

@@ -6,26 +6,84 @@
 {{- if and (ne .Values.external.access "none") (not .Values.external.domain) }}
 {{- fail "external.access requires external.domain, which brokers advertise to clients" }}
 {{- end }}
+{{- if and .Values.pod.serviceAccountName .Values.serviceAccount.annotations }}
+{{- fail "serviceAccount.annotations has no effect with pod.serviceAccountName; annotate the existing account instead" }}
+{{- end }}
 {{- $taken := dict }}
-{{- range $group, $own := .Values.groups }}
-{{- $ports := dig "nodePorts" $.Values.broker.nodePorts (default dict $own) | toString }}
+{{- range $group, $broker := include "raftmq.brokerGroups" . | fromJson }}
+{{- $ports := toString $broker.nodePorts }}
 {{- if and (eq $.Values.external.access "nodePorts") (hasKey $taken $ports) }}
-{{- fail (printf "%s and %s have the same node ports: set groups.%s.nodePorts to 30, 31 or 32" (get $taken $ports) $group $group) }}
+{{- fail (printf "%s and %s have the same node ports: set brokerGroups.%s.nodePorts to 30, 31 or 32" (get $taken $ports) $group $group) }}
 {{- end }}
 {{- $_ := set $taken $ports $group }}
 {{- if not (regexMatch "^broker-[a-z]+$" $group) }}
-{{- fail (printf "invalid group name %s: expected broker- followed by lowercase letters, such as broker-b" $group) }}
+{{- fail (printf "invalid broker group name %s: expected broker- followed by lowercase letters, such as broker-b" $group) }}
 {{- end }}
-{{- $name := include "raftmq.name" (dict "release" $.Release.Name "group" $group) }}
-{{- if gt (len $name) 52 }}
-{{- fail (printf "%s exceeds the limit of 52 characters for a StatefulSet name; choose a shorter name for the release or the group" $name) }}
+{{- if gt (len $broker.name) 52 }}
+{{- fail (printf "%s exceeds the limit of 52 characters for a StatefulSet name; choose a shorter name for the release or the broker group" $broker.name) }}
 {{- end }}
+{{- else }}
+{{- fail "brokerGroups must contain at least one broker group" }}
 {{- end }}
 {{- end }}
 
-{{/* The name of a group's objects. broker-a keeps the name from before the chart supported several groups. */}}
-{{- define "raftmq.name" -}}
-{{ .release }}-{{ eq .group "broker-a" | ternary "broker" .group }}
+{{/*
+The values of each broker group as JSON, including the defaults from `broker` and the `name` of its
+objects. The objects of broker-a have a shorter name, because most clusters have no other broker
+group. A broker group whose value is null has been removed.
+*/}}
+{{- define "raftmq.brokerGroups" }}
+{{- $all := dict }}
+{{- range $group, $own := .Values.brokerGroups }}
+{{- if kindIs "map" $own }}
+{{- $name := printf "%s-%s" $.Release.Name (eq $group "broker-a" | ternary "broker" $group) }}
+{{- $_ := set $all $group (mergeOverwrite (deepCopy $.Values.broker) $own (dict "name" $name)) }}
+{{- end }}
+{{- end }}
+{{- toJson $all }}
+{{- end }}
+
+{{/*
+The labels that select the pods of the release, or only those of `component` and `brokerGroup`, as a
+flow mapping. Kubernetes does not allow a StatefulSet's selector to change.
+*/}}
+{{- define "raftmq.selector" -}}
+{app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: {{ quote .root.Release.Name }}
+{{- with .component }}, app.kubernetes.io/component: {{ . }}{{ end }}
+{{- with .brokerGroup }}, raftmq/broker-group: {{ . }}{{ end }}}
+{{- end }}
+
+{{- define "raftmq.tag" }}
+{{- .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{/* The labels of an object. It takes the arguments of raftmq.selector, and `extra` labels. */}}
+{{- define "raftmq.labels" }}
+{{- $labels := include "raftmq.selector" . | fromYaml }}
+{{- $version := include "raftmq.tag" .root | splitList "@" | first | trunc 63 | trimAll "._-" }}
+{{- $_ := set $labels "app.kubernetes.io/version" $version }}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" .root.Release.Service }}
+{{- /* Pods omit the chart version, so that a new chart alone does not restart them. */}}
+{{- if not .isPod }}
+{{- $_ := set $labels "helm.sh/chart" (printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace "+" "_") }}
+{{- end }}
+{{- range $key, $value := .extra }}
+{{- if hasKey $labels $key }}
+{{- fail (printf "the label %s is set by the chart and cannot be changed" $key) }}
+{{- end }}
+{{- $_ := set $labels $key $value }}
+{{- end }}
+{{- toYaml $labels }}
+{{- end }}
+
+{{/* The labels and annotations of a pod. It takes the arguments of raftmq.selector, and default `annotations`. */}}
+{{- define "raftmq.podMetadata" -}}
+labels:
+  {{- include "raftmq.labels" (merge (dict "isPod" true "extra" .root.Values.pod.labels) .) | nindent 2 }}
+{{- with merge (dict) (.root.Values.pod.annotations | default dict) (.annotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{/* A Service for external clients. Each node port is `digits` followed by the last two digits of the Service port. */}}
@@ -38,7 +96,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .name }}-external
-  labels: {{ .labels }}
+  labels: {{- .labels | nindent 4 }}
   annotations: {{ merge (dict) $external.annotations ($is_node_port | ternary dict $dns) | toJson }}
 spec:
   type: {{ $is_node_port | ternary "NodePort" "LoadBalancer" }}
@@ -62,26 +120,30 @@ spec:
   {{- end }}
 {{- end }}
 
-{{/* The fields that all pods share. */}}
+{{/* The fields that all pods share. `account` is the service account that the chart creates for the pod. */}}
 {{- define "raftmq.pod" -}}
+{{- $values := .root.Values -}}
+serviceAccountName: {{ $values.pod.serviceAccountName | default .account | quote }}
 automountServiceAccountToken: false
 # Service link variables would start with RAFTMQ_ and collide with the configuration variables.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
-  {{- with .Values.userId }}
+  {{- with $values.userId }}
   runAsUser: {{ int . }}
   runAsGroup: {{ int . }}
   fsGroup: {{ int . }}
   {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
-{{- with .Values.pod }}
-{{ toYaml . }}
+{{- range $field, $value := omit $values.pod "annotations" "labels" "serviceAccountName" }}
+{{- if $value }}
+{{ $field }}: {{ toJson $value }}
+{{- end }}
 {{- end }}
 {{- end }}
 
-{{/* The placement of pods with the same `labels`. See `spread` in values.yaml. */}}
+{{/* The placement of pods with the same `selector`. See `spread` in values.yaml. */}}
 {{- define "raftmq.spread" -}}
 affinity:
   podAntiAffinity:
@@ -91,11 +153,11 @@ affinity:
       - weight: 100
         podAffinityTerm:
           topologyKey: kubernetes.io/hostname
-          labelSelector: {matchLabels: {{ .labels }}}
+          labelSelector: {matchLabels: {{ .selector }}}
 {{- else }}
     requiredDuringSchedulingIgnoredDuringExecution:
       - topologyKey: kubernetes.io/hostname
-        labelSelector: {matchLabels: {{ .labels }}}
+        labelSelector: {matchLabels: {{ .selector }}}
 topologySpreadConstraints:
   - topologyKey: topology.kubernetes.io/zone
     maxSkew: 1
@@ -104,14 +166,14 @@ topologySpreadConstraints:
     # With only two zones, one zone would hold a quorum of the nodes.
     minDomains: 3
     {{- end }}
-    labelSelector: {matchLabels: {{ .labels }}}
+    labelSelector: {matchLabels: {{ .selector }}}
 {{- end }}
 {{- end }}
 
 {{/* The fields that all containers share. */}}
 {{- define "raftmq.container" -}}
-image: {{ .Values.image }}
-imagePullPolicy: IfNotPresent
+image: "{{ .Values.image.repository }}:{{ include "raftmq.tag" . }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
@@ -121,34 +183,93 @@ envFrom:
   - configMapRef: {name: {{ .Release.Name }}-security, optional: true}
 {{- end }}
 
+{{/* The envFrom entry with the object store credentials. */}}
+{{- define "raftmq.objectStore" }}
+{{- $named := .Values.objectStore.existingSecret -}}
+- secretRef: {name: {{ $named | default (printf "%s-object-store" .Release.Name) | quote }}, optional: {{ not $named }}}
+{{- end }}
+
+{{/* The entries for the variables in `env`. Logs are JSON unless `env` selects another format. */}}
+{{- define "raftmq.env" }}
+{{- range $key, $value := merge (deepCopy (.env | default dict)) (dict "RAFTMQ_LOG_FORMAT" "json") }}
+{{- if regexMatch "^(POD_NAME|POD_NAMESPACE|RAFTMQ_(NODE_ID|BROKER_GROUP|MEMBERS|NAME_SERVERS|DATA_DIR|ADMIN|ENDPOINT|.*_ADVERTISE.*|.*LISTEN|TLS_NAMES))$" $key }}
+{{- fail (printf "env must not set %s, because the chart sets it for each node" $key) }}
+{{- else if regexMatch "^RAFTMQ_(TLS_(CERTIFICATE|KEY|CA)|ALLOW_PLAINTEXT|REQUIRE_AUTH|BOOTSTRAP_USER)$" $key }}
+{{- fail (printf "env must not set %s; use the values under security instead" $key) }}
+{{- else if kindIs "map" $value }}
+- {name: {{ quote $key }}, valueFrom: {{ toJson $value }}}
+{{- else if kindIs "string" $value }}
+- {name: {{ quote $key }}, value: {{ quote $value }}}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The TLS environment variables. */}}
 {{- define "raftmq.tls" -}}
 {{- if .Values.security.tls }}
 - {name: RAFTMQ_TLS_CERTIFICATE, value: /security/tls.crt}
 - {name: RAFTMQ_TLS_KEY, value: /security/tls.key}
 - {name: RAFTMQ_TLS_CA, value: /security/ca.crt}
-- {name: RAFTMQ_PLAINTEXT, value: {{ .Values.security.plaintext }}}
+- {name: RAFTMQ_ALLOW_PLAINTEXT, value: {{ .Values.security.allowPlaintext }}}
 {{- end }}
 {{- end }}
 
-{{/* The TLS and authentication environment variables. */}}
+{{/* The TLS and authentication environment variables. Commands authenticate as the bootstrap user. */}}
 {{- define "raftmq.security" -}}
 {{- include "raftmq.tls" . }}
 {{- if .Values.security.users }}
 - {name: RAFTMQ_REQUIRE_AUTH, value: "true"}
-- {name: RAFTMQ_FIRST_USER, value: "@/security/first-user"}
+- {name: RAFTMQ_BOOTSTRAP_USER, value: "@/security/bootstrap-user"}
 {{- end }}
 {{- end }}
 
-{{/* The volume with the certificates and the first user. cert-manager writes to a separate Secret. */}}
+{{- define "raftmq.secret" }}
+{{- .Values.security.existingSecret | default (printf "%s-security" .Release.Name) }}
+{{- end }}
+
+{{/* The volume with the certificates and the bootstrap user. cert-manager writes to a separate Secret. */}}
 {{- define "raftmq.volume" -}}
 - name: security
   projected:
     sources:
       {{- $issued := and .Values.security.tls .Values.security.issuer }}
       {{- $needed := or .Values.security.users (and .Values.security.tls (not $issued)) }}
-      - secret: {name: {{ .Release.Name }}-security, optional: {{ not $needed }}}
+      - secret: {name: {{ include "raftmq.secret" . | quote }}, optional: {{ not $needed }}}
       {{- if $issued }}
       - secret: {name: {{ .Release.Name }}-certificate}
       {{- end }}
+{{- end }}
+
+{{/*
+The spec of a pod that runs commands against the cluster. `values` has its resources, env and extra
+volumes, and `volumes` and `mounts` are those that the chart adds. It presents the brokers'
+certificate, because the admin port rejects that of the name servers.
+*/}}
+{{- define "raftmq.commandPod" -}}
+restartPolicy: Never
+{{ include "raftmq.pod" (dict "root" .root "account" .root.Release.Name) }}
+containers:
+  - name: {{ .component }}
+    {{- include "raftmq.container" .root | nindent 4 }}
+    {{- if eq .component "backup" }}
+      {{- include "raftmq.objectStore" .root | nindent 6 }}
+    {{- end }}
+    command: {{ toJson .command }}
+    env:
+      - {name: RAFTMQ_ENDPOINT, value: "{{ .root.Release.Name }}-namesrv:8081"}
+      {{- print (include "raftmq.security" .root) (include "raftmq.env" .values) | trim | nindent 6 }}
+    terminationMessagePolicy: FallbackToLogsOnError
+    resources: {{ toJson .values.resources }}
+    volumeMounts:
+      - {name: security, mountPath: /security, readOnly: true}
+      - {name: tmp, mountPath: /tmp}
+      {{- with concat (.mounts | default list) (.values.extraVolumeMounts | default list) }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+volumes:
+  {{- include "raftmq.volume" .root | nindent 2 }}
+  - {name: tmp, emptyDir: {}}
+  {{- with concat (.volumes | default list) (.values.extraVolumes | default list) }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- end }}

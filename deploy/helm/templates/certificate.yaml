@@ -5,7 +5,11 @@
 {{- $is_address := regexMatch "^[0-9.]+$" $domain }}
 {{- $broker_names := list "raftmq-broker" (printf "*.%s.svc" $namespace) }}
 {{- $namesrv_names := list "raftmq-namesrv" }}
-{{- range list $namesrv (printf "%s-a" $namesrv) (printf "%s-b" $namesrv) }}
+{{- $services := list $namesrv }}
+{{- range until (int .Values.namesrv.replicas) }}
+{{- $services = append $services (printf "%s-%d" $namesrv .) }}
+{{- end }}
+{{- range $services }}
 {{- $namesrv_names = concat $namesrv_names (list . (printf "%s.%s.svc" . $namespace)) }}
 {{- end }}
 {{- if and $domain (not $is_address) }}
@@ -19,6 +23,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $owner }}-certificate
+  labels: {{- include "raftmq.labels" (dict "root" $) | nindent 4 }}
 spec:
   secretName: {{ $owner }}-certificate
   issuerRef: {{ toJson $.Values.security.issuer }}

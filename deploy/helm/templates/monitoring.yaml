@@ -1,4 +1,4 @@
-{{- $labels := merge (dict "app.kubernetes.io/name" .Release.Name) .Values.monitoring.labels }}
+{{- $labels := include "raftmq.labels" (dict "root" $) | fromYaml | merge (dict) (.Values.monitoring.labels | default dict) }}
 {{- if .Values.monitoring.podMonitor }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -8,7 +8,7 @@ metadata:
   labels: {{ toJson $labels }}
 spec:
   selector:
-    matchLabels: {app.kubernetes.io/name: {{ .Release.Name }}}
+    matchLabels: {{ include "raftmq.selector" (dict "root" $) }}
   podMetricsEndpoints:
     - port: http
       # Alerts and dashboards distinguish clusters by this label, so the default cluster name is
@@ -27,7 +27,8 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{ toJson $labels }}
 spec:
-  {{- .Files.Get "files/alerts.yml" | nindent 2 }}
+  {{- $runbooks := .Values.monitoring.runbookUrl | default "docs/runbooks.md" }}
+  {{- .Files.Get "files/alerts.yml" | replace "runbook_url: docs/runbooks.md" (print "runbook_url: " $runbooks) | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboards }}
 ---

@@ -1,56 +1,69 @@
-# Two independent name servers.
+# The name servers, which are independent of each other.
 #
 # Brokers register with every address in their name_servers list. Behind a single Service, only one
 # name server would receive each registration. Each name server therefore has a dedicated Service
-# for brokers, and clients use a third Service that covers both.
+# for brokers, and clients use another Service that covers all of them.
 #
 # Name servers are stateless. They run as a StatefulSet because its rolling update restarts them one
 # at a time, and stops if one does not become ready.
 {{- $release := .Release.Name }}
-{{- $own_pods := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" $release)) }}
-{{- $labels := printf "{app.kubernetes.io/name: %s, app.kubernetes.io/component: namesrv}" $release }}
+{{- $own_pods := dict "podSelector" (dict "matchLabels" (include "raftmq.selector" (dict "root" $) | fromYaml)) }}
+{{- $name := printf "%s-namesrv" $release }}
+{{- $scope := dict "root" $ "component" "namesrv" }}
+{{- $labels := include "raftmq.labels" $scope }}
+{{- $selector := include "raftmq.selector" $scope }}
+{{- if not .Values.pod.serviceAccountName }}
+---
+# Name servers have a separate account, so that they do not share the brokers' cloud identity.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
+automountServiceAccountToken: false
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $release }}-namesrv
-  labels: {{ $labels }}
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
 spec:
-  selector: {{ $labels }}
+  selector: {{ $selector }}
   ports:
     - {name: client, port: 8081, targetPort: client}
-    - {name: classic, port: 9876, targetPort: classic}
+    - {name: remoting, port: 9876, targetPort: remoting}
 {{- $external := .Values.external }}
-{{- /* Brokers serve the routes of their group, so one group behind one load balancer needs no external name server. */}}
-{{- if or (has $external.access (list "loadBalancers" "nodePorts")) (and (eq $external.access "oneLoadBalancer") (gt (len .Values.groups) 1)) }}
-{{- $ports := dict "client" 8081 "classic" 9876 }}
-{{- include "raftmq.external" (dict "root" $ "name" (printf "%s-namesrv" $release) "labels" $labels "selector" $labels "ports" $ports "digits" "300") }}
+{{- /* Brokers serve the routes of their broker group, so a single one behind one load balancer needs no external name server. */}}
+{{- if or (has $external.access (list "loadBalancers" "nodePorts")) (and (eq $external.access "oneLoadBalancer") (gt (include "raftmq.brokerGroups" . | fromJson | len) 1)) }}
+{{- $ports := dict "client" 8081 "remoting" 9876 }}
+{{- include "raftmq.external" (dict "root" $ "name" $name "labels" $labels "selector" $selector "ports" $ports "digits" "300") }}
 {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ $release }}-namesrv
-  labels: {{ $labels }}
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {{ $labels }}
+    matchLabels: {{ $selector }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ $release }}-namesrv
-  labels: {{ $labels }}
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
 spec:
   podSelector:
-    matchLabels: {{ $labels }}
+    matchLabels: {{ $selector }}
   policyTypes: [Ingress]
   ingress:
     # Brokers register on the same port on which clients query routes.
     - ports:
         - {port: client}
-        - {port: classic}
+        - {port: remoting}
       {{- with .Values.networkPolicy.clients }}
       from: {{ append . $own_pods | toJson }}
       {{- end }}
@@ -59,44 +72,48 @@ spec:
       {{- with .Values.networkPolicy.metrics }}
       from: {{ toJson . }}
       {{- end }}
-{{- $name := printf "%s-namesrv" $release }}
-{{- range $number, $letter := list "a" "b" }}
+{{- $tls_names := list $name "localhost" }}
+{{- with $external.domain }}
+{{- $tls_names = concat $tls_names (list (printf "%s.%s" $name .) .) }}
+{{- end }}
+{{- range $number := until (int .Values.namesrv.replicas) }}
+{{- $tls_names = append $tls_names (printf "%s-%d" $name $number) }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}-{{ $letter }}
-  labels: {{ $labels }}
+  name: {{ $name }}-{{ $number }}
+  labels: {{- $labels | nindent 4 }}
 spec:
   # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $number }}}
   ports:
     - {name: client, port: 8081, targetPort: client}
-    - {name: classic, port: 9876, targetPort: classic}
+    - {name: remoting, port: 9876, targetPort: remoting}
 {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {{ $labels }}
+  labels: {{- $labels | nindent 4 }}
 spec:
   serviceName: {{ $name }}
-  replicas: 2
+  replicas: {{ .Values.namesrv.replicas }}
   podManagementPolicy: Parallel
-  # All machines need a few seconds to route clients to a restarted name server. The other name
+  # All machines need a few seconds to route clients to a restarted name server. The next name
   # server must not restart before then.
   minReadySeconds: 5
   selector:
-    matchLabels: {{ $labels }}
+    matchLabels: {{ $selector }}
   template:
     metadata:
-      labels: {{ $labels }}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8080"}
+      {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "8080" }}
+      {{- include "raftmq.podMetadata" (merge (dict "annotations" $scrape) $scope) | nindent 6 }}
     spec:
-      {{- include "raftmq.pod" $ | nindent 6 }}
-      {{- include "raftmq.spread" (dict "spread" $.Values.spread "labels" $labels) | nindent 6 }}
+      {{- include "raftmq.pod" (dict "root" $ "account" $name) | nindent 6 }}
+      {{- include "raftmq.spread" (dict "spread" $.Values.spread "selector" $selector) | nindent 6 }}
       terminationGracePeriodSeconds: 15
       containers:
         - name: namesrv
@@ -106,14 +123,11 @@ spec:
             - {name: RAFTMQ_LISTEN, value: "[::]:8081"}
             - {name: RAFTMQ_REMOTING_LISTEN, value: "[::]:9876"}
             - {name: RAFTMQ_HTTP_LISTEN, value: "[::]:8080"}
-            - {name: RAFTMQ_TLS_NAMES, value: "{{ $name }},{{ $name }}-a,{{ $name }}-b,localhost{{ with $external.domain }},{{ $name }}.{{ . }},{{ . }}{{ end }}"}
-            - {name: RAFTMQ_LOG_FORMAT, value: json}
-            {{- with include "raftmq.tls" $ | trim }}
-            {{- nindent 12 . }}
-            {{- end }}
+            - {name: RAFTMQ_TLS_NAMES, value: {{ join "," $tls_names | quote }}}
+            {{- print (include "raftmq.tls" $) (include "raftmq.env" .Values.namesrv) | trim | nindent 12 }}
           ports:
             - {name: client, containerPort: 8081}
-            - {name: classic, containerPort: 9876}
+            - {name: remoting, containerPort: 9876}
             - {name: http, containerPort: 8080}
           startupProbe:
             httpGet: {path: /startupz, port: http}
@@ -136,6 +150,9 @@ spec:
             {{- toYaml $.Values.namesrv.resources | nindent 12 }}
           volumeMounts:
             - {name: security, mountPath: /security, readOnly: true}
+            {{- with .Values.namesrv.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: security
           projected:
@@ -145,8 +162,11 @@ spec:
               - secret: {name: {{ $name }}-certificate}
               {{- else }}
               - secret:
-                  name: {{ $release }}-security
+                  name: {{ include "raftmq.secret" . | quote }}
                   optional: {{ not .Values.security.tls }}
-                  # Omits the brokers' key and the first user, which grant access to all data.
+                  # Omits the brokers' key and the bootstrap user, which grant access to all data.
                   items: [{key: ca.crt, path: ca.crt}, {key: namesrv.crt, path: tls.crt}, {key: namesrv.key, path: tls.key}]
               {{- end }}
+        {{- with .Values.namesrv.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}

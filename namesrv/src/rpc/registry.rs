@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use raftmq_proto::raftmq::discovery_server::Discovery;
 use raftmq_proto::raftmq::name_server_server::NameServer;
 use raftmq_proto::raftmq::{
-    ListClusterRequest, ListClusterResponse, ListRoutesRequest, ListRoutesResponse, ListedRoute,
+    AnnounceNodeResponse, DiscoverRequest, DiscoverResponse, DiscoveredNode, ListClusterRequest,
+    ListClusterResponse, ListRoutesRequest, ListRoutesResponse, ListedRoute, PortKind,
     RegisterRequest, RegisterResponse,
 };
 use raftmq_transport::{BROKER_NAME, ConnectionInfo, RejectionLogLimiter, Role};
@@ -20,11 +22,12 @@ use super::SharedTable;
 pub(crate) struct Registry {
     table: SharedTable,
     rejection_log: RejectionLogLimiter,
+    http_port: u16,
 }
 
 impl Registry {
-    pub(crate) fn new(table: SharedTable) -> Self {
-        Self { table, rejection_log: RejectionLogLimiter::default() }
+    pub(crate) fn new(table: SharedTable, http_port: u16) -> Self {
+        Self { table, rejection_log: RejectionLogLimiter::default(), http_port }
     }
 
     /// Rejects a request whose connection is not authenticated as a broker (`Role::Broker`).
@@ -39,6 +42,18 @@ impl Registry {
             "a broker must present a certificate for {BROKER_NAME} issued by the CA that this \
              name server trusts (tls_ca)"
         )))
+    }
+}
+
+#[tonic::async_trait]
+impl Discovery for Registry {
+    async fn discover(
+        &self,
+        request: Request<DiscoverRequest>,
+    ) -> Result<Response<DiscoverResponse>, Status> {
+        let (port, nodes) = (PortKind::NameServer.into(), self.table.read(RouteTable::nodes));
+        let response = DiscoverResponse { port, nodes, referrals: Vec::new() };
+        self.table.responses.respond(&request, response)
     }
 }
 
@@ -68,13 +83,22 @@ impl NameServer for Registry {
         match &result {
             Ok(Accepted::Renewed) => (),
             Ok(Accepted::NewTopics) => debug!(group, term, leader_id, "topics changed"),
-            Ok(Accepted::Changed) => info!(group, term, leader_id, "route changed"),
+            Ok(Accepted::Changed) => info!(broker_group = group, term, leader_id, "route changed"),
             // Log at debug level, because the broker reports the error itself, and a deposed leader
             // retries every 2 s.
             Err(error) => debug!(group, term, leader_id, %error, "registration rejected"),
         }
         let refusal = result.err().map_or_else(String::new, |error| error.to_string());
         Ok(Response::new(RegisterResponse { refusal, needs_topics }))
+    }
+
+    async fn announce_node(
+        &self,
+        request: Request<DiscoveredNode>,
+    ) -> Result<Response<AnnounceNodeResponse>, Status> {
+        self.require_broker(&request)?;
+        self.table.write(|table, now| table.announce(request.into_inner(), now));
+        Ok(Response::new(AnnounceNodeResponse {}))
     }
 
     async fn list_routes(
@@ -85,7 +109,12 @@ impl NameServer for Registry {
         let routes = self.table.list(copy).await?;
         let silent_groups = self.table.read(RouteTable::unreachable_groups);
         let missing_topics = self.table.missing_topics();
-        let response = ListRoutesResponse { routes, silent_groups, missing_topics };
+        let response = ListRoutesResponse {
+            http_port: self.http_port.into(),
+            routes,
+            silent_groups,
+            missing_topics,
+        };
         self.table.responses.respond(&request, response)
     }
 

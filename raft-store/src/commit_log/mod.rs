@@ -433,8 +433,8 @@ impl CommitLog {
         {
             let mut view = self.shared.view.write();
             for (position, frame) in &frames {
-                if view.last.is_some_and(|last| position.index != last.index + 1) {
-                    let text = format!("entry {} does not follow {:?}", position.index, view.last);
+                if let Some(last) = view.last.filter(|last| position.index != last.index + 1) {
+                    let text = format!("entry {} does not follow {}", position.index, last.index);
                     return Err(io::Error::other(text));
                 }
                 view.push(*position, frame.clone());
@@ -486,7 +486,7 @@ impl CommitLog {
     pub async fn purge(&self, position: LogPosition) -> io::Result<()> {
         if self.last().is_none_or(|last| last.index < position.index) {
             let text =
-                format!("cannot purge up to {position:?}: the log ends at {:?}", self.last());
+                format!("cannot purge up to entry {}: the log ends before it", position.index);
             return Err(io::Error::other(text));
         }
         self.change_meta(|meta| meta.purged = meta.purged.max(Some(position))).await

@@ -39,14 +39,21 @@ struct Entries {
     reported_unreachable: BTreeSet<NodeId>,
     /// The draining node, and the time of the last report about it.
     draining: Option<(NodeId, Instant)>,
-    /// The nodes to which this node has connected. Former members stay, but the set is small.
-    peers: BTreeSet<NodeId>,
-    /// The first and last heartbeat time of this node's current period as leader.
-    heartbeat_period: Option<(Instant, Instant)>,
-    /// The members that were last logged as unreachable.
-    logged_unreachable: BTreeSet<NodeId>,
+    /// The error of the last failed request to each member that has not recovered since.
+    last_error: BTreeMap<NodeId, String>,
     /// Signals the events that [`AddressBook::next_change`] waits for.
     changes: watch::Sender<()>,
+}
+
+impl Entries {
+    fn record_response(&mut self, node_id: NodeId) {
+        let now = Instant::now();
+        let previous = self.last_response.insert(node_id, (now, false));
+        if previous.is_none_or(|(at, is_refused)| is_refused || now - at > UNREACHABLE_TIMEOUT) {
+            self.last_error.remove(&node_id);
+            self.changes.send_replace(());
+        }
+    }
 }
 
 impl AddressBook {
@@ -86,17 +93,25 @@ impl AddressBook {
         self.0.write().current.insert(node_id, node);
     }
 
-    /// Records that this node has connected to a peer.
-    pub(crate) fn record_peer(&self, node_id: NodeId) {
-        self.0.write().peers.insert(node_id);
+    /// Records why a heartbeat, an append or a snapshot did not reach a member.
+    pub(crate) fn record_error(&self, node_id: NodeId, error: &str) {
+        self.0.write().last_error.insert(node_id, error.to_owned());
+    }
+
+    /// Returns the last recorded error of a member, unless the member has recovered since.
+    pub(crate) fn last_error(&self, node_id: NodeId) -> Option<String> {
+        self.0.read().last_error.get(&node_id).cloned()
+    }
+
+    /// Records a response to an append or a snapshot, which shows that replication works.
+    pub(crate) fn record_replication(&self, node_id: NodeId) {
+        let mut entries = self.0.write();
+        entries.last_error.remove(&node_id);
+        entries.record_response(node_id);
     }
 
     pub(crate) fn record_response(&self, node_id: NodeId) {
-        let (now, mut entries) = (Instant::now(), self.0.write());
-        let previous = entries.last_response.insert(node_id, (now, false));
-        if previous.is_none_or(|(at, is_refused)| is_refused || now - at > UNREACHABLE_TIMEOUT) {
-            entries.changes.send_replace(());
-        }
+        self.0.write().record_response(node_id);
     }
 
     /// Records that a member's host refused a connection. No process listens there, so the member
@@ -160,44 +175,10 @@ impl AddressBook {
         (since.elapsed() < STOP_TIMEOUT).then_some(node_id)
     }
 
-    /// Writes the unreachable and draining nodes to a heartbeat, and logs reachability changes.
+    /// Writes the unreachable and draining nodes to a heartbeat.
     pub(crate) fn write_heartbeat(&self, heartbeat: &mut wire::Heartbeat) {
         heartbeat.draining_node_id = self.draining();
-        let unreachable = self.unreachable();
-        heartbeat.unreachable_node_ids = unreachable.iter().copied().collect();
-        // Nodes that did not vote for a new leader have not had time to respond to it yet.
-        if !self.is_past_grace_period() {
-            return;
-        }
-        for (node_id, is_unreachable) in self.reachability_changes(unreachable) {
-            if is_unreachable {
-                tracing::warn!(node_id, "peer is unreachable")
-            } else {
-                tracing::info!(node_id, "peer is reachable again")
-            }
-        }
-    }
-
-    /// Records a heartbeat, and returns whether every live node has had time to respond to one.
-    fn is_past_grace_period(&self) -> bool {
-        let (now, mut entries) = (Instant::now(), self.0.write());
-        let is_continuous = |(_, last): &(Instant, Instant)| last.elapsed() <= UNREACHABLE_TIMEOUT;
-        let since = entries.heartbeat_period.filter(is_continuous).map_or(now, |(since, _)| since);
-        entries.heartbeat_period = Some((since, now));
-        since.elapsed() > UNREACHABLE_TIMEOUT
-    }
-
-    /// Returns each member whose reachability changed since the last call, and `true` if it is now
-    /// unreachable.
-    fn reachability_changes(&self, unreachable: BTreeSet<NodeId>) -> Vec<(NodeId, bool)> {
-        let mut entries = self.0.write();
-        let Entries { current, peers, logged_unreachable, .. } = &mut *entries;
-        // Exclude the leader, which never responds to itself.
-        let unreachable = unreachable.intersection(peers).copied().collect();
-        let before = std::mem::replace(logged_unreachable, unreachable);
-        let is_member = |node_id: &NodeId| current.contains_key(node_id);
-        let changed = before.symmetric_difference(logged_unreachable).copied().filter(is_member);
-        changed.map(|node_id| (node_id, logged_unreachable.contains(&node_id))).collect()
+        heartbeat.unreachable_node_ids = self.unreachable().into_iter().collect();
     }
 
     /// Reads the unreachable and draining nodes from a heartbeat.
@@ -256,16 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn reachability_change_is_logged_once() {
+    fn replication_error_outlasts_heartbeats_but_not_a_successful_append() {
         let address_book = AddressBook::default();
-        address_book.update_membership(&membership([1, 2]));
-        address_book.record_peer(2);
-        let changes = |unreachable: &[NodeId]| {
-            address_book.reachability_changes(unreachable.iter().copied().collect())
-        };
-        assert_eq!(changes(&[1, 2]), [(2, true)], "node 1 is the leader");
-        assert!(changes(&[1, 2]).is_empty());
-        assert_eq!(changes(&[1]), [(2, false)]);
+        address_book.record_response(2);
+        address_book.record_error(2, "append response timed out");
+        address_book.record_response(2);
+        assert!(address_book.last_error(2).is_some());
+        address_book.record_replication(2);
+        assert_eq!(address_book.last_error(2), None);
     }
 
     #[test]

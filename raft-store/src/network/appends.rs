@@ -16,7 +16,7 @@ use raftmq_proto::framed::{FramedStream, Purpose};
 use raftmq_proto::raftmq as wire;
 use tokio::time::{Instant, Sleep};
 
-use super::{Connection, RpcResult, append_result, append_to_wire, rpc_error, unreachable};
+use super::{Connection, RpcResult, append_result, append_to_wire, status_text};
 use crate::types::TypeConfig;
 
 /// The timeout for the response to an in-flight append, which allows for several slow flushes.
@@ -57,8 +57,9 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
                 Err(status) => {
                     // openraft backs off only after it has sent something, so it would retry a
                     // refused connection thousands of times per second.
+                    let error = connection.failure(status_text(&status));
                     tokio::time::sleep(RECONNECT_INTERVAL).await;
-                    return Err(rpc_error(status));
+                    return Err(error);
                 }
             },
         };
@@ -128,13 +129,13 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Pipe
         let this = self.get_mut();
         Poll::Ready(match ready!(this.poll_response(context)) {
             Ok(Some(response)) => {
-                this.connection.network.address_book.record_response(this.connection.node_id);
+                this.connection.network.address_book.record_replication(this.connection.node_id);
                 Some(append_result(response))
             }
             Ok(None) => None,
             Err(error) => {
                 this.stream = None;
-                Some(Err(unreachable(&error.to_string())))
+                Some(Err(this.connection.failure(&error.to_string())))
             }
         })
     }

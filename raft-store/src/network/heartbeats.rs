@@ -16,8 +16,8 @@ use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::{
-    Connection, RpcResult, append_result, append_to_wire, broken_connection, is_refused, rpc_error,
-    unreachable,
+    Connection, RpcResult, append_result, append_to_wire, broken_connection, is_refused,
+    status_text,
 };
 use crate::types::TypeConfig;
 
@@ -54,10 +54,10 @@ impl Connection {
                 if is_refused(&status) {
                     self.network.address_book.record_refusal(self.node_id);
                 }
-                return Err(rpc_error(status));
+                return Err(self.failure(status_text(&status)));
             }
         };
-        let Some(append) = response.append else { return Err(unreachable(&response.rejection)) };
+        let Some(append) = response.append else { return Err(self.failure(&response.rejection)) };
         self.network.address_book.record_response(self.node_id);
         append_result(append)
     }

@@ -133,7 +133,6 @@ fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
 
 impl Network {
     fn connect(&self, node_id: NodeId, node: &Node, purpose: Purpose) -> Connection {
-        self.address_book.record_peer(node_id);
         let node = self.address_book.get(node_id).unwrap_or_else(|| node.clone());
         let client = self.client(node_id, &node);
         Connection {
@@ -272,6 +271,12 @@ impl Connection {
         }
     }
 
+    /// Records a failed heartbeat, append or snapshot for the log, and returns its error.
+    fn failure(&self, text: &str) -> RPCError<TypeConfig> {
+        self.network.address_book.record_error(self.node_id, text);
+        unreachable(text)
+    }
+
     /// Returns the gRPC client for the peer's current address and volume.
     fn client(&mut self) -> &mut RaftClient {
         self.follow_address_change();
@@ -324,22 +329,28 @@ impl Connection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let vote = Some(types::vote_to_wire(&vote));
         let offer = wire::SnapshotOffer { vote, ..files.offer(self.network.local_address.clone()) };
-        tracing::info!(snapshot = offer.snapshot_id, "offering a snapshot");
+        // Raft keeps retrying while the peer is down.
+        if !self.network.address_book.unreachable().contains(&self.node_id) {
+            let (node_id, snapshot) = (self.node_id, &offer.snapshot_id);
+            tracing::info!(node_id, snapshot, "offering a snapshot");
+        }
         let status = match self.client().install_snapshot(offer.with_checksum()).await {
             Ok(response) => {
+                self.network.address_book.record_replication(self.node_id);
                 let vote = response.into_inner().vote.unwrap_or_default();
                 return Ok(SnapshotResponse::new(types::vote_from_wire(vote)));
             }
             Err(status) => status,
         };
         if status.code() == tonic::Code::DataLoss {
-            tracing::error!(%status, "a follower rejected the snapshot as corrupt");
+            let (node_id, error) = (self.node_id, status.message());
+            tracing::error!(node_id, error, "a follower rejected the snapshot as corrupt");
             // If the local snapshot is corrupt, so is the state store, because they share files.
             if let Ok(Err(error)) = task::spawn_blocking(move || files.check()).await {
                 self.network.corruption.send_replace(error.to_string());
             }
         }
-        Err(rpc_error(status).into())
+        Err(self.failure(status_text(&status)).into())
     }
 }
 
@@ -467,7 +478,12 @@ pub fn is_refused(status: &tonic::Status) -> bool {
 
 /// Maps every status to `Unreachable`, so that openraft backs off instead of retrying in a loop.
 fn rpc_error(status: tonic::Status) -> RPCError<TypeConfig> {
-    unreachable(&format!("{:?}: {}", status.code(), status.message()))
+    unreachable(status_text(&status))
+}
+
+/// Describes a failed request to a peer by its message or, if it has none, by its code.
+pub fn status_text(status: &tonic::Status) -> &str {
+    if status.message().is_empty() { status.code().description() } else { status.message() }
 }
 
 fn unreachable(text: &str) -> RPCError<TypeConfig> {

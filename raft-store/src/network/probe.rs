@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::peer_client;
+use super::{peer_client, status_text};
 use crate::types::Node;
 
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -15,7 +15,14 @@ const STATUS_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn fetch_status(address: &str) -> Result<wire::NodeStatusResponse, String> {
     let status = request_status(address, STATUS_TIMEOUT).await;
-    status.map_err(|error| format!("{:?}: {}", error.code(), error.message()))
+    status.map_err(|error| match error.code() {
+        tonic::Code::Unimplemented => {
+            "the server there is not a peer port (peer_listen), but for example an admin or client \
+             port"
+                .to_owned()
+        }
+        _ => status_text(&error).to_owned(),
+    })
 }
 
 /// Requests a peer's status. A peer that is still starting rejects the request, and puts its volume

@@ -227,7 +227,8 @@ async fn create_if_all_are_empty(
 async fn create_group(member: &Member, nodes: BTreeMap<NodeId, Node>) {
     let group_id = new_group_id();
     let is_alone = nodes.len() == 1;
-    tracing::info!(initial_members = ?nodes.keys().collect::<Vec<_>>(), "creating a group");
+    let node_ids = nodes.keys().map(NodeId::to_string).collect::<Vec<_>>().join(",");
+    tracing::info!(%node_ids, "creating the broker group");
     store_first_entry(member, group_id, nodes).await;
     if !is_alone {
         // No peer can vote for this node yet, so let the first peer that joins win the election.
@@ -416,7 +417,8 @@ impl Member {
         let has_peers = !self.is_only_voter();
         let identity = Identity { group_id, is_member: true, has_peers, ..self.log.identity() };
         if self.log.store_identity(identity).await.is_ok() {
-            tracing::info!(group_id = format!("{group_id:016x}"), "joined the group");
+            let (node_id, broker_group_id) = (self.config.node_id, format!("{group_id:016x}"));
+            tracing::info!(node_id, broker_group_id, "node joined the broker group");
             self.set_problem(PROBLEM_SOURCE, String::new());
             self.raft.runtime_config().elect(self.may_lead());
         }

@@ -173,7 +173,8 @@ pub(super) async fn fetch(
 ) -> io::Result<()> {
     let last = incoming.describe(offer).last().unwrap_or_default();
     let keep_before = common_prefix_end(segments, &offer.source_address, last).await?;
-    tracing::info!(?last, keep_before, source = offer.source_address, "fetching a snapshot");
+    let (last_index, source) = (last.index, &offer.source_address);
+    tracing::info!(last_index, keep_before, source, "fetching a snapshot");
     fetch_state(&segments.peers, incoming, snapshots, offer).await?;
     incoming.finish(offer, keep_before)
 }

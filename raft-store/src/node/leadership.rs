@@ -55,6 +55,16 @@ pub enum Leadership {
     },
 }
 
+fn log_change(node_id: NodeId, leadership: &Leadership) {
+    match leadership {
+        Leadership::None => tracing::info!(node_id, "node is waiting for a leader"),
+        Leadership::Local { term } => tracing::info!(node_id, term, "node is the leader"),
+        Leadership::Remote { term, node_id: leader_id, peer_address: leader_address } => {
+            tracing::info!(node_id, term, leader_id, %leader_address, "node follows a leader");
+        }
+    }
+}
+
 /// Spawns the task that derives the leadership from Raft's metrics and publishes it.
 pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
     let (sender, receiver) = watch::channel(Leadership::None);
@@ -64,7 +74,7 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
             let published = sender.borrow().clone();
             let leadership = current(&member, &published).await;
             if leadership != published {
-                tracing::info!(?leadership, "leadership changed");
+                log_change(member.config.node_id, &leadership);
                 metrics::counter!("raftmq_leader_changes_total").increment(1);
                 sender.send_replace(leadership);
             }
@@ -185,7 +195,7 @@ impl Member {
 
     /// Handles the end of the append connection from `leader`, whose process may have died.
     pub(crate) fn on_leader_disconnected(self: &Arc<Self>, leader: NodeId) {
-        tracing::info!(leader, "the leader's append connection closed");
+        tracing::debug!(leader, "the leader's append connection closed");
         let member = self.clone();
         self.peer_runtime.spawn(async move { campaign_if_leader_is_dead(&member, leader).await });
     }
@@ -242,7 +252,8 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     if now.vote != before.vote || now.current_leader != Some(leader) {
         return;
     }
-    tracing::info!(leader, "the leader refuses connections; starting an election");
+    let (leader_id, leader_address) = (leader, &node.peer_address);
+    tracing::info!(leader_id, %leader_address, "the leader refuses connections; starting an election");
     metrics::counter!("raftmq_elections_on_broken_connection_total").increment(1);
     // Simulate a leadership transfer, so that the leader's lease does not block the election.
     let last_log_id = member.log.last().map(types::from_position);

@@ -475,6 +475,14 @@ fn check_idle(metrics: &Metrics, except: NodeId) -> Result<(), ChangeError> {
     Ok(())
 }
 
+fn log_membership(member: &Member) {
+    let (voters, learners) = member.members().into_iter().partition(|node| node.voter);
+    let [voters, learners] = [voters, learners].map(|nodes: Vec<super::MemberInfo>| {
+        nodes.iter().map(|node| node.node_id.to_string()).collect::<Vec<_>>().join(",")
+    });
+    tracing::info!(voters, learners, "changed the membership");
+}
+
 /// On the leader, advances pending membership changes, even if an earlier leader started them.
 pub(super) async fn reconcile(member: Arc<Member>) {
     let (mut last_indexes, mut server_metrics) = (VecDeque::new(), member.raft.server_metrics());
@@ -498,10 +506,14 @@ pub(super) async fn reconcile(member: Arc<Member>) {
             |node_id| before.is_some_and(|last| match_index(&metrics, node_id) >= last);
         match next_step(&member, &metrics, has_caught_up).await {
             Some(Step::Change(reason, change)) => {
-                tracing::info!(?change, reason, "changing the membership");
+                tracing::info!(reason, "changing the membership");
                 let based_on = *metrics.membership_config.log_id();
-                if let Err(error) = member.change(based_on, change).await {
-                    tracing::warn!(%error, "failed to change the membership");
+                match member.change(based_on, change).await {
+                    Ok(_) => log_membership(&member),
+                    Err(ChangeError::NotLeader) => {
+                        tracing::info!("leadership changed; the leader retries the change");
+                    }
+                    Err(error) => tracing::warn!(%error, "failed to change the membership"),
                 }
             }
             Some(Step::TransferLeadership) => {

@@ -21,6 +21,7 @@ mod bootstrap;
 mod install;
 mod leadership;
 mod membership;
+mod monitor;
 mod propose;
 mod read;
 mod reclaim;
@@ -114,6 +115,13 @@ pub enum StartError {
          `raftmq cluster recover`"
     )]
     EntryLost { index: u64, reason: String },
+    /// The log was written under another cluster name or broker group name.
+    #[error(
+        "{} holds the log of {recorded}, but this node is configured for {configured}; nothing was \
+         changed. Correct the name in the configuration, or use another data_dir",
+        directory.display()
+    )]
+    NameMismatch { directory: PathBuf, recorded: String, configured: String },
     /// The log and the state store belong to different groups.
     #[error(
         "the log and the state store belong to different groups ({0}); nothing was deleted, \
@@ -344,6 +352,7 @@ impl RaftGroup {
         peer.spawn(bootstrap::maintain_membership(member.clone()));
         peer.spawn(unverified_tail::verify_tail(member.clone()));
         peer.spawn(membership::reconcile(member.clone()));
+        peer.spawn(monitor::log_outages(member.clone()));
         segments.request_scan();
         maintenance.spawn(segments::repair_forever(segments.clone()));
         maintenance.spawn(segments::scrub_forever(segments, member.config.scrub_interval));
@@ -588,7 +597,8 @@ impl Member {
         if self.members().iter().filter(|member| member.voter).count() > 1
             && let Err(error) = self.transfer_leader(None).await
         {
-            tracing::warn!(error, "failed to transfer leadership; the peers will hold an election");
+            // This is normal when all nodes of the broker group stop together.
+            tracing::info!(reason = error, "stopping without a leadership transfer");
         }
     }
 

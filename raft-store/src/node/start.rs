@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::{StartError, install};
 use crate::commit_log::{
-    CommitLog, FlushMode, Identity, LogConfig, LogPosition, VoteRecord, format,
+    CommitLog, FlushMode, Identity, LogConfig, LogPosition, OpenError, VoteRecord, format,
 };
 use crate::config::RaftConfig;
 use crate::group_id::group_hash;
@@ -41,6 +41,8 @@ const SEGMENTS_PER_DISK: u64 = 64;
 const DERIVED_DATA: [&str; 3] = ["state", "snapshots", "repair"];
 /// The marker file that makes the next start delete the derived data.
 const STATE_RESET_MARKER: &str = "start-over";
+/// The file in the data directory that names the cluster and the broker group of the log.
+const NAMES_FILE: &str = "names";
 
 /// The opened contents of the data directory.
 pub(super) struct Opened {
@@ -95,7 +97,9 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
         flush: config.flush,
         can_rejoin: config.members.len() > 1,
         on_fatal: config.on_fatal.clone(),
-    })?;
+    })
+    .map_err(|error| explain_open_error(config, error))?;
+    record_names(config);
     if is_log_on_separate_mount(directory)? {
         return Err(StartError::LogOnSeparateMount(directory.join("log")));
     }
@@ -133,7 +137,10 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     if let Some(applied) = shared.applied().position
         && !LogStore::new(log.clone(), None).has_terms().await
     {
-        tracing::warn!(?applied, "the log lacks applied entries; purging up to the applied index");
+        tracing::warn!(
+            applied_index = applied.index,
+            "the log lacks applied entries; purging up to the applied index"
+        );
         log.purge(applied).await?;
     }
     // Raft fails if its snapshot is older than the log's start, but replaces a missing snapshot.
@@ -142,6 +149,32 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     ballast::ensure(directory);
     let segment_bytes = config.segment_bytes.min(disk_bytes / SEGMENTS_PER_DISK);
     Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
+}
+
+/// Returns the configured names of the cluster and the broker group, as a phrase for messages.
+fn names(config: &RaftConfig) -> String {
+    format!("broker group {} of cluster {}", config.group, config.cluster)
+}
+
+/// Records the names under which the log was opened, because its segments contain only their hash.
+/// Only [`explain_open_error`] reads the file, so it is not synced and a failure is ignored.
+fn record_names(config: &RaftConfig) {
+    let (path, names) = (config.directory.join(NAMES_FILE), names(config));
+    if fs::read_to_string(&path).ok().as_ref() != Some(&names) {
+        let _ = fs::write(&path, names);
+    }
+}
+
+/// Names both sides if the log was written by this node id, but under other names.
+fn explain_open_error(config: &RaftConfig, error: OpenError) -> StartError {
+    if !matches!(error, OpenError::Foreign { node_id, .. } if node_id == config.node_id) {
+        return error.into();
+    }
+    let configured = names(config);
+    let recorded = fs::read_to_string(config.directory.join(NAMES_FILE)).ok();
+    let recorded = recorded.filter(|recorded| !recorded.is_empty() && *recorded != configured);
+    let recorded = recorded.unwrap_or_else(|| "another broker group or cluster".to_owned());
+    StartError::NameMismatch { directory: config.directory.clone(), recorded, configured }
 }
 
 /// Makes this node the only member of a group restored by offline recovery, whose snapshot has no
@@ -166,7 +199,7 @@ async fn initialize_recovered_group(
     let group_id = format!("{:016x}", log.identity().group_id);
     let origin =
         fs::read_to_string(config.directory.join(format!("group-{group_id}"))).unwrap_or_default();
-    tracing::warn!(target: "audit", group_id, ?origin, ?last, "creating group from recovered data");
+    tracing::warn!(target: "audit", group_id, origin, last_index = last.index, "creating group from recovered data");
     log.flush().await
 }
 
@@ -242,7 +275,8 @@ async fn finish_install(
     snapshots: &SnapshotDirectory,
 ) -> io::Result<()> {
     if let Some(arrived) = incoming.received()? {
-        tracing::info!(last = ?arrived.files.last(), "installing a received snapshot");
+        let last_index = arrived.files.last().map(|last| last.index);
+        tracing::info!(last_index, "installing a received snapshot");
         snapshots.store_as_current(&arrived.files)?;
         if let Some(last) = arrived.files.last().filter(|last| log.purged() < Some(*last)) {
             log.reset_after(last, arrived.keep_before).await?;
@@ -369,7 +403,9 @@ impl StateRecovery<'_> {
             Ok(empty) if applied.is_none() => empty,
             unusable => {
                 drop(unusable);
-                tracing::warn!(?applied, snapshot = ?position, reason, "rebuilding the state store");
+                let applied_index = applied.map(|applied| applied.index);
+                let snapshot_index = position.map(|position| position.index);
+                tracing::warn!(applied_index, snapshot_index, reason, "rebuilding the state store");
                 state::discard(state_dir)?;
                 SharedState::open(state_dir)?
             }

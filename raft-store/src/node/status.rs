@@ -92,14 +92,9 @@ impl Member {
     /// Sets the problem that the component `source` reports in the status. Empty `text` clears it.
     pub fn set_problem(&self, source: &str, text: String) {
         let mut problems = self.problems.lock();
-        if problems.get(source).map_or("", String::as_str) == text {
-            return;
-        }
         if text.is_empty() {
-            tracing::info!(source, "node problem resolved");
             problems.remove(source);
         } else {
-            tracing::warn!(source, problem = %text, "node problem detected");
             problems.insert(source.to_owned(), text);
         }
     }

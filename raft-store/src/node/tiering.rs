@@ -150,7 +150,9 @@ impl Member {
             listed
         });
         for orphan in orphans.await {
-            tracing::info!(?orphan, "deleting an orphaned object");
+            let StoredObject { first_index, next_index, .. } = orphan;
+            let broker_group_id = format!("{:016x}", orphan.group_id);
+            tracing::info!(broker_group_id, first_index, next_index, "deleting an orphaned object");
             objects.delete(orphan).await?;
         }
         Ok(())

@@ -320,10 +320,17 @@ pub(crate) async fn repair_forever(segments: Arc<Segments>) {
             Ok((entries, missing)) => {
                 pending.retain(|scheduled, _| !entries.contains(scheduled));
                 let Some(first) = missing.first().map(|missing| missing.entries.start) else {
-                    tracing::info!(?entries, "log repair finished");
+                    let (first_index, next_index) = (entries.start, entries.end);
+                    tracing::info!(first_index, next_index, "log repair finished");
                     continue;
                 };
-                tracing::error!(?missing, "log entries are missing from every reachable source");
+                let count: u64 =
+                    missing.iter().map(|gap| gap.entries.end - gap.entries.start).sum();
+                tracing::error!(
+                    first_index = first,
+                    count,
+                    "log entries are missing from every reachable source"
+                );
                 if last.missing.is_empty() {
                     metrics::counter!("raftmq_log_damaged_segments_total").increment(1);
                 }

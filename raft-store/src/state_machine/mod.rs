@@ -297,7 +297,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: SnapshotFiles,
     ) -> io::Result<()> {
         self.check_feature_level(meta.last_membership.membership())?;
-        tracing::info!(last = ?meta.last_log_id, "installing a snapshot");
+        tracing::info!(last_index = meta.last_log_id.map(|id| id.index), "installing a snapshot");
         let (snapshots, mut replica) =
             (self.snapshots.clone(), self.replica.clone().lock_owned().await);
         // Installing a large state store is slow, and must not block threads that send heartbeats.

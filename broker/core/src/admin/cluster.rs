@@ -24,6 +24,7 @@ pub async fn status(
 ) -> Result<wire::ClusterStatusResponse, Status> {
     let mut members = node.raft.members();
     let voter_count = members.iter().filter(|member| member.voter).count() as u32;
+    let absent_nodes = absent_nodes(node, members.iter().map(|member| member.node_id).collect());
     let local_id = node.config.node_id;
     if !members.iter().any(|member| member.node_id == local_id) {
         // Include this node anyway: its status explains why it is not a member.
@@ -53,7 +54,8 @@ pub async fn status(
             disk_reserve_bytes: disk::reserve_bytes(disk_bytes),
         }
     });
-    let mut members = futures::future::join_all(requests).await;
+    let (mut members, absent_nodes) =
+        futures::future::join(futures::future::join_all(requests), absent_nodes).await;
     fill_replication_lag(&mut members);
     Ok(wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
@@ -62,10 +64,13 @@ pub async fn status(
         voter_count,
         group_id: node.raft.broker_group_id(),
         feature_level: node.raft.feature_level(),
+        responding_node_id: local_id,
+        absent_nodes,
+        ..Default::default()
     })
 }
 
-/// Lists the local broker group, followed by the other groups registered with the name servers.
+/// Lists the local broker group, followed by the other running ones, and names those that are down.
 pub async fn broker_groups(
     node: &Node,
     _: wire::ListBrokerGroupsRequest,
@@ -87,10 +92,40 @@ pub async fn broker_groups(
         Ok(None) => incomplete("no name server lists the broker groups of the cluster".to_owned()),
         Err(reason) => incomplete(reason),
     };
-    listed.groups.retain(|group| group.name != local.name);
-    listed.silent_groups.retain(|name| *name != local.name);
-    listed.groups.insert(0, local);
+    // A broker group that no name server lists may be running, because name servers can be down.
+    let probes = node.with_remembered(listed.clone()).into_iter().map(|other| async move {
+        (other.is_listed || node.connect_to(&other).await.is_ok(), other.route)
+    });
+    (listed.groups, listed.silent_groups) = (vec![local], Vec::new());
+    for (is_running, route) in futures::future::join_all(probes).await {
+        if is_running {
+            listed.groups.push(route);
+        } else {
+            listed.silent_groups.push(route.name);
+        }
+    }
     Ok(wire::ListClusterResponse { cluster_id: route.cluster_id, ..listed })
+}
+
+/// Probes the other nodes of the `members` setting that are not among `member_ids`. Returns nothing
+/// if the broker group is as large as configured, because the setting still lists a replaced node.
+async fn absent_nodes(node: &Node, member_ids: Vec<u64>) -> Vec<wire::AbsentNode> {
+    let config = &node.config;
+    if member_ids.len() >= config.members.len() {
+        return Vec::new();
+    }
+    let absent = config.members.iter().filter(|configured| {
+        configured.node_id != config.node_id && !member_ids.contains(&configured.node_id)
+    });
+    let absent: Vec<_> = absent.map(|node| (node.node_id, node.peer_address.clone())).collect();
+    let probes = absent.into_iter().map(async |(node_id, peer_address)| {
+        let status = node.peers.peer_status(&peer_address, UNREACHABLE_STATUS_TIMEOUT).await;
+        let is_waiting = status.is_ok_and(|status| {
+            status.node_id == node_id && status.group_id == 0 && status.last_log_index == 0
+        });
+        wire::AbsentNode { node_id, peer_address, is_waiting }
+    });
+    futures::future::join_all(probes).await
 }
 
 /// Sets the replication lag of each follower from the leader's matched indexes.
@@ -119,15 +154,28 @@ pub async fn settings(
     .await
 }
 
-/// Lists the topics that clients recently requested from this node and that still do not exist.
+/// Lists the topics and consumer groups that clients recently requested from this node and that
+/// still do not exist.
 pub async fn missing_topics(
     node: &Node,
     _: wire::ListMissingTopicsRequest,
 ) -> Result<wire::ListMissingTopicsResponse, Status> {
     let mut topics = node.missing_topics.lock().recent(clock::now_ms());
+    let mut consumer_groups = node.missing_consumer_groups.lock().recent(clock::now_ms());
     let state = node.state.read();
     topics.retain(|topic| state.topic(&topic.name).is_none());
-    Ok(wire::ListMissingTopicsResponse { topics })
+    consumer_groups.retain(|group| state.group(&group.name).is_none());
+    Ok(wire::ListMissingTopicsResponse { topics, consumer_groups })
+}
+
+/// Returns the metrics of this node.
+pub async fn metrics(
+    node: &Node,
+    _: wire::GetMetricsRequest,
+) -> Result<wire::GetMetricsResponse, Status> {
+    let unavailable = || Status::unavailable("the node is starting or stopping");
+    let render = node.metrics_renderer.get().ok_or_else(unavailable)?;
+    Ok(wire::GetMetricsResponse { text: render(node.clone()).await.ok_or_else(unavailable)? })
 }
 
 /// Changes a setting of this node until it restarts.
@@ -177,8 +225,15 @@ pub(crate) async fn remove_node(
     node: &Node,
     request: wire::RemoveNodeRequest,
 ) -> Result<wire::RemoveNodeResponse, Status> {
-    node.raft.remove_node(request.node_id).await.map_err(membership_error_status)?;
-    Ok(wire::RemoveNodeResponse {})
+    let wire::RemoveNodeRequest { node_id, execute } = request;
+    let members = node.raft.members().into_iter().map(|member| member.node_id);
+    let (removed, remaining_node_ids): (Vec<_>, _) = members.partition(|id| *id == node_id);
+    if execute {
+        node.raft.remove_node(node_id).await.map_err(membership_error_status)?;
+    } else if removed.is_empty() {
+        return Err(membership_error_status(ChangeError::Unknown(node_id)));
+    }
+    Ok(wire::RemoveNodeResponse { remaining_node_ids, executed: execute })
 }
 
 fn membership_error_status(error: ChangeError) -> Status {

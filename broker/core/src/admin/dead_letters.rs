@@ -38,7 +38,7 @@ pub async fn list(
         let statuses = topics.iter().map(|topic| status(node, topic));
         let mut queues: Vec<_> = statuses.filter(|status| status.count > 0).collect();
         queues.sort_by(|left, right| left.group.cmp(&right.group));
-        Ok(wire::ListDeadLettersResponse { queues })
+        Ok(wire::ListDeadLettersResponse { queues, ..Default::default() })
     })
     .await
 }
@@ -81,9 +81,9 @@ pub async fn redrive(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
-    let Some(page) = scan_page(node, &request).await? else { return Ok(Default::default()) };
+    let Some(page) = scan_page(node, &request).await? else { return Ok(empty_page(&request)) };
     let topic_id = page.topic_id.get();
-    let lite = if request.dry_run { None } else { Some(lite_queues(node, &page.matches).await?) };
+    let lite = if request.execute { Some(lite_queues(node, &page.matches).await?) } else { None };
     let to_redriven = |found: &MatchedDeadLetter| {
         let target = redrive_target(node, found, lite.as_ref())?;
         Some(wire::RedrivenMessage {
@@ -102,7 +102,7 @@ pub(crate) async fn purge(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
-    let Some(page) = scan_page(node, &request).await? else { return Ok(Default::default()) };
+    let Some(page) = scan_page(node, &request).await? else { return Ok(empty_page(&request)) };
     let topic_id = page.topic_id.get();
     let position =
         |found: &MatchedDeadLetter| wire::QueueOffset::new(DEAD_LETTER_QUEUE, found.offset);
@@ -111,13 +111,17 @@ pub(crate) async fn purge(
     page.execute(node, &messages, &request, command).await
 }
 
+fn empty_page(request: &wire::DeadLettersRequest) -> wire::DeadLettersResponse {
+    wire::DeadLettersResponse { executed: request.execute, ..Default::default() }
+}
+
 /// The only queue of a dead-letter topic. With one queue, a single offset serves as the page
 /// cursor.
 const DEAD_LETTER_QUEUE: QueueId = QueueId(0);
 
 /// Returns the queue to redrive a dead letter to: the queue that a new send would choose in the
 /// topic that currently has the original name. Returns `None` if the dead letter must be skipped.
-/// In a dry run `lite` is `None`, and queue 0 stands in for the queue of a lite topic.
+/// In a preview `lite` is `None`, and queue 0 stands in for the queue of a lite topic.
 fn redrive_target(
     node: &Node,
     found: &MatchedDeadLetter,
@@ -255,7 +259,7 @@ fn read_if_matching(
 }
 
 impl Page {
-    /// Proposes `command` for `messages` in batches. A dry run only counts the messages.
+    /// Proposes `command` for `messages` in batches. A preview only counts the messages.
     async fn execute<T: Clone>(
         &self,
         node: &Node,
@@ -269,7 +273,7 @@ impl Page {
         let changes = 2 + node.state.read().consumer_states.for_topic(self.topic_id).count();
         let mut done_count: u64 = 0;
         for batch in messages.chunks((CHANGES_MAX / changes).max(1)) {
-            done_count += if request.dry_run {
+            done_count += if !request.execute {
                 batch.len() as u64
             } else {
                 match propose(node, &command(batch.to_vec())).await? {
@@ -279,9 +283,11 @@ impl Page {
             };
         }
         Ok(wire::DeadLettersResponse {
+            executed: request.execute,
             done_count,
             skipped_count: self.scanned_count.saturating_sub(done_count),
             next_offset: self.next_offset.map(QueueOffset::get),
+            ..Default::default()
         })
     }
 }
@@ -314,7 +320,7 @@ mod tests {
         };
         let all: Vec<_> =
             (0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }).collect();
-        let request = wire::DeadLettersRequest::default();
+        let request = wire::DeadLettersRequest { execute: true, ..Default::default() };
         let command = |messages| Command::Discard(wire::Discard { topic_id: 1, messages });
         let response = page.execute(&node, &all, &request, command).await.unwrap();
         assert_eq!(response.done_count, 600);

@@ -51,6 +51,9 @@ pub async fn drain(
     node: &Node,
     request: wire::DrainBrokerGroupRequest,
 ) -> Result<wire::DrainBrokerGroupResponse, Status> {
+    if !request.forget.is_empty() {
+        return forget(node, request.forget).await.map(|()| Default::default());
+    }
     let is_cancelled = request.cancel;
     if is_cancelled {
         propose(node, &Command::Drain(wire::Drain::default())).await?;
@@ -80,6 +83,29 @@ pub async fn drain(
         move_topics(node, &topics, &others, !is_cancelled).await?;
     }
     run_blocking(node, |node| Ok(drain_status(node))).await
+}
+
+/// Stops reporting the broker group `name` as missing, until it runs again without draining.
+async fn forget(node: &Node, name: String) -> Result<(), Status> {
+    let is_running = || {
+        Status::failed_precondition(format!(
+            "broker group {name} is running; drain it with `raftmq cluster drain-group {name}`"
+        ))
+    };
+    if name == node.config.broker_group {
+        return if node.state.read().is_draining { Ok(()) } else { Err(is_running()) };
+    }
+    let others = node.all_other_broker_groups().await;
+    let Some(other) = others.iter().find(|other| other.route.name == name) else {
+        let unknown = || Status::not_found(format!("the cluster has no broker group {name}"));
+        return node.has_forgotten(&name).then_some(()).ok_or_else(unknown);
+    };
+    if other.is_listed && !other.route.is_draining && node.connect_to(other).await.is_ok() {
+        return Err(is_running());
+    }
+    let forgotten = wire::KnownBrokerGroup { name, is_forgotten: true, ..Default::default() };
+    let join = wire::JoinCluster { broker_groups: vec![forgotten], ..Default::default() };
+    propose(node, &Command::JoinCluster(join)).await.map(drop)
 }
 
 /// Returns the FIFO topics that belong to this broker group.
@@ -300,6 +326,7 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
         dead_letter_count,
         compacted_topics,
         sent_count: state.totals(state.time_ms)[0].current,
+        ..Default::default()
     }
 }
 

@@ -74,7 +74,7 @@ pub async fn find(
     let topic = request.topic;
     let convert = move || found.into_iter().map(|found| found.into_wire(&topic)).collect();
     let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
-    Ok(wire::FindMessagesResponse { messages, cut })
+    Ok(wire::FindMessagesResponse { messages, cut, ..Default::default() })
 }
 
 /// A search result whose message has not been converted for the client yet.

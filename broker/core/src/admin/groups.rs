@@ -10,10 +10,11 @@ use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
 use super::{
-    group_not_found, invalid_argument, log_time_ms, propose_metadata_change, run_blocking,
-    validate_limit,
+    group_not_found, impact, invalid_argument, log_time_ms, or_not_found, propose_metadata_change,
+    run_blocking, validate_limit,
 };
 use crate::clients::ClientKind;
+use crate::gauges::Lag;
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
@@ -49,6 +50,9 @@ pub async fn create(
         broadcasting_disabled: request.broadcasting_disabled,
         paused: request.paused,
     });
+    if request.validate_only {
+        return Ok(wire::ConsumerGroup::default());
+    }
     match propose_metadata_change(node, &command).await? {
         CommandReply::Group(group) => Ok(to_wire(&group)),
         other => panic!("unexpected reply to CreateGroup: {other:?}"),
@@ -80,7 +84,8 @@ pub async fn update(
         broadcasting_disabled: request.broadcasting_disabled,
         paused: request.paused,
     };
-    match propose_metadata_change(node, &Command::UpdateGroup(update)).await? {
+    let named = or_not_found(group_not_found(&update.name));
+    match propose_metadata_change(node, &Command::UpdateGroup(update)).await.map_err(named)? {
         CommandReply::Group(group) => Ok(to_wire(&group)),
         other => panic!("unexpected reply to UpdateGroup: {other:?}"),
     }
@@ -138,9 +143,16 @@ pub async fn delete(
     node: &Node,
     request: wire::DeleteGroupRequest,
 ) -> Result<wire::DeleteGroupResponse, Status> {
-    propose_metadata_change(node, &Command::DeleteGroup(wire::DeleteGroup { name: request.name }))
-        .await?;
-    Ok(wire::DeleteGroupResponse {})
+    let wire::DeleteGroupRequest { name, execute } = request;
+    let impact = if execute {
+        let named = or_not_found(group_not_found(&name));
+        let delete = Command::DeleteGroup(wire::DeleteGroup { name });
+        propose_metadata_change(node, &delete).await.map_err(named)?;
+        None
+    } else {
+        Some(run_blocking(node, move |node| impact::of_group_deletion(node, &name)).await?)
+    };
+    Ok(wire::DeleteGroupResponse { impact, executed: execute, ..Default::default() })
 }
 
 pub async fn list(
@@ -158,11 +170,24 @@ pub async fn list(
         groups.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(wire::ListGroupsResponse {
             groups,
+            lags: lags(node),
             filter_conflicts: crate::consume::filter_conflicts(node),
             shared_client_ids,
+            ..Default::default()
         })
     })
     .await
+}
+
+/// Returns the lag of each consumer group that has any. Reads only the cursors, which are in memory.
+fn lags(node: &Node) -> Vec<wire::GroupLag> {
+    let mut lags = BTreeMap::<String, u64>::new();
+    for lag in node.state.consumer_state_ids().into_iter().filter_map(|ids| Lag::compute(node, ids))
+    {
+        *lags.entry(lag.group).or_default() += lag.ready + lag.inflight;
+    }
+    lags.retain(|_, lag_count| *lag_count > 0);
+    lags.into_iter().map(|(group, lag_count)| wire::GroupLag { group, lag_count }).collect()
 }
 
 pub async fn describe(
@@ -229,6 +254,7 @@ pub async fn describe(
         filters,
         expired,
         unreadable_topics,
+        ..Default::default()
     })
 }
 
@@ -280,6 +306,7 @@ fn queue_progress(
         held_count: cursor.deferred_count as u64 + cursor.blocked_count,
         lag_ms: 0,
         lite_topic_count: 0,
+        ..Default::default()
     }
 }
 

@@ -11,7 +11,7 @@ use super::{find_topic, validate_limit};
 use crate::node::Node;
 use raftmq_state::{LiteTopic, Queue, State, Topic};
 
-const PAGE_DEFAULT: u32 = 100;
+pub(crate) const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
 /// The maximum number of subscribers listed for each consumer group and lite topic.
 const CLIENTS_MAX: usize = 10;
@@ -36,7 +36,12 @@ pub async fn list(
         next_name = found.next().map_or_else(String::new, |(_, next)| next.name.to_string());
         if is_done || next_name.is_empty() {
             let total_count = topic.lite.len() as u64;
-            return Ok(wire::ListLiteTopicsResponse { lite_topics, next_name, total_count });
+            return Ok(wire::ListLiteTopicsResponse {
+                lite_topics,
+                next_name,
+                total_count,
+                ..Default::default()
+            });
         }
     }
 }
@@ -101,5 +106,6 @@ fn describe(state: &State, topic: &Topic, queue_id: QueueId, lite: &LiteTopic) -
         max_offset: lite.queue.max.get(),
         touched_ms: lite.touched_ms,
         groups: groups.collect(),
+        ..Default::default()
     }
 }

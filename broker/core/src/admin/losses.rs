@@ -25,7 +25,7 @@ pub(crate) async fn list(
     let accepted =
         node.raft.query_state(|store| state::losses(store, LogIndex(0), RECORDS_MAX)).await;
     let lost_messages = node.state.read().lost_messages;
-    Ok(wire::ListLossesResponse { unavailable, accepted, lost_messages })
+    Ok(wire::ListLossesResponse { unavailable, accepted, lost_messages, ..Default::default() })
 }
 
 /// Returns the ranges of log entries that no replica has.
@@ -37,7 +37,7 @@ async fn unavailable_ranges(node: &Node) -> Vec<wire::IndexRange> {
 }
 
 /// Removes the messages that were stored in the given ranges of log entries, and returns the
-/// updated list of losses.
+/// updated list of losses. Without `execute`, it only validates the ranges.
 ///
 /// # Errors
 /// Returns `FAILED_PRECONDITION` unless each range is exactly one that is listed as unavailable.
@@ -45,7 +45,7 @@ async fn unavailable_ranges(node: &Node) -> Vec<wire::IndexRange> {
 pub async fn accept(
     node: &Node,
     request: wire::AcceptLossRequest,
-) -> Result<wire::ListLossesResponse, Status> {
+) -> Result<wire::AcceptLossResponse, Status> {
     let mut ranges = unavailable_ranges(node).await;
     if let Some(range) = request.ranges.iter().find(|range| !ranges.contains(range)) {
         return Err(Status::failed_precondition(format!(
@@ -55,11 +55,16 @@ pub async fn accept(
         )));
     }
     ranges.retain(|range| request.ranges.contains(range));
-    if !ranges.is_empty() {
-        tracing::warn!(?ranges, "an admin accepted the loss of log entries");
+    let entry_count = ranges.iter().map(|range| range.next_index - range.first_index).sum();
+    if request.execute && !ranges.is_empty() {
+        for range in &ranges {
+            let (first_index, next_index) = (range.first_index, range.next_index);
+            tracing::warn!(first_index, next_index, "an admin accepted the loss of log entries");
+        }
         let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });
         while matches!(propose(node, &command).await?, CommandReply::Processed { .. }) {}
         node.raft.retry_repairs().await;
     }
-    list(node, wire::ListLossesRequest {}).await
+    let losses = Some(list(node, wire::ListLossesRequest {}).await?);
+    Ok(wire::AcceptLossResponse { entry_count, losses, executed: request.execute })
 }

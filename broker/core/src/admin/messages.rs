@@ -42,7 +42,7 @@ pub async fn peek(
     let conversion = Conversion::new(Protocol::Grpc, messages.iter().map(|queued| &queued.message));
     let convert = move || messages.into_iter().map(|one| api_types::queued(one, &topic)).collect();
     let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
-    Ok(wire::PeekMessagesResponse { messages })
+    Ok(wire::PeekMessagesResponse { messages, ..Default::default() })
 }
 
 fn read(

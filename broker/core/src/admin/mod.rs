@@ -15,6 +15,7 @@ pub(crate) mod drain;
 pub(crate) mod find;
 pub(crate) mod groups;
 pub(crate) mod history;
+mod impact;
 pub(crate) mod lite;
 pub mod losses;
 pub(crate) mod messages;
@@ -114,7 +115,7 @@ fn read_if_present(node: &Node, entry: &IndexEntry) -> Result<Option<Record>, St
 }
 
 /// Returns an error if `bytes`, which includes the next message, exceeds the response size limit.
-fn check_response_size(bytes: usize) -> Result<(), Status> {
+pub(crate) fn check_response_size(bytes: usize) -> Result<(), Status> {
     if bytes <= MESSAGE_BYTES_MAX {
         return Ok(());
     }
@@ -161,6 +162,12 @@ fn data_loss(error: impl std::error::Error) -> Status {
 
 fn find_topic<'a>(state: &'a State, name: &str) -> Result<&'a Topic, Status> {
     state.topic(name).ok_or_else(|| topic_not_found(name))
+}
+
+/// Returns a function that replaces a `NOT_FOUND` error with `named`. The state machine's rejections
+/// do not name the resource.
+fn or_not_found(named: Status) -> impl FnOnce(Status) -> Status {
+    move |error| if error.code() == named.code() { named } else { error }
 }
 
 /// Returns a `NOT_FOUND` status that tells the user how to create the topic.

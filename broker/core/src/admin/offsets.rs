@@ -1,4 +1,4 @@
-//! Resets the offsets of a consumer group, or previews the reset in a dry run.
+//! Resets the offsets of a consumer group, or previews the reset.
 
 use std::time::Duration;
 
@@ -45,7 +45,8 @@ pub async fn reset(
         cursors.into_iter().map(|cursor| resolve_target(node, ids.topic, &cursor, &to)).collect()
     });
     let queues: Vec<wire::ResetQueue> = queues.await?;
-    if !request.dry_run {
+    let executed = request.execute;
+    if executed {
         let target =
             |queue: &wire::ResetQueue| wire::QueueOffset::new(queue.queue_id(), queue.to_offset());
         let reset = wire::SetOffsets {
@@ -64,7 +65,7 @@ pub async fn reset(
         // An error means that the node is shutting down.
         let _ = applied.send(());
     }
-    Ok(wire::ResetOffsetResponse { queues })
+    Ok(wire::ResetOffsetResponse { executed, queues, ..Default::default() })
 }
 
 /// Notifies remoting consumers of the reset of those queues that no member has pulled since.
@@ -180,6 +181,7 @@ fn resolve_target(
         from_offset: from_offset.get(),
         to_offset: to_offset.get(),
         inflight_count,
+        ..Default::default()
     })
 }
 
@@ -222,7 +224,6 @@ mod tests {
             group: "g".to_owned(),
             topic: "t".to_owned(),
             to: Some(To::Offset(0)),
-            dry_run: true,
             ..Default::default()
         };
         reset(&node, request.clone()).await.unwrap();

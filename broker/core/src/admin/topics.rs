@@ -7,8 +7,8 @@ use raftmq_proto::{names, raftmq as wire, route};
 use tonic::{Code, Status};
 
 use super::{
-    find_topic, invalid_argument, propose, propose_metadata_change, run_blocking, topic_not_found,
-    validate_limit,
+    find_topic, impact, invalid_argument, or_not_found, propose, propose_metadata_change,
+    run_blocking, topic_not_found, validate_limit,
 };
 use crate::node::Node;
 use crate::node::cluster_view::NAME_SERVER_TIMEOUT;
@@ -32,7 +32,9 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     check_retention(node, &message_types, request.compacted, request.retention_ms)?;
     check_lite(&message_types, request.lite_topics_max > 0 || request.lite_expiration_ms > 0)?;
     check_permission(&request.name, request.permission)?;
-    check_name_available(node, &request.name).await?;
+    if !request.validate_only {
+        check_name_available(node, &request.name).await?;
+    }
     let is_ordered = route::is_ordered(&message_types, request.compacted);
     let queue_count =
         validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
@@ -52,6 +54,9 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
         )?,
         lite_expiration_ms: request.lite_expiration_ms,
     });
+    if request.validate_only {
+        return Ok(wire::Topic::default());
+    }
     match propose_metadata_change(node, &command).await? {
         CommandReply::Topic(topic) => {
             if is_ordered {
@@ -100,7 +105,17 @@ async fn delete_stale_moved_topic(node: &Node, name: &str) -> Result<(), Status>
     Ok(())
 }
 
-pub async fn update(node: &Node, request: wire::UpdateTopicRequest) -> Result<wire::Topic, Status> {
+/// Returns whether `request` gets only a preview: it sets a time after which messages are deleted,
+/// and lacks `execute`. The result depends on no state, so it is the same in every broker group.
+pub(crate) fn is_update_preview(request: &wire::UpdateTopicRequest) -> bool {
+    let times = [request.retention_ms, request.lite_expiration_ms];
+    !request.execute && times.into_iter().flatten().any(|time_ms| time_ms > 0)
+}
+
+pub async fn update(
+    node: &Node,
+    request: wire::UpdateTopicRequest,
+) -> Result<wire::UpdateTopicResponse, Status> {
     let name = request.name.clone();
     refine_not_found(node, &name, update_local(node, request).await).await
 }
@@ -108,7 +123,8 @@ pub async fn update(node: &Node, request: wire::UpdateTopicRequest) -> Result<wi
 async fn update_local(
     node: &Node,
     request: wire::UpdateTopicRequest,
-) -> Result<wire::Topic, Status> {
+) -> Result<wire::UpdateTopicResponse, Status> {
+    let is_preview = is_update_preview(&request);
     let update = wire::UpdateTopic {
         name: request.name,
         send_rate_max: request.send_rate_max,
@@ -127,13 +143,20 @@ async fn update_local(
     check_permission(&topic.name, update.permission.unwrap_or_default())?;
     validate_limit("lite_topics_max", update.lite_topics_max.unwrap_or(0), 0, LITE_TOPICS_MAX)?;
     let queue_count = update.queue_count;
-    if let Some(count) = queue_count {
-        check_queue_count(&topic, count)?;
-        // In an ordered topic, new queues stay empty unless a split moves message groups to them
-        // from older queues.
-        if route::is_ordered(&topic.message_types, topic.compacted) {
-            split_queues(node, &topic, count).await?;
-        }
+    queue_count.map_or(Ok(()), |count| check_queue_count(&topic, count))?;
+    if is_preview {
+        let unchanged = Some(changed_topic_to_wire(node, &topic));
+        let impact =
+            run_blocking(node, move |node| Ok(impact::of_topic_update(node, &topic, &update)));
+        let impact = impact.await?;
+        return Ok(wire::UpdateTopicResponse { topic: unchanged, impact, ..Default::default() });
+    }
+    // In an ordered topic, new queues stay empty unless a split moves message groups to them from
+    // older queues.
+    if let Some(count) = queue_count
+        && route::is_ordered(&topic.message_types, topic.compacted)
+    {
+        split_queues(node, &topic, count).await?;
     }
     let command = Command::UpdateTopic(update);
     loop {
@@ -141,7 +164,14 @@ async fn update_local(
             // One command adds a limited number of queues, so repeat it until all exist.
             CommandReply::Topic(topic)
                 if queue_count.is_some_and(|count| topic.queue_count < count) => {}
-            CommandReply::Topic(topic) => return Ok(changed_topic_to_wire(node, &topic)),
+            CommandReply::Topic(topic) => {
+                let topic = Some(changed_topic_to_wire(node, &topic));
+                return Ok(wire::UpdateTopicResponse {
+                    topic,
+                    executed: true,
+                    ..Default::default()
+                });
+            }
             other => panic!("unexpected reply to UpdateTopic: {other:?}"),
         }
     }
@@ -175,7 +205,10 @@ fn check_retention(
     let broker_retention = node.config.retention;
     if !broker_retention.is_zero() && retention_ms > broker_retention.as_millis() as u64 {
         let text = format!(
-            "topic retention must not exceed the broker's retention of {broker_retention:?}"
+            "a retention of {} is too long: a topic keeps messages for at most {}, the brokers' \
+             retention; to keep them longer, increase the setting retention_ms on all brokers",
+            duration_text(retention_ms),
+            duration_text(broker_retention.as_millis() as u64)
         );
         return Err(Status::invalid_argument(text));
     }
@@ -189,6 +222,14 @@ fn check_retention(
         return Err(Status::invalid_argument(text));
     }
     Ok(())
+}
+
+/// Formats a duration in the largest unit up to hours that divides it, such as `72h`.
+fn duration_text(ms: u64) -> String {
+    let units = [(3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let (size, unit) =
+        units.into_iter().find(|unit| ms.is_multiple_of(unit.0)).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / size)
 }
 
 /// Validates a permission. A topic that the broker manages cannot be restricted, because consumers
@@ -269,11 +310,17 @@ pub async fn delete(
 ) -> Result<wire::DeleteTopicResponse, Status> {
     let deleted = async {
         check_not_moved(node, &request.name)?;
-        let delete = wire::DeleteTopic { name: request.name.clone() };
-        propose_metadata_change(node, &Command::DeleteTopic(delete)).await
+        let name = request.name.clone();
+        if !request.execute {
+            let impact = run_blocking(node, move |node| impact::of_topic_deletion(node, &name));
+            return impact.await.map(Some);
+        }
+        let delete = Command::DeleteTopic(wire::DeleteTopic { name });
+        let deleted = propose_metadata_change(node, &delete).await;
+        deleted.map(|_| None).map_err(or_not_found(topic_not_found(&request.name)))
     };
-    refine_not_found(node, &request.name, deleted.await).await?;
-    Ok(wire::DeleteTopicResponse {})
+    let impact = refine_not_found(node, &request.name, deleted.await).await?;
+    Ok(wire::DeleteTopicResponse { impact, executed: request.execute, ..Default::default() })
 }
 
 pub(crate) async fn undelete(
@@ -353,7 +400,7 @@ pub async fn list(
         let mut topics =
             node.state.filter_map_topics(|topic| topic.is_local().then(|| topic_to_wire(topic)));
         topics.sort_by(|left, right| left.name.cmp(&right.name));
-        Ok(wire::ListTopicsResponse { topics })
+        Ok(wire::ListTopicsResponse { topics, ..Default::default() })
     })
     .await
 }
@@ -372,12 +419,14 @@ pub async fn describe(
         min_offset: queue.min.get(),
         max_offset: queue.max.get(),
         message_count: queue.compacted.map(|newest| newest.count),
+        ..Default::default()
     });
     Ok(wire::DescribeTopicResponse {
         topic: Some(topic_to_wire(topic)),
         queues: queues.collect(),
         groups: groups.into_iter().collect(),
         refused: node.disk_budget.send_block_reason().unwrap_or_default(),
+        ..Default::default()
     })
 }
 
@@ -400,6 +449,7 @@ fn to_wire(topic: &wire::TopicRecord, lite_topic_count: usize) -> wire::Topic {
         lite_expiration_ms: topic.lite_expiration_ms,
         name: topic.name.clone(),
         queue_count: topic.queue_count,
+        total_queue_count: topic.queue_count,
         message_types: topic.message_types.clone(),
         created_ms: topic.created_ms,
         retention_ms: topic.retention_ms,

@@ -14,7 +14,7 @@ use crate::request::HandleError;
 use raftmq_state as state;
 use raftmq_state::key_index;
 
-const COUNT_DEFAULT: u32 = 100;
+pub(crate) const COUNT_DEFAULT: u32 = 100;
 const COUNT_MAX: u32 = 1000;
 
 /// Half messages, ordered by (store time, topic ID, transaction ID).
@@ -34,7 +34,7 @@ pub async fn list(
         let (oldest, total_count) = oldest_half_messages(node, topic_id, count);
         let transactions =
             oldest.iter().map(|(key, half)| transaction(node, now_ms, key, half)).collect();
-        Ok(wire::ListTransactionsResponse { transactions, total_count })
+        Ok(wire::ListTransactionsResponse { transactions, total_count, ..Default::default() })
     })
     .await
 }
@@ -69,7 +69,7 @@ pub async fn resolve(
         HandleError::Rejected(error) => Status::failed_precondition(error.to_string()),
         HandleError::RetryOnLeader(error) => propose_error_status(error),
     })?;
-    Ok(wire::ResolveTransactionResponse {})
+    Ok(wire::ResolveTransactionResponse::default())
 }
 
 /// Returns the `count` oldest half messages of a topic, or of all topics if `topic_id` is `None`,
@@ -111,6 +111,7 @@ fn transaction(
         checks: half.checks,
         next_check_ms: half.timer.map_or(0, |timer| timer.due_ms),
         born_host: born_host(node, half).unwrap_or_default(),
+        ..Default::default()
     }
 }
 

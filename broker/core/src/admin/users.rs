@@ -32,7 +32,8 @@ pub async fn create(node: &Node, request: wire::CreateUserRequest) -> Result<wir
 
 pub async fn update(node: &Node, request: wire::UpdateUserRequest) -> Result<wire::User, Status> {
     let mut user = find_user(node, &request.name)?;
-    if request.secret.is_some() {
+    let secret_changed = request.secret.is_some() && request.secret != user.secret;
+    if secret_changed {
         check_secret(request.secret.as_ref())?;
         user.secret = request.secret;
     }
@@ -41,7 +42,8 @@ pub async fn update(node: &Node, request: wire::UpdateUserRequest) -> Result<wir
     if user.disabled || !user.is_super {
         check_not_last_super_user(node, &user.name)?;
     }
-    put(node, user).await
+    let user = if request.validate_only { to_wire(&user) } else { put(node, user).await? };
+    Ok(wire::User { secret_changed, ..user })
 }
 
 pub async fn delete(
@@ -135,6 +137,7 @@ fn to_wire(user: &wire::UserRecord) -> wire::User {
         is_super: user.is_super,
         disabled: user.disabled,
         policies: user.policies.clone(),
+        secret_changed: false,
     }
 }
 

@@ -1,11 +1,15 @@
-//! Per-user quotas for lines in the audit log.
+//! The format of requests in the audit log, and per-user quotas for its lines.
 //!
 //! Lines about denied requests and logins are suppressed beyond the quota. Lines about changes are
 //! never suppressed; the changes of a user are delayed instead.
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use prost::{Message, Name};
+use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
+use prost_types::FileDescriptorSet;
 use raftmq_env::sync::Mutex;
 
 use crate::log::clock;
@@ -17,6 +21,59 @@ const EVENTS_PER_SECOND_MAX: u64 = 20;
 const CHANGES_PER_SECOND_MAX: u64 = 100;
 /// The maximum length of a value that a client controls, in bytes.
 const VALUE_BYTES_MAX: usize = 4 << 10;
+/// The number of bytes at the start of an encoded request that are converted to JSON.
+const CONVERTED_BYTES_MAX: usize = 16 << 10;
+
+/// The descriptors of all messages, except that `Secret` has no fields. Its key is therefore an
+/// unknown field, which JSON omits, wherever a request contains a secret.
+static REDACTED_DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    let mut files = FileDescriptorSet::decode(raftmq_proto::DESCRIPTORS).unwrap_or_default();
+    for file in &mut files.file {
+        file.source_code_info = None;
+        let messages = file.message_type.iter_mut();
+        for secret in
+            messages.filter(|message| message.name() == raftmq_proto::raftmq::Secret::NAME)
+        {
+            secret.field.clear();
+        }
+    }
+    DescriptorPool::from_file_descriptor_set(files).expect("the embedded descriptors are valid")
+});
+
+/// A request as one line of JSON, without secrets and control characters.
+pub struct RequestJson(String);
+
+impl RequestJson {
+    /// Converts a protobuf request. Fields with default values are omitted.
+    pub fn from_message<R: Message + Name>(request: &R) -> Self {
+        let mut json = serde_json::Serializer::new(Vec::new());
+        if let Some(descriptor) = REDACTED_DESCRIPTORS.get_message_by_name(&R::full_name()) {
+            let (mut message, encoded) = (DynamicMessage::new(descriptor), request.encode_to_vec());
+            // Decoding a large request fails at the limit, and keeps the fields before it.
+            let _ = message.merge(&encoded[..encoded.len().min(CONVERTED_BYTES_MAX)]);
+            let options =
+                SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
+            // An invalid value, such as a timestamp that is out of range, also ends the output.
+            let _ = message.serialize_with_options(&mut json, &options);
+        }
+        Self::new(&String::from_utf8_lossy(&json.into_inner()))
+    }
+
+    /// Converts the names and values of `fields`, which must not contain secrets.
+    pub fn from_fields(fields: &impl serde::Serialize) -> Self {
+        Self::new(&serde_json::to_string(fields).unwrap_or_default())
+    }
+
+    fn new(json: &str) -> Self {
+        // JSON escapes only the ASCII control characters.
+        let is_control = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}');
+        Self(truncate(json).replace(is_control, "\u{fffd}"))
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
 
 /// The lines that each user has caused in the current second.
 #[derive(Default)]
@@ -75,6 +132,17 @@ pub(crate) fn truncate(value: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_are_json_without_secrets_and_control_characters() {
+        use raftmq_proto::raftmq::{CreateUserRequest, Secret};
+
+        let secret = Some(Secret { key: "hidden".to_owned() });
+        let name = "a\n\u{9b}".to_owned();
+        let request = CreateUserRequest { name, secret, ..Default::default() };
+        let json = RequestJson::from_message(&request);
+        assert_eq!(json.as_str(), "{\"name\":\"a\\n\u{fffd}\",\"secret\":{}}");
+    }
 
     #[test]
     fn one_user_cannot_suppress_the_lines_of_another() {

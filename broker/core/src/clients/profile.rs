@@ -24,6 +24,9 @@ pub enum ClientKind {
     LiteSimpleConsumer,
     /// A remoting client, which may be a producer and a consumer at the same time.
     Classic,
+    /// The callers of the JSON API that receive for one consumer group from one address. They are
+    /// registered only to be listed, and do not affect how other members share the queues.
+    JsonApi,
 }
 
 impl ClientKind {
@@ -37,6 +40,7 @@ impl ClientKind {
             Self::LitePushConsumer => "LITE_PUSH_CONSUMER",
             Self::LiteSimpleConsumer => "LITE_SIMPLE_CONSUMER",
             Self::Classic => "CLASSIC",
+            Self::JsonApi => "JSON_API",
         }
     }
 
@@ -47,7 +51,7 @@ impl ClientKind {
 
     /// Returns whether this kind of client always consumes with pop instead of pulling from queues.
     pub(super) fn uses_pop(self) -> bool {
-        !matches!(self, Self::Producer | Self::PullConsumer | Self::Classic)
+        !matches!(self, Self::Producer | Self::PullConsumer | Self::Classic | Self::JsonApi)
     }
 }
 

@@ -21,9 +21,7 @@ use crate::node::Node;
 /// Renders all series except those in the `metrics` crate's global recorder, in the Prometheus text
 /// format. Blocks on reads of the state store.
 pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
-    let labels = node.common_labels();
-    let mut page =
-        MetricsPage::new(&labels.each_ref().map(|(label, value)| (*label, value.as_str())));
+    let mut page = MetricsPage::new(&node.labels(), &node.rocketmq_labels());
     let status = node.raft.status();
     write_process(node, &status, &mut page);
     write_raft(node, &status, &mut page);
@@ -35,6 +33,7 @@ pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
     // all nodes counts each message once.
     if node.leading_term().is_some() {
         lag::write(node, &mut page);
+        write_broker_groups(node, &mut page);
         timers::write(node, timers, &mut page);
     }
     page.into_text()
@@ -87,6 +86,13 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
     for (follower, matched) in &status.matched_index {
         let lag = status.last_log_index.saturating_sub(*matched);
         page.add_gauge("raftmq_raft_follower_lag", &[("follower_id", &follower.to_string())], lag);
+    }
+}
+
+fn write_broker_groups(node: &Node, page: &mut MetricsPage) {
+    let others = node.cluster_view.is_group_up.lock().clone();
+    for (name, is_up) in others.into_iter().chain([(node.config.broker_group.clone(), true)]) {
+        page.add_gauge("raftmq_broker_group_up", &[("target_broker_group", &name)], is_up.into());
     }
 }
 

@@ -3,20 +3,28 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use metrics::Label;
+use raftmq_proto::metric_help;
+
 /// The output of one scrape. It is rebuilt each time, so the series of a deleted topic, group or
 /// client disappear, whereas the recorder of the `metrics` crate would keep them forever.
 #[derive(Debug)]
 pub(crate) struct MetricsPage {
-    /// The formatted labels common to all series.
-    common: String,
+    /// The formatted labels that identify the node.
+    node_labels: String,
+    /// The same for the metrics whose names and labels RocketMQ defines.
+    rocketmq_labels: String,
     /// The formatted lines by metric name, which keeps the series of each metric contiguous.
     metrics: BTreeMap<&'static str, String>,
 }
 
 impl MetricsPage {
-    pub fn new(common: &[(&str, &str)]) -> Self {
-        let common = common.iter().map(|label| format_label(*label)).collect::<Vec<_>>().join(",");
-        Self { common, metrics: BTreeMap::new() }
+    pub fn new(node_labels: &[Label], rocketmq_labels: &[Label]) -> Self {
+        let [node_labels, rocketmq_labels] = [node_labels, rocketmq_labels].map(|labels| {
+            let labels = labels.iter().map(|label| format_label((label.key(), label.value())));
+            labels.collect::<Vec<_>>().join(",")
+        });
+        Self { node_labels, rocketmq_labels, metrics: BTreeMap::new() }
     }
 
     /// Adds a gauge sample.
@@ -39,8 +47,13 @@ impl MetricsPage {
         labels: &[(&str, &str)],
         value: u64,
     ) {
-        let lines = self.metrics.entry(name).or_insert_with(|| format!("# TYPE {name} {kind}\n"));
-        lines.push_str(&format!("{name}{suffix}{{{}", self.common));
+        let lines = self.metrics.entry(name).or_insert_with(|| {
+            let help = metric_help::get(name).map(|help| format!("# HELP {name} {help}\n"));
+            format!("{}# TYPE {name} {kind}\n", help.unwrap_or_default())
+        });
+        let is_rocketmq = name.starts_with("rocketmq_");
+        let common = if is_rocketmq { &self.rocketmq_labels } else { &self.node_labels };
+        lines.push_str(&format!("{name}{suffix}{{{common}"));
         for label in labels {
             lines.push(',');
             lines.push_str(&format_label(*label));
@@ -65,7 +78,7 @@ mod tests {
 
     #[test]
     fn series_are_grouped_by_metric_and_labels_are_escaped() {
-        let mut page = MetricsPage::new(&[("cluster", "c")]);
+        let mut page = MetricsPage::new(&[Label::new("cluster", "c")], &[]);
         page.add_gauge("b", &[("name", "a\"\\")], 1);
         page.add_gauge("a", &[], 2);
         page.add_sample(("b", "gauge"), "_more", &[("name", "x"), ("other", "y")], 3);

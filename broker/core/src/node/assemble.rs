@@ -73,6 +73,8 @@ pub async fn assemble(
         audit_limiter: Arc::default(),
         failed_authentications: Arc::default(),
         missing_topics: Arc::default(),
+        missing_consumer_groups: Arc::default(),
+        metrics_renderer: Arc::default(),
         read_rounds: Arc::default(),
         stop,
     };

@@ -40,6 +40,9 @@ pub(crate) struct ClusterView {
     /// Whether this leader's group has returned from an outage, and has not yet found out which
     /// topics the other groups deleted in the meantime. Sends to shared topics wait.
     pub(crate) is_returning: watch::Sender<bool>,
+    /// The name of each other broker group, and whether the last response of a name server listed
+    /// it. Only the leader keeps it up to date.
+    pub(crate) is_group_up: Mutex<Vec<(String, bool)>>,
 }
 
 /// A guard that marks a topic as moving to another broker group until it is dropped.
@@ -377,6 +380,13 @@ mod tests {
             Err(Status::unimplemented(""))
         }
 
+        async fn announce_node(
+            &self,
+            _: Request<wire::DiscoveredNode>,
+        ) -> Result<Response<wire::AnnounceNodeResponse>, Status> {
+            Ok(Response::new(wire::AnnounceNodeResponse {}))
+        }
+
         async fn list_routes(
             &self,
             _: Request<wire::ListRoutesRequest>,
@@ -477,7 +487,8 @@ mod tests {
         let name_servers = vec![serve(vec![vec![leaderless]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = AdminService::new(Node { config, ..node }, AdminOrigin::ThisNode);
-        let delete = || Request::new(wire::DeleteTopicRequest { name: "t".to_owned() });
+        let delete =
+            || Request::new(wire::DeleteTopicRequest { name: "t".to_owned(), execute: true });
         let error = node.delete_topic(delete()).await.unwrap_err();
         assert_eq!(error.message(), "topic t is in broker group broker-b, which has no leader");
         assert_eq!(node.delete_topic(delete()).await.unwrap_err().code(), Code::NotFound);

@@ -8,6 +8,7 @@
 //! the disk: it uses `Node::spawn_blocking` or the async read methods.
 
 mod assemble;
+pub(crate) mod broker_groups;
 pub(crate) mod cluster_view;
 pub(crate) mod connections;
 mod notify;
@@ -26,7 +27,7 @@ use raftmq_env::sync::Mutex;
 use raftmq_env::task;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::missing_topics::MissingTopics;
-use raftmq_proto::raftmq::{GroupRoute, RouteMember, RouteTopic};
+use raftmq_proto::raftmq::{DiscoveredNode, GroupRoute, RouteMember, RouteTopic};
 use raftmq_proto::route::{BROKER_NAME_COUNT, auto_created_topic};
 use raftmq_proto::{names, raftmq as wire, remoting};
 use raftmq_raft_store::commit_log::ReadError;
@@ -57,6 +58,10 @@ use crate::peers::PeerPool;
 use raftmq_state as state;
 use raftmq_state::acl::AccessControl;
 use raftmq_state::{IndexEntry, SharedState, State};
+
+/// Renders a node's metrics in the Prometheus text format, or returns `None` if the node is stopping.
+pub type MetricsRenderer =
+    Box<dyn Fn(Node) -> futures::future::BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// The maximum number of placeholder retry topics, which a route lists although they do not exist.
 /// They make consumer groups without retries visible to RocketMQ's tools. The limit is needed
@@ -127,6 +132,9 @@ pub struct Node {
     pub(crate) audit_limiter: Arc<AuditLimiter>,
     pub(crate) failed_authentications: Arc<FailedAuthentications>,
     pub(crate) missing_topics: Arc<Mutex<MissingTopics>>,
+    pub(crate) missing_consumer_groups: Arc<Mutex<MissingTopics>>,
+    /// Renders the metrics page. The code that serves the HTTP port sets it.
+    pub metrics_renderer: Arc<std::sync::OnceLock<MetricsRenderer>>,
     pub(crate) read_rounds: Arc<ReadRounds>,
     /// Cancelled when the node stops serving requests.
     pub stop: CancellationToken,
@@ -141,19 +149,24 @@ impl Node {
         }
     }
 
-    /// Returns the labels common to all metrics of this node.
-    pub(crate) fn common_labels(&self) -> [(&'static str, String); 4] {
-        [
-            ("cluster", self.config.cluster.clone()),
-            ("node_type", "broker".to_owned()),
-            ("node_id", self.config.broker_group.clone()),
-            ("member_id", self.config.node_id.to_string()),
+    /// Returns the labels that identify this node in `raftmq_` metrics.
+    pub(crate) fn labels(&self) -> Vec<Label> {
+        vec![
+            Label::new("cluster", self.config.cluster.clone()),
+            Label::new("broker_group", self.config.broker_group.clone()),
+            Label::new("node_id", self.config.node_id.to_string()),
         ]
     }
 
-    /// Returns the common labels in the form that the global `metrics` recorder expects.
-    pub(crate) fn labels(&self) -> Vec<Label> {
-        self.common_labels().into_iter().map(|(key, value)| Label::new(key, value)).collect()
+    /// Returns the labels that identify this node in `rocketmq_` metrics. RocketMQ's dashboards
+    /// expect the name of the broker group in `node_id`.
+    pub(crate) fn rocketmq_labels(&self) -> Vec<Label> {
+        vec![
+            Label::new("cluster", self.config.cluster.clone()),
+            Label::new("node_type", "broker"),
+            Label::new("node_id", self.config.broker_group.clone()),
+            Label::new("member_id", self.config.node_id.to_string()),
+        ]
     }
 
     /// Records the latency of a client request, with the node labels that RocketMQ dashboards
@@ -165,7 +178,8 @@ impl Node {
         response: &'static str,
         latency: Duration,
     ) {
-        self.request_latencies.record([protocol, request, response], || self.labels(), latency);
+        let labels = || self.rocketmq_labels();
+        self.request_latencies.record([protocol, request, response], labels, latency);
     }
 
     /// Records that the client at `address` requested a topic that does not exist, and logs the
@@ -174,6 +188,20 @@ impl Node {
         let should_log = self.missing_topics.lock().record(topic, clock::now_ms());
         if should_log {
             tracing::warn!(topic, from = address, "a client requested a topic that does not exist");
+        }
+    }
+
+    /// Records that the client at `address` was rejected because its consumer group does not exist,
+    /// and logs the rejection subject to a rate limit.
+    pub(crate) fn record_missing_consumer_group(&self, group: &str, address: &str) {
+        let should_log =
+            self.missing_consumer_groups.lock().record_consumer_group(group, clock::now_ms());
+        if should_log {
+            tracing::warn!(
+                group,
+                from = address,
+                "rejected a consumer whose consumer group does not exist"
+            );
         }
     }
 
@@ -250,6 +278,28 @@ impl Node {
             is_leaderless: leader_id == 0,
             cluster_id,
             ..Default::default()
+        }
+    }
+
+    /// Returns the identity and the addresses under which admin tools discover this node.
+    pub(crate) fn announcement(&self) -> DiscoveredNode {
+        let config = &self.config;
+        let members = self.raft.members();
+        let is_voter =
+            members.iter().any(|member| member.node_id == config.node_id && member.voter);
+        let cluster_id = self.state.read().cluster_id;
+        DiscoveredNode {
+            cluster: config.cluster.clone(),
+            cluster_id,
+            broker_group: config.broker_group.clone(),
+            broker_group_id: self.raft.broker_group_id(),
+            node_id: config.node_id,
+            client_address: config.client_advertise.clone(),
+            admin_address: config.advertised_admin_address(),
+            http_address: config.advertised_http_address(),
+            is_serving: is_voter && self.raft.is_member() && !self.raft.is_quarantined(),
+            has_leader: *self.leadership.borrow() != Leadership::None,
+            is_silent: false,
         }
     }
 

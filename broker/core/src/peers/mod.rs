@@ -36,7 +36,7 @@ pub(crate) const FORWARDED_FRAME_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX + (1 
 /// A client for the service of another node that forwards notifications.
 pub(crate) type Peer = RelayClient<BrokerGroupChannel>;
 /// A channel that tags each request with the ID of the target broker group.
-pub(crate) type BrokerGroupChannel = InterceptedService<Channel, BrokerGroupTag>;
+pub type BrokerGroupChannel = InterceptedService<Channel, BrokerGroupTag>;
 
 /// Wraps `message` in a gRPC request with the given timeout.
 pub(crate) fn request_with_timeout<T>(timeout: Duration, message: T) -> Request<T> {
@@ -125,7 +125,7 @@ impl PeerPool {
             Ok(Ok(status)) => Ok(status.into_inner()),
             // The channel enforces the same timeout and reports `Cancelled` if it fires first.
             Ok(Err(status)) if status.code() != Code::Cancelled => {
-                Err(format!("{:?}: {}", status.code(), status.message()))
+                Err(raftmq_raft_store::status_text(&status).to_owned())
             }
             Ok(Err(_)) | Err(_) => Err(format!("no response within {} ms", timeout.as_millis())),
         }

@@ -20,7 +20,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::admission::memory::ResponsePermit;
-pub(crate) use crate::error::{HandleError, InvalidLabel, validate_label};
+pub use crate::error::HandleError;
+pub(crate) use crate::error::{InvalidLabel, validate_label};
 pub use crate::error::{InvalidMessage, Limit, RequestError, Restriction, has_control_chars};
 use crate::node::Node;
 

@@ -87,9 +87,13 @@ impl Node {
                 let _turn = Box::pin(self.workers.turn(requester)).await;
                 tokio::task::block_in_place(|| self.verify_signature(signed))
             };
-            if let (Err(RequestError::WrongSignature(_)), Some(connection)) =
-                (&verified, connection)
-            {
+            let is_wrong_key = match &verified {
+                Err(RequestError::WrongSignature(_)) => true,
+                // The text of this error reveals whether the first user's key was guessed.
+                Err(RequestError::Unavailable(_)) => self.verify_first_user(signed) == Some(false),
+                _ => false,
+            };
+            if is_wrong_key && let Some(connection) = connection {
                 failures.record(connection.address, user_id);
             }
             verified
@@ -209,11 +213,32 @@ impl Node {
             // This node may lack the user. Return a retryable error, because clients treat a wrong
             // key as final and would not try another node.
             _ if !self.raft.is_member() && self.leading_term().is_none() => {
-                let text = "this node is not a member of its broker group and may not have all \
-                            users; try another node";
-                Err(RequestError::Unavailable(text.to_owned()))
+                Err(RequestError::Unavailable(self.non_member_text(signed)))
             }
             _ => Err(RequestError::WrongSignature(name.to_owned())),
+        }
+    }
+
+    /// Returns whether a request that names the configured first user has that user's signature, or
+    /// `None` if it names another user or is too large to be an admin request.
+    fn verify_first_user(&self, signed: &SignedRequest<'_>) -> Option<bool> {
+        let first = self.config.first_user.as_ref()?;
+        (first.access_key == signed.access_key && signed.content_bytes() < LARGE_CONTENT_BYTES)
+            .then(|| signed.verify(&first.secret_key))
+    }
+
+    /// Explains why a node that is not a member cannot authenticate a request. A new broker group
+    /// has no users, so the key of the configured first user unlocks the reason, and nothing else.
+    fn non_member_text(&self, signed: &SignedRequest<'_>) -> String {
+        let is_first_user = self.verify_first_user(signed) == Some(true);
+        let reason = is_first_user.then(|| self.raft.status().trouble);
+        match reason.filter(|reason| !reason.is_empty()) {
+            Some(reason) => format!("this node is not a member of its broker group: {reason}"),
+            None => {
+                "this node is not a member of its broker group and may not have all users; try \
+                     another node, or see this node's log for the reason"
+                    .to_owned()
+            }
         }
     }
 

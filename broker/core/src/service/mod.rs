@@ -15,6 +15,7 @@
 pub(crate) mod access;
 pub mod admin_api;
 pub(crate) mod create;
+pub mod discovery;
 mod forward;
 mod locks;
 pub mod members;
@@ -40,7 +41,7 @@ use tokio::time::Instant;
 #[cfg(feature = "fuzzing")]
 pub use self::forward::fuzz;
 use self::members::PendingRegistrations;
-pub use self::peer_port::peer_routes;
+pub use self::peer_port::{peer_routes, with_peer_service};
 use self::pull::ReadLeases;
 use crate::admission::memory::response_budget_exceeded;
 use crate::log::proposer;
@@ -107,6 +108,8 @@ impl Service {
         Box::pin(self.admit_and_execute(context, request).inspect_err(move |error| {
             if let RequestError::TopicNotFound(topic) = error {
                 self.node.record_missing_topic(topic, &context.address);
+            } else if let RequestError::GroupNotFound(group) = error {
+                self.node.record_missing_consumer_group(group, &context.address);
             }
         }))
     }

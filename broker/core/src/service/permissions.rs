@@ -97,7 +97,7 @@ impl RequestName {
             "list_topics" | "list_missing_topics" | "list_groups" | "list_dead_letters" => {
                 cluster(&[List, Get])
             }
-            "cluster_status" | "list_settings" | "list_losses" => cluster(&[Get]),
+            "cluster_status" | "list_settings" | "get_metrics" | "list_losses" => cluster(&[Get]),
             "transfer_leader" | "add_node" | "remove_node" | "trigger_snapshot"
             | "change_setting" | "drain_broker_group" => cluster(&[Update]),
 

@@ -84,7 +84,11 @@ async fn create(node: &Node) -> Result<(), ProposeError> {
             tracing::info!(target: "audit", user = first.access_key, "created the first user");
         }
         // For example, a user with this name exists but is disabled or not a super user.
-        outcome => tracing::error!(?outcome, next = REMEDY, "failed to create the first user"),
+        outcome => {
+            let error = outcome.into_result().err().map(tracing::field::display);
+            let user = first.access_key;
+            tracing::error!(user, error, next = REMEDY, "failed to create the first user");
+        }
     }
     Ok(())
 }

@@ -71,11 +71,13 @@ pub fn new_id() -> u64 {
 
 /// Keeps the metadata in sync while this node is the leader, until `stop` is cancelled.
 pub async fn run(node: Node, stop: CancellationToken) {
+    let has_name_servers = !node.config.name_servers.is_empty();
     tokio::select! {
         () = stop.cancelled() => (),
         () = Box::pin(sync_periodically(&node)) => (),
-        () = Box::pin(sync_when_elected(&node)), if !node.config.name_servers.is_empty() => (),
+        () = Box::pin(sync_when_elected(&node)), if has_name_servers => (),
         () = Box::pin(complete_returns(&node)) => (),
+        () = Box::pin(super::known_broker_groups::run(&node)), if has_name_servers => (),
     }
 }
 
@@ -167,7 +169,8 @@ async fn sync_with_timeout(node: &Node, term: u64, wait: Duration) {
     tokio::select! {
         synced = sync(node) => {
             if let Err(error) = synced {
-                tracing::warn!(%error, "failed to sync metadata; registering routes anyway");
+                // The periodic sync reports the error as a problem if it persists.
+                tracing::info!(%error, "failed to sync metadata; registering routes anyway");
             }
         }
         () = node.wait_for_leadership_loss(term) => (),
@@ -178,7 +181,8 @@ async fn sync_with_timeout(node: &Node, term: u64, wait: Duration) {
 /// Treats this leader as synced once `wait` has elapsed. Never returns.
 async fn assume_synced_after(node: &Node, term: u64, wait: Duration) {
     tokio::time::sleep(wait).await;
-    tracing::info!(?wait, "metadata sync is still in progress; registering routes anyway");
+    let waited_ms = wait.as_millis();
+    tracing::info!(waited_ms, "metadata sync is still in progress; registering routes anyway");
     loop {
         node.cluster_view.record_synced(term, OUTAGE_THRESHOLD);
         tokio::time::sleep(LIVENESS_INTERVAL).await;
@@ -270,7 +274,7 @@ pub async fn sync(node: &Node) -> Result<Discovery, String> {
 /// of metadata tries again.
 async fn record_other_groups(node: &Node) {
     if !node.state.read().has_other_groups {
-        let join = wire::JoinCluster { cluster_id: 0, has_other_groups: true };
+        let join = wire::JoinCluster { has_other_groups: true, ..Default::default() };
         let _ = node.proposer.propose(&Command::JoinCluster(join)).await;
     }
 }
@@ -381,14 +385,20 @@ pub(crate) async fn broadcast(node: &Node, kind: Kind, name: &str) -> Vec<String
         state.export_metadata(kind, name)
     };
     let others = node.metadata_sync_targets().await.unwrap_or_default();
+    let remembered = node.with_remembered(Default::default()).into_iter();
+    let mut missing: Vec<_> = remembered.map(|other| other.route.name).collect();
+    missing.retain(|name| others.iter().all(|other| other.name != *name));
     let pushes = others.into_iter().map(async |other| {
         let result = push(node, &other, definition.clone()).await;
         result.err().map(|error| {
-            tracing::warn!(%error, "failed to push a metadata change to another broker group");
+            // The response names the broker group, which pulls the change when it is back.
+            tracing::debug!(%error, "failed to push a metadata change to another broker group");
             other.name
         })
     });
-    join_all(pushes).await.into_iter().flatten().collect()
+    missing.extend(join_all(pushes).await.into_iter().flatten());
+    missing.retain(|name| !node.has_forgotten(name));
+    missing
 }
 
 /// Pushes one topic, consumer group or user to another broker group.

@@ -1,6 +1,7 @@
 //! The background tasks of a node. Each runs on the Tokio runtime until it is cancelled.
 //!
 //! - `metadata_sync` synchronizes topics, consumer groups and users between broker groups.
+//! - `known_broker_groups`, which `metadata_sync` runs, remembers the other broker groups.
 //! - `disk` monitors free disk space.
 //! - `first_user` creates the initial super user.
 //! - `registrar` registers routes with the name servers.
@@ -17,6 +18,7 @@
 
 pub mod disk;
 pub mod first_user;
+mod known_broker_groups;
 pub mod metadata_sync;
 pub mod redelivery;
 pub mod registrar;

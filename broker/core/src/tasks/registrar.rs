@@ -1,4 +1,5 @@
-//! Registers the broker group's route with the name servers while this node is the leader.
+//! Registers the broker group's route with the name servers while this node is the leader. Every
+//! node also announces its own addresses, so that admin tools find it without a leader.
 //!
 //! Each name server has a dedicated task, so that an unreachable one does not delay the others.
 //! Connections are reused, and the host name is resolved again when one breaks. A change to the
@@ -44,14 +45,17 @@ pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
         leadership.mark_unchanged();
         metadata.mark_unchanged();
         let addresses = node.remoting_addresses();
-        let registered = match node.leading_term() {
-            Some(_) => register(&node, &name_server, &mut was_accepted).await,
-            None => {
-                was_accepted = None;
-                reserve_name(&node, &name_server).await;
-                Ok(())
+        let registration = async {
+            match node.leading_term() {
+                Some(_) => register(&node, &name_server, &mut was_accepted).await,
+                None => {
+                    was_accepted = None;
+                    reserve_name(&node, &name_server).await;
+                    Ok(())
+                }
             }
         };
+        let ((), registered) = tokio::join!(biased; announce(&node, &name_server), registration);
         let warning = registered
             .err()
             .map(|error| format!("failed to register with name server {name_server}: {error}"));
@@ -70,6 +74,15 @@ pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
             () = node.wait_for_address_change(&addresses), if node.leading_term().is_some() => (),
             () = sleep_aligned(HEARTBEAT_INTERVAL) => (),
         }
+    }
+}
+
+/// Announces this node's addresses. A failure is not reported, because the leader's registration
+/// fails for the same reasons, and the caller retries after `HEARTBEAT_INTERVAL`.
+async fn announce(node: &Node, name_server: &str) {
+    if let Some(mut client) = node.peers.name_server_client(name_server) {
+        let request = request_with_timeout(cluster_view::NAME_SERVER_TIMEOUT, node.announcement());
+        let _failed = client.announce_node(request).await;
     }
 }
 

@@ -34,7 +34,7 @@ use raftmq_core::log::clock;
 use raftmq_core::metrics::throughput::ConsumedVolume;
 use raftmq_core::node::Node;
 use raftmq_core::request::{RequestError, Resources};
-use raftmq_core::service::admin_api::audit_change;
+use raftmq_core::service::admin_api::{RequestJson, audit_change};
 use raftmq_core::service::members::ListGroupClients;
 use raftmq_core::service::throughput::GetConsumed;
 use raftmq_state as state;
@@ -218,7 +218,8 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
 
 /// Handles `DELETE_SUBSCRIPTION_GROUP` (`DeleteSubscriptionGroupRequestHeader`).
 pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let delete = wire::DeleteGroupRequest { name: request.field("groupName").to_owned() };
+    let delete =
+        wire::DeleteGroupRequest { name: request.field("groupName").to_owned(), execute: true };
     ignore_not_found(
         admin_service(request).expecting(Code::NotFound).delete_group(Request::new(delete)).await,
     )
@@ -483,8 +484,13 @@ pub(super) async fn clone_offsets(request: &ClientRequest<'_>) -> Result<String,
     for topic in topics {
         let owner = remote_owner(node, &topic).await;
         let to = Some(To::SourceGroup(source.to_owned()));
-        let reset =
-            wire::ResetOffsetRequest { group: group.to_owned(), topic, to, ..Default::default() };
+        let reset = wire::ResetOffsetRequest {
+            group: group.to_owned(),
+            topic,
+            to,
+            execute: true,
+            ..Default::default()
+        };
         admin_service(request).reset_offset(request_for(owner.as_deref(), reset)).await?;
     }
     Ok(String::new())
@@ -524,11 +530,12 @@ pub(super) async fn reset(
         topic: topic.clone(),
         queue_id: queue_id.map(|queue| queue.queue_id().get()),
         to: Some(to),
+        execute: true,
         ..Default::default()
     };
     let rewind_only = request.field("isForce") == "false";
     if single_offset.is_none() && (target.index > 0 || rewind_only) {
-        let preview = wire::ResetOffsetRequest { dry_run: true, ..reset.clone() };
+        let preview = wire::ResetOffsetRequest { execute: false, ..reset.clone() };
         let preview = admin_service(request).reset_offset(Request::new(preview)).await?;
         let queues = preview.into_inner().queues;
         if rewind_only && queues.iter().any(|queue| queue.to_offset > queue.from_offset) {
@@ -539,7 +546,7 @@ pub(super) async fn reset(
         let is_at_target = |queue: &wire::ResetQueue| {
             queue.from_offset == queue.to_offset && queue.inflight_count == 0
         };
-        reset.dry_run = queue_id.is_none() && target.index > 0 && queues.iter().all(is_at_target);
+        reset.execute = queue_id.is_some() || target.index == 0 || !queues.iter().all(is_at_target);
     }
     let queues =
         admin_service(request).reset_offset(Request::new(reset)).await?.into_inner().queues;
@@ -632,7 +639,7 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
         }
         Err(error) => Err(error),
     };
-    let description = format!("{:?}", without_credentials(&request.fields));
+    let description = RequestJson::from_fields(&without_credentials(&request.fields));
     let error = result.as_ref().err().map(|error| error.remark.as_str());
     request.node().admit_change(&request.caller.access).await;
     audit_change(&request.caller.access, &description, error);

@@ -241,7 +241,8 @@ fn message_types(attributes: &str, wants_order: bool) -> Result<Vec<i32>, Remoti
 
 /// Handles `DELETE_TOPIC_IN_BROKER` (`DeleteTopicRequestHeader`).
 pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let delete = wire::DeleteTopicRequest { name: request.field("topic").to_owned() };
+    let delete =
+        wire::DeleteTopicRequest { name: request.field("topic").to_owned(), execute: true };
     let owner = remote_owner(request.node(), &delete.name).await;
     ignore_not_found(
         admin_service(request)

@@ -135,7 +135,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Records the cluster that this broker group belongs to, and whether it has other groups. The
+    /// Records the cluster that this broker group belongs to, and its other broker groups. The
     /// first ID is permanent.
     pub(super) fn join_cluster(&mut self, command: &wire::JoinCluster) -> CommandReply {
         if self.state.cluster_id == 0 && command.cluster_id != 0 {
@@ -145,6 +145,15 @@ impl ApplyContext<'_> {
         if command.has_other_groups {
             self.state.has_other_groups = true;
             self.batch.put(&[table::COUNTERS, 7], &[1]);
+        }
+        if !command.broker_groups.is_empty() {
+            let known = &mut self.state.known_broker_groups;
+            known.extend(
+                command.broker_groups.iter().map(|other| (other.name.clone(), other.clone())),
+            );
+            let known =
+                wire::KnownBrokerGroups { broker_groups: known.values().cloned().collect() };
+            self.batch.put(&[table::COUNTERS, 8], &known.encode_to_vec());
         }
         CommandReply::Done
     }

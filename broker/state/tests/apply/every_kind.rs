@@ -320,7 +320,8 @@ impl Writer {
         ] {
             self.write_one(command).await;
         }
-        let join = wire::JoinCluster { cluster_id: 7, has_other_groups: true };
+        let join =
+            wire::JoinCluster { cluster_id: 7, has_other_groups: true, ..Default::default() };
         self.write_one(Command::JoinCluster(join)).await;
     }
 }

@@ -225,6 +225,7 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
                 lite_topics_max: random.random(),
                 lite_expiration_ms: extreme_number(random),
                 permission: random.random(),
+                validate_only: false,
             };
             ("/raftmq.v1.Admin/CreateTopic", request.encode_to_vec())
         }

@@ -7,7 +7,9 @@ use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::{Backlog, DrainBrokerGroupRequest, DrainBrokerGroupResponse};
+use raftmq_proto::raftmq::{
+    Backlog, DrainBrokerGroupRequest, DrainBrokerGroupResponse, MissingBrokerGroup,
+};
 use serde::Serialize;
 
 use super::tolerate_transient;
@@ -34,6 +36,10 @@ pub struct DrainGroupArgs {
     /// Start the drain, print the remaining backlog, and exit without waiting
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
+
+    /// Do not drain, but stop reporting a broker group that is gone for good as missing
+    #[arg(long, conflicts_with_all = ["cancel", "no_wait"])]
+    forget: bool,
 }
 
 #[derive(Serialize)]
@@ -63,21 +69,29 @@ struct BacklogView {
 }
 
 pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+    if args.forget {
+        let missing = forget(admin, &args.name).await?;
+        output.print(&serde_json::json!({ "forgotten": args.name }), |_| {
+            format!("broker group {} is no longer expected, until it starts again", args.name)
+        })?;
+        return Failure::check_complete(&missing);
+    }
     let broker_group = admin.for_broker_group(&args.name);
-    let mut request = DrainBrokerGroupRequest { cancel: args.cancel, has_begun: false };
+    let mut request = DrainBrokerGroupRequest { cancel: args.cancel, ..Default::default() };
     let mut progress = Progress::new(output, 1);
     let mut last_response_at = None;
     // The number of messages ever sent to the broker group, and the time at which it last changed.
     let mut last_send = (0, Instant::now());
     loop {
-        let remaining = match broker_group.call(request, AdminClient::drain_broker_group).await {
-            Ok(remaining) => remaining,
-            Err(error) => {
-                tolerate_transient(error, &mut last_response_at)?;
-                tokio::time::sleep(POLL_INTERVAL).await;
-                continue;
-            }
-        };
+        let remaining =
+            match broker_group.call(request.clone(), AdminClient::drain_broker_group).await {
+                Ok(remaining) => remaining,
+                Err(error) => {
+                    tolerate_transient(error, &mut last_response_at)?;
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+            };
         last_response_at = Some(Instant::now());
         request.has_begun = true;
         if args.cancel {
@@ -94,12 +108,27 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
             && remaining.next_due_ms == 0;
         let can_be_removed = is_empty && last_send.1.elapsed() >= QUIET_PERIOD;
         let view = DrainView::new(args.name.clone(), remaining, can_be_removed);
-        if view.can_be_removed || args.no_wait {
+        if view.can_be_removed {
+            let missing = forget(admin, &args.name).await?;
+            output.print(&view, text)?;
+            return Failure::check_complete(&missing);
+        }
+        if args.no_wait {
             return output.print(&view, text);
         }
         progress.show(0, &blocker_text(&view));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Makes the other broker groups forget the broker group `name`. Returns those that failed.
+async fn forget(admin: &Admin, name: &str) -> Result<Vec<MissingBrokerGroup>, Failure> {
+    let request = DrainBrokerGroupRequest { forget: name.to_owned(), ..Default::default() };
+    let admin = admin.for_all_broker_groups();
+    let mut missing =
+        admin.call(request, AdminClient::drain_broker_group).await?.missing_broker_groups;
+    missing.retain(|missing| missing.name != name);
+    Ok(missing)
 }
 
 impl DrainView {
@@ -179,9 +208,9 @@ fn text(view: &DrainView) -> String {
     };
     if view.dead_letter_count > 0 {
         text.push_str(&format!(
-            "\n{} dead letters will be lost with the broker group unless you redrive them first: \
+            "\n{} will be lost with the broker group unless you redrive them first: \
              raftmq dlq list --broker-group {}",
-            view.dead_letter_count,
+            crate::output::plural(view.dead_letter_count, "dead letter"),
             names::shell_quote(name)
         ));
     }

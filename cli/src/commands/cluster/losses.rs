@@ -6,9 +6,11 @@ use raftmq_client::Admin;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{AcceptLossRequest, IndexRange, ListLossesRequest, ListLossesResponse};
 use serde::Serialize;
+use serde_json::json;
 
 use crate::backup::recovery;
 use crate::backup::recovery::{EntriesView, LossView};
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
@@ -17,6 +19,8 @@ pub struct AcceptLossArgs {
     /// Log indexes or ranges as listed by `raftmq cluster losses`, such as 412 or 500-730
     #[arg(required = true, value_parser = parse_range, value_name = "ENTRIES")]
     ranges: Vec<IndexRange>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 fn parse_range(text: &str) -> Result<IndexRange, String> {
@@ -31,6 +35,7 @@ fn parse_range(text: &str) -> Result<IndexRange, String> {
 
 #[derive(Serialize)]
 struct LossesView {
+    broker_group: String,
     /// Entries that are missing from every node and from the object store, and whose loss has not
     /// been accepted.
     unavailable_entries: Vec<EntriesView>,
@@ -39,7 +44,14 @@ struct LossesView {
 }
 
 pub async fn list(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    print(&admin.call(ListLossesRequest {}, AdminClient::list_losses).await?, admin, output)
+    let listed = admin.call(ListLossesRequest {}, AdminClient::list_losses).await?;
+    for losses in &listed.broker_groups {
+        print(losses, &admin.for_broker_group(&losses.broker_group), output)?;
+    }
+    if listed.broker_groups.is_empty() {
+        print(&listed, &admin.for_one_broker_group().await?, output)?;
+    }
+    Failure::check_complete(&listed.missing_broker_groups)
 }
 
 pub async fn accept(
@@ -47,13 +59,21 @@ pub async fn accept(
     admin: &Admin,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    let request = AcceptLossRequest { ranges: args.ranges };
-    print(&admin.call(request, AdminClient::accept_loss).await?, admin, output)
+    let request = |execute| AcceptLossRequest { ranges: args.ranges.clone(), execute };
+    if !args.confirm.execute {
+        let count = admin.call(request(false), AdminClient::accept_loss).await?.entry_count;
+        let preview = json!({ "executed": false, "entry_count": count });
+        let text = format!("log entries whose messages would be removed permanently: {count}");
+        args.confirm.confirm(output, &preview, |_| text, "Accept the loss?")?;
+    }
+    let accepted = admin.call(request(true), AdminClient::accept_loss).await?;
+    print(&accepted.losses.unwrap_or_default(), admin, output)
 }
 
 fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let entries = |range: &IndexRange| EntriesView::from(&(range.first_index..range.next_index));
     let view = LossesView {
+        broker_group: admin.broker_group().unwrap_or_default().to_owned(),
         unavailable_entries: losses.unavailable.iter().map(entries).collect(),
         accepted: losses.accepted.iter().map(LossView::from).collect(),
         lost_messages: losses.lost_messages,
@@ -61,6 +81,7 @@ fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Resu
     output.print(&view, |view| {
         let accepted = recovery::losses_table(&view.accepted)
             .text_or("no accepted loss has removed a message");
+        let accepted = format!("broker group {}\n{accepted}", view.broker_group);
         if view.unavailable_entries.is_empty() {
             return accepted;
         }

@@ -33,11 +33,11 @@ pub struct RecoverArgs {
 
     /// Directory or bucket URL with backups; the newest backup of this broker group is used as an
     /// additional source
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     backup: Option<String>,
 
     /// Tiered storage of this broker group (its tier_to setting), used as an additional source
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     tier_to: Option<String>,
 
     /// Empty directory for the new broker group [default: the most up-to-date --data-dir, whose old

@@ -38,26 +38,32 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
         count: args.count,
         ..PeekMessagesRequest::default()
     };
-    let parts = match admin.query_all(request, AdminClient::peek_messages).await {
-        Ok(parts) => parts,
+    let peeked = match admin.call(request, AdminClient::peek_messages).await {
+        Ok(peeked) => peeked,
         // The dead-letter topic is created only with the first dead letter.
         Err(error) if error.is_not_found() => {
             check_group(admin, &args.group).await?;
-            Vec::new()
+            Default::default()
         }
         Err(error) => return Err(error.into()),
     };
-    let letters = parts.into_iter().flat_map(|(broker_group, part)| {
-        part.messages.into_iter().map(move |message| DeadLetterView::new(&broker_group, message))
-    });
+    let broker_groups =
+        peeked.broker_groups.iter().map(String::as_str).chain(std::iter::repeat(""));
+    let letters = broker_groups
+        .zip(peeked.messages)
+        .map(|(name, message)| DeadLetterView::new(name, message));
     let letters: Vec<_> = letters.collect();
+    if letters.is_empty() {
+        Failure::check_complete(&peeked.missing_broker_groups)?;
+    }
     output.print(&letters, |letters| {
         if letters.is_empty() {
             format!("consumer group {} has no dead letters in this range", args.group)
         } else {
             letters.iter().map(text).collect()
         }
-    })
+    })?;
+    Failure::check_complete(&peeked.missing_broker_groups)
 }
 
 #[derive(Serialize)]
@@ -114,7 +120,7 @@ fn text(letter: &DeadLetterView) -> String {
     let broker_group = Some(&letter.broker_group).filter(|name| !name.is_empty());
     let more = [
         broker_group.map(|name| format!("in broker group {name}")),
-        letter.attempts.map(|attempts| format!("after {attempts} attempts")),
+        letter.attempts.map(|attempts| format!("after {}", output::plural(attempts, "attempt"))),
         letter.age_ms.map(|ms| format!("{} ago", output::duration_ms(ms as u64))),
         letter.tag.as_ref().map(|tag| format!("tag {tag}")),
         letter.message_group.as_ref().map(|message_group| format!("message group {message_group}")),

@@ -6,14 +6,17 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use raftmq_client::{Admin, AdminError, GroupResults, collect_results};
+use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::{DeadLettersRequest, DeadLettersResponse, DescribeTopicRequest};
+use raftmq_proto::raftmq::{
+    DeadLettersRequest, DeadLettersResponse, DescribeTopicRequest, MissingBrokerGroup, QueueRange,
+};
 use raftmq_proto::v2::{FilterExpression, FilterType};
 use serde::Serialize;
 
 use super::check_group;
+use crate::confirm::{ConfirmArgs, MissingView};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse;
@@ -37,7 +40,7 @@ pub struct SweepArgs {
     #[arg(long, value_name = "TAGS")]
     filter: Option<String>,
 
-    /// Only dead letters that match this SQL92 filter, such as 'region = "eu" AND size > 3'
+    /// Only dead letters that match this SQL92 filter, such as "region = 'eu' AND size > 3"
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
@@ -50,9 +53,8 @@ pub struct SweepArgs {
     #[arg(long, value_parser = parse::rate, value_name = "RATE")]
     rate: Option<u32>,
 
-    /// Apply the change; without this flag, the command is a dry run
-    #[arg(long)]
-    execute: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// The action applied to the selected dead letters.
@@ -88,32 +90,82 @@ pub async fn run(
     admin: &Admin,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    let mut swept = SweptView::new(action, args.group.clone(), args.execute);
-    let throttle = Throttle { started: Instant::now(), rate: args.rate.filter(|_| args.execute) };
-    let mut outcomes = Vec::new();
-    let admins = admin.by_broker_group().await?;
-    if args.offset.is_some() && admins.len() > 1 {
+    if !args.confirm.execute {
+        let preview = sweep_cluster(action, &args, admin, output, false).await?;
+        let question = match action {
+            SweepAction::Redrive => "Send them to every consumer group of their topics again?",
+            SweepAction::Purge => "Delete them permanently?",
+        };
+        args.confirm.confirm(output, &preview, text, question)?;
+    }
+    let swept = sweep_cluster(action, &args, admin, output, true).await?;
+    output.print(&swept, text)?;
+    Failure::check_complete(&swept.missing)
+}
+
+/// Processes the dead letters in all selected broker groups, or only counts them unless `execute`.
+async fn sweep_cluster(
+    action: SweepAction,
+    args: &SweepArgs,
+    admin: &Admin,
+    output: OutputArgs,
+    execute: bool,
+) -> Result<SweptView, Failure> {
+    let mut swept = SweptView::new(action, args.group.clone(), execute);
+    let throttle = Throttle { started: Instant::now(), rate: args.rate.filter(|_| execute) };
+    let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), this_node: false };
+    let described = match admin.call(request, AdminClient::describe_topic).await {
+        Ok(described) => described,
+        // The dead-letter topic is created only with the first dead letter.
+        Err(error) if error.is_not_found() => {
+            check_group(admin, &args.group).await?;
+            return Ok(swept);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    // Queues name their broker group only if the request has covered several.
+    let covers_several = described.queues.iter().any(|queue| !queue.broker_group.is_empty());
+    if args.offset.is_some() && covers_several {
         return Err(Failure::usage(
             "--offset requires --broker-group, because offsets are per broker group",
         ));
     }
-    for admin in admins {
-        let outcome = sweep(&admin, &args, &throttle, output, &mut swept).await;
-        outcomes.push((admin.broker_group().unwrap_or_default().to_owned(), outcome));
+    swept.missing = described.missing_broker_groups;
+    let mut unknown_error = None;
+    for queue in &described.queues {
+        let admin = admin.for_listed_group(&queue.broker_group);
+        match sweep(&admin, queue, args, &throttle, output, &mut swept).await {
+            Ok(()) => (),
+            // A consumer group's dead letters outlive it, so another broker group may still know it.
+            Err(error) if error.is_not_found() => unknown_error = Some(error),
+            // Any broker group would reject the request, for example for its filter.
+            Err(error @ AdminError::Rejected { .. }) if swept.done_count == 0 => {
+                return Err(error.into());
+            }
+            Err(error) if covers_several => {
+                let (name, reason) = (queue.broker_group.clone(), error.to_string());
+                swept.missing.push(MissingBrokerGroup { name, reason });
+            }
+            Err(error) => return Err(swept.interrupted(error)),
+        }
     }
-    swept.finish(outcomes)?;
-    output.print(&swept, text)
+    if let (Some(error), 0) = (unknown_error, swept.done_count + swept.skipped_count) {
+        return Err(error.into());
+    }
+    swept.missing_broker_groups = MissingView::from(&swept.missing[..]);
+    Ok(swept)
 }
 
 /// Processes the dead letters in one broker group.
 async fn sweep(
     admin: &Admin,
+    queue: &QueueRange,
     args: &SweepArgs,
     throttle: &Throttle,
     output: OutputArgs,
     swept: &mut SweptView,
 ) -> Result<(), AdminError> {
-    let Some((first, end)) = range(admin, args).await? else { return Ok(()) };
+    let (first, end) = (queue.min_offset, queue.max_offset);
     let (first, end) =
         args.offset.map_or((first, end), |offset| (offset, offset.saturating_add(1)));
     let action = swept.action;
@@ -121,7 +173,8 @@ async fn sweep(
     let mut next = Some(first);
     while let Some(from_offset) = next.filter(|next| *next < end) {
         let count = u64::from(throttle.page_size()).min(end - from_offset) as u32;
-        let page = action.process_page(admin, request(args, from_offset, count)).await?;
+        let page =
+            action.process_page(admin, request(args, from_offset, count, swept.executed)).await?;
         swept.done_count += page.done_count;
         swept.skipped_count += page.skipped_count;
         next = page.next_offset;
@@ -134,18 +187,7 @@ async fn sweep(
     Ok(())
 }
 
-/// Returns the current offset range of the dead-letter queue, or `None` if the group never had a
-/// dead letter.
-async fn range(admin: &Admin, args: &SweepArgs) -> Result<Option<(u64, u64)>, AdminError> {
-    let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), this_node: false };
-    match admin.call(request, AdminClient::describe_topic).await {
-        Ok(topic) => Ok(topic.queues.first().map(|queue| (queue.min_offset, queue.max_offset))),
-        Err(error) if error.is_not_found() => check_group(admin, &args.group).await.map(|()| None),
-        Err(error) => Err(error),
-    }
-}
-
-fn request(args: &SweepArgs, from_offset: u64, count: u32) -> DeadLettersRequest {
+fn request(args: &SweepArgs, from_offset: u64, count: u32, execute: bool) -> DeadLettersRequest {
     let expression = |kind: FilterType, text: &String| FilterExpression {
         r#type: kind.into(),
         expression: text.clone(),
@@ -159,7 +201,7 @@ fn request(args: &SweepArgs, from_offset: u64, count: u32) -> DeadLettersRequest
         from_offset,
         to_offset: args.offset.map(|offset| offset.saturating_add(1)),
         count,
-        dry_run: !args.execute,
+        execute,
     }
 }
 
@@ -191,40 +233,43 @@ struct SweptView {
     /// The number of dead letters that were scanned but left alone, because they do not match the
     /// filters or cannot be sent back to their original topic.
     skipped_count: u64,
-    /// Broker groups that do not know the consumer group.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    unknown_in: Vec<String>,
+    missing_broker_groups: MissingView,
+    #[serde(skip)]
+    missing: Vec<MissingBrokerGroup>,
     #[serde(skip)]
     action: SweepAction,
 }
 
 impl SweptView {
     fn new(action: SweepAction, group: String, executed: bool) -> Self {
-        Self { group, executed, done_count: 0, skipped_count: 0, unknown_in: Vec::new(), action }
+        let (missing_broker_groups, missing) = Default::default();
+        Self {
+            group,
+            executed,
+            done_count: 0,
+            skipped_count: 0,
+            missing_broker_groups,
+            missing,
+            action,
+        }
     }
 
-    /// Records which broker groups do not know the consumer group. Fails if none knows it, or if
-    /// any broker group failed for another reason.
-    fn finish(&mut self, outcomes: GroupResults<()>) -> Result<(), Failure> {
-        for (broker_group, outcome) in &outcomes {
-            if outcome.as_ref().is_err_and(AdminError::is_not_found) {
-                self.unknown_in.push(broker_group.clone());
-            }
-        }
-        let Err(error) = collect_results(outcomes, true) else { return Ok(()) };
+    /// Returns the failure of a command that `error` has ended early.
+    fn interrupted(&self, error: AdminError) -> Failure {
         let failure = Failure::from(error);
-        Err(match (self.executed, self.done_count) {
+        match (self.executed, self.done_count) {
             (true, done @ 1..) => failure.hint(format!(
-                "{done} dead letters were {}; run the same command again to continue",
+                "{} {} so far; run the same command again to continue",
+                crate::output::plural(done, "dead letter"),
                 self.action.past_participle()
             )),
             _ => failure,
-        })
+        }
     }
 }
 
 fn text(swept: &SweptView) -> String {
-    let SweptView { group, executed, done_count, skipped_count, unknown_in, action: verb } = swept;
+    let SweptView { group, executed, done_count, skipped_count, action: verb, .. } = swept;
     let skipped = match (skipped_count, verb) {
         (0, _) => String::new(),
         (count, SweepAction::Redrive) => {
@@ -235,17 +280,17 @@ fn text(swept: &SweptView) -> String {
         }
         (count, SweepAction::Purge) => format!(", {count} skipped"),
     };
-    let unknown =
-        unknown_in.iter().map(|name| format!("\nbroker group {name} has no such consumer group"));
-    let unknown = unknown.collect::<String>();
     let done = verb.past_participle();
     if *executed {
-        format!("{done_count} dead letters of group {group} were {done}{skipped}{unknown}")
-    } else {
+        let verb = if done_count.to_string() == "1" { "was" } else { "were" };
         format!(
-            "{done_count} dead letters of group {group} would be {done}{skipped}{unknown}\n\
-             nothing was changed; run the same command with --execute to apply the change"
+            "{} of group {group} {verb} {done}{skipped}",
+            crate::output::plural(done_count, "dead letter")
         )
+    } else {
+        let missing = swept.missing_broker_groups.text();
+        let letters = crate::output::plural(done_count, "dead letter");
+        format!("{letters} of group {group} would be {done}{skipped}\n{missing}")
     }
 }
 
@@ -267,37 +312,15 @@ mod tests {
     }
 
     #[test]
-    fn dry_run_suggests_the_execute_flag() {
+    fn preview_says_what_would_happen() {
         let mut swept = SweptView::new(SweepAction::Redrive, "g".to_owned(), false);
         (swept.done_count, swept.skipped_count) = (3, 2);
         let dry = text(&swept);
-        for part in ["3 dead letters of group g would be sent back", "2 skipped", "--execute"] {
+        for part in ["3 dead letters of group g would be sent back", "2 skipped"] {
             assert!(dry.contains(part), "{part} is not in {dry}");
         }
         swept.executed = true;
         swept.action = SweepAction::Purge;
         assert_eq!(text(&swept), "3 dead letters of group g were removed, 2 skipped");
-    }
-
-    #[test]
-    fn consumer_group_missing_in_one_broker_group_is_not_a_failure() {
-        let rejected = |code| {
-            let (address, message) = ("a:1".to_owned(), "no".to_owned());
-            Err(AdminError::Rejected { address, code, message })
-        };
-        let finish = |outcomes: [Result<(), AdminError>; 2]| {
-            let mut swept = SweptView::new(SweepAction::Purge, "g".to_owned(), true);
-            swept.done_count = 3;
-            let names = ["a", "b"].map(str::to_owned);
-            let finished = swept.finish(names.into_iter().zip(outcomes).collect());
-            finished.map(|()| text(&swept)).map_err(|failure| failure.to_string())
-        };
-        let missing = || rejected(tonic::Code::NotFound);
-        let done =
-            "3 dead letters of group g were removed\nbroker group a has no such consumer group";
-        assert_eq!(finish([missing(), Ok(())]).unwrap(), done);
-        assert!(finish([missing(), missing()]).is_err());
-        let failure = finish([rejected(tonic::Code::Internal), Ok(())]).unwrap_err();
-        assert!(failure.contains("3 dead letters were removed; run"), "{failure}");
     }
 }

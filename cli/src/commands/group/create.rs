@@ -12,6 +12,9 @@ use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::{output, parse};
 
+/// The default maximum number of delivery attempts.
+pub const ATTEMPTS_DEFAULT: u32 = 17;
+
 #[derive(Args)]
 pub struct CreateArgs {
     /// Consumer group name: up to 120 letters, digits and % | - _
@@ -19,7 +22,7 @@ pub struct CreateArgs {
 
     /// Maximum delivery attempts before a message moves to the dead-letter topic %DLQ%<group>, 1 to
     /// 1000
-    #[arg(long, default_value_t = 17, value_name = "COUNT",
+    #[arg(long, default_value_t = ATTEMPTS_DEFAULT, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: u32,
 
@@ -33,8 +36,8 @@ pub struct CreateArgs {
     backoff: Option<Backoff>,
 
     /// Start position in a topic that the group has not consumed before: first, last, or a time
-    /// such as 2026-01-31T10:00:00Z
-    #[arg(long, default_value = "first", value_parser = parse::position, value_name = "PLACE")]
+    /// such as '2026-01-31 10:00' (local time) or 2h (two hours ago)
+    #[arg(long, default_value = "first", value_parser = parse::position, value_name = "POSITION")]
     start: Start,
 
     /// Receive rate limit of the whole group, in messages per second; 0 means no limit
@@ -70,6 +73,7 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
         keep_locks: args.keep_locks,
         paused: false,
         broadcasting_disabled: false,
+        validate_only: false,
     };
     let created = admin.call(request, AdminClient::create_group).await?;
     output

@@ -24,8 +24,11 @@ pub async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     let request = DescribeGroupRequest { name, this_node: read.this_node };
-    let parts = read.scoped_admin(admin).query_all(request, AdminClient::describe_group).await?;
-    output.print(&DescriptionView::from_responses(parts), text)
+    let admin = read.scoped_admin(admin).await?;
+    let mut described = admin.call(request, AdminClient::describe_group).await?;
+    let missing = std::mem::take(&mut described.missing_broker_groups);
+    output.print(&DescriptionView::from(described), text)?;
+    Failure::check_complete(&missing)
 }
 
 #[derive(Serialize)]
@@ -79,10 +82,10 @@ struct ClientView {
 }
 
 impl ProgressView {
-    fn new(broker_group: String, queue: QueueProgress) -> Self {
+    fn new(queue: QueueProgress) -> Self {
         Self {
             lag: LagView::from(&queue),
-            broker_group,
+            broker_group: queue.broker_group,
             topic: queue.topic,
             lite_topic_count: (queue.lite_topic_count > 0).then_some(queue.lite_topic_count),
             queue_id: queue.queue_id,
@@ -93,27 +96,14 @@ impl ProgressView {
         }
     }
 
-    /// Formats the queue's name and its minimum, committed, next and maximum offsets. A row that
-    /// aggregates lite topics has none of these, and shows `-`.
-    fn positions(&self) -> [String; 5] {
+    /// Formats the queue's name and its committed and maximum offsets. A row that aggregates
+    /// lite topics has none of these, and shows `-`.
+    fn positions(&self) -> [String; 3] {
         if self.lite_topic_count.is_some() {
-            return ["-"; 5].map(str::to_owned);
+            return ["-"; 3].map(str::to_owned);
         }
-        let offsets = [self.min_offset, self.commit_offset, self.next_offset, self.max_offset];
-        let [min, committed, next, max] = offsets.map(|offset| offset.to_string());
-        [queue_name(&self.broker_group, self.queue_id), min, committed, next, max]
-    }
-}
-
-impl ClientView {
-    /// Merges another broker group's view of the same client.
-    fn merge(&mut self, other: &Self) {
-        self.last_seen_ms_ago = self.last_seen_ms_ago.min(other.last_seen_ms_ago);
-        self.alive |= other.alive;
-        self.kept_count += other.kept_count;
-        if self.process_addresses.len() < other.process_addresses.len() {
-            self.process_addresses.clone_from(&other.process_addresses);
-        }
+        let queue = queue_name(&self.broker_group, self.queue_id);
+        [queue, self.commit_offset.to_string(), self.max_offset.to_string()]
     }
 }
 
@@ -131,31 +121,19 @@ impl From<GroupClient> for ClientView {
     }
 }
 
-impl DescriptionView {
-    /// Merges the responses of all broker groups.
-    fn from_responses(parts: Vec<(String, DescribeGroupResponse)>) -> Self {
-        let mut group = None;
-        let (mut topics, mut progress) = (BTreeMap::<String, LagView>::new(), Vec::new());
-        let mut clients: BTreeMap<String, ClientView> = BTreeMap::new();
-        for (broker_group, part) in parts {
-            group = group.or(part.group);
-            for queue in part.progress {
-                let lag = topics.entry(queue.topic.clone()).or_default();
-                *lag = lag.combine(LagView::from(&queue));
-                progress.push(ProgressView::new(broker_group.clone(), queue));
-            }
-            // A client connects to every broker group, so it appears in several responses.
-            for client in part.clients.into_iter().map(ClientView::from) {
-                let add = |known: &mut ClientView| known.merge(&client);
-                clients.entry(client.client_id.clone()).and_modify(add).or_insert(client);
-            }
+impl From<DescribeGroupResponse> for DescriptionView {
+    fn from(described: DescribeGroupResponse) -> Self {
+        let mut topics = BTreeMap::<String, LagView>::new();
+        for queue in &described.progress {
+            let lag = topics.entry(queue.topic.clone()).or_default();
+            *lag = lag.combine(LagView::from(queue));
         }
         Self {
-            group: group.unwrap_or_default().into(),
+            group: described.group.unwrap_or_default().into(),
             total: topics.values().copied().fold(LagView::default(), LagView::combine),
             topics: topics.into_iter().map(|(topic, lag)| TopicView { topic, lag }).collect(),
-            progress,
-            clients: clients.into_values().collect(),
+            progress: described.progress.into_iter().map(ProgressView::new).collect(),
+            clients: described.clients.into_iter().map(ClientView::from).collect(),
         }
     }
 }
@@ -210,15 +188,13 @@ fn progress_table(description: &DescriptionView) -> String {
         let queues = description.progress.iter().filter(|queue| queue.topic == topic.topic);
         rows.extend(queues.clone().map(|queue| (&topic.topic, queue.positions(), queue.lag)));
         if queues.count() > 1 {
-            rows.push((&topic.topic, ["all", "", "", "", ""].map(str::to_owned), topic.lag));
+            rows.push((&topic.topic, ["all", "", ""].map(str::to_owned), topic.lag));
         }
     }
     Table::new(&rows)
         .column("TOPIC", |(topic, ..)| topic)
         .column(">QUEUE", |(_, [queue, ..], _)| queue)
-        .column(">MIN OFFSET", |(_, [_, min, ..], _)| min)
-        .column(">COMMITTED", |(_, [_, _, committed, ..], _)| committed)
-        .column(">NEXT", |(_, [.., next, _], _)| next)
+        .column(">COMMITTED", |(_, [_, committed, _], _)| committed)
         .column(">MAX OFFSET", |(_, [.., max], _)| max)
         .column(">READY", |(.., lag)| lag.ready_count)
         .column(">IN FLIGHT", |(.., lag)| lag.inflight_count)
@@ -266,7 +242,7 @@ mod tests {
             progress: vec![queue("a", 0, 500), queue("a", 1, 60_000), queue("b", 0, 7_000)],
             ..DescribeGroupResponse::default()
         };
-        let view = DescriptionView::from_responses(vec![(String::new(), described)]);
+        let view = DescriptionView::from(described);
         assert_eq!((view.total.lag_count, view.total.lag_ms), (18, 60_000));
         let topics: Vec<_> =
             view.topics.iter().map(|topic| (&*topic.topic, topic.lag.lag_count)).collect();

@@ -4,13 +4,15 @@ use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::reset_offset_request::To;
-use raftmq_proto::raftmq::{ResetOffsetRequest, ResetQueue};
+use raftmq_proto::raftmq::start::Kind;
+use raftmq_proto::raftmq::{ResetOffsetRequest, ResetOffsetResponse, ResetQueue};
 use serde::Serialize;
 
 use crate::commands::queue_name;
+use crate::confirm::{ConfirmArgs, MissingView};
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
-use crate::parse;
+use crate::{output, parse};
 
 #[derive(Args)]
 pub struct ResetArgs {
@@ -29,14 +31,13 @@ pub struct ResetArgs {
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     lite_topic: String,
 
-    /// New position: first, last, offset:N, a time such as 2026-01-31T10:00:00Z, or group:NAME to
-    /// copy the offsets of another consumer group
-    #[arg(long, value_parser = parse_target, value_name = "PLACE")]
+    /// New position: first, last, offset:N, a time such as '2026-01-31 10:00' (local time) or 10m
+    /// (ten minutes ago), or group:NAME to copy the offsets of another consumer group
+    #[arg(long, value_parser = parse_target, value_name = "POSITION")]
     to: To,
 
-    /// Reset the offsets; without this flag, the command is a dry run
-    #[arg(long)]
-    execute: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// Parses `offset:N`, `group:NAME` or a start position (`first`, `last` or a timestamp).
@@ -52,28 +53,47 @@ fn parse_target(text: &str) -> Result<To, String> {
 }
 
 pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    let request = ResetOffsetRequest {
-        group: args.group.clone(),
-        topic: args.topic.clone(),
-        queue_id: args.queue,
-        to: Some(args.to),
-        dry_run: !args.execute,
-        lite_topic: args.lite_topic,
+    let ResetArgs { group, topic, queue, lite_topic, to, confirm } = args;
+    let request = |execute| ResetOffsetRequest {
+        group: group.clone(),
+        topic: topic.clone(),
+        queue_id: queue,
+        to: Some(to.clone()),
+        execute,
+        lite_topic: lite_topic.clone(),
     };
-    let parts = admin.apply_to_all(request, AdminClient::reset_offset).await?;
-    let queues = parts.into_iter().flat_map(|(broker_group, part)| {
-        part.queues.into_iter().map(move |queue| QueueView::new(broker_group.clone(), &queue))
-    });
-    let ResetArgs { group, topic, execute: executed, .. } = args;
-    output.print(&ResetView { group, topic, executed, queues: queues.collect() }, text)
+    let view = |response: &ResetOffsetResponse| ResetView {
+        group: group.clone(),
+        topic: topic.clone(),
+        time: match &to {
+            To::Position(start) if start.kind() == Kind::Timestamp => {
+                Some(output::time_ms(start.timestamp_ms))
+            }
+            _ => None,
+        },
+        executed: response.executed,
+        queues: response.queues.iter().map(QueueView::from).collect(),
+        missing_broker_groups: MissingView::from(&response.missing_broker_groups[..]),
+    };
+    if !confirm.execute {
+        let preview = admin.call(request(false), AdminClient::reset_offset).await?;
+        confirm.confirm(output, &view(&preview), text, "Reset the offsets?")?;
+    }
+    let reset = admin.call(request(true), AdminClient::reset_offset).await?;
+    output.print(&view(&reset), text)?;
+    Failure::check_complete(&reset.missing_broker_groups)
 }
 
 #[derive(Serialize)]
 struct ResetView {
     group: String,
     topic: String,
+    /// The target time as it was understood, if the target is a time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time: Option<String>,
     executed: bool,
     queues: Vec<QueueView>,
+    missing_broker_groups: MissingView,
 }
 
 #[derive(Serialize)]
@@ -87,17 +107,19 @@ struct QueueView {
     inflight_count: u64,
 }
 
-impl QueueView {
-    fn new(broker_group: String, queue: &ResetQueue) -> Self {
+impl From<&ResetQueue> for QueueView {
+    fn from(queue: &ResetQueue) -> Self {
         Self {
-            broker_group,
+            broker_group: queue.broker_group.clone(),
             queue_id: queue.queue_id,
             from_offset: queue.from_offset,
             to_offset: queue.to_offset,
             inflight_count: queue.inflight_count,
         }
     }
+}
 
+impl QueueView {
     fn effect(&self) -> String {
         let (from, to) = (self.from_offset, self.to_offset);
         match to.cmp(&from) {
@@ -114,15 +136,14 @@ fn text(reset: &ResetView) -> String {
         .column(">FROM", |queue| queue.from_offset)
         .column(">TO", |queue| queue.to_offset)
         .column("MESSAGES", |queue| queue.effect())
-        .column(">IN FLIGHT, FORGOTTEN", |queue| queue.inflight_count);
+        .column(">IN FLIGHT, DISCARDED", |queue| queue.inflight_count);
     let (group, topic) = (&reset.group, &reset.topic);
+    let time = reset.time.as_ref().map(|time| format!(" to {time}")).unwrap_or_default();
+    let subject = format!("the offsets of consumer group {group} in topic {topic}");
     if reset.executed {
-        format!("{table}\nreset the offsets of consumer group {group} in topic {topic}\n")
+        format!("{table}\nreset {subject}{time}\n")
     } else {
-        format!(
-            "{table}\nnothing was changed; run the same command with --execute to reset the \
-             offsets of consumer group {group} in topic {topic}\n"
-        )
+        format!("{table}\n{subject} would be reset{time}\n{}", reset.missing_broker_groups.text())
     }
 }
 
@@ -140,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn dry_run_suggests_the_execute_flag() {
+    fn preview_counts_replayed_and_skipped_messages() {
         let queue = |from_offset, to_offset| QueueView {
             broker_group: String::new(),
             queue_id: 0,
@@ -151,14 +172,16 @@ mod tests {
         let mut reset = ResetView {
             group: "g".to_owned(),
             topic: "t".to_owned(),
+            time: None,
             executed: false,
+            missing_broker_groups: MissingView::default(),
             queues: vec![queue(9, 4), queue(4, 9), queue(4, 4)],
         };
         let dry = text(&reset);
-        for part in ["5 replayed", "5 skipped", "nothing was changed", "--execute"] {
+        for part in ["5 replayed", "5 skipped", "would be reset"] {
             assert!(dry.contains(part), "{part} is not in {dry}");
         }
         reset.executed = true;
-        assert!(!text(&reset).contains("--execute"));
+        assert!(!text(&reset).contains("would"));
     }
 }

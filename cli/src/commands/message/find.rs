@@ -36,7 +36,8 @@ pub struct FindArgs {
     #[arg(long)]
     key: Option<String>,
 
-    /// Find messages stored at or after this time, such as 2026-01-31T10:00:00Z, oldest first
+    /// Find messages stored at or after this time, oldest first: '2026-01-31 10:00' (local time)
+    /// or 10m (ten minutes ago)
     #[arg(long, value_parser = parse_time_ms, value_name = "TIME")]
     from: Option<u64>,
 
@@ -52,7 +53,7 @@ pub struct FindArgs {
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     lite_topic: String,
 
-    /// Number of messages to show per broker group, 1 to 100
+    /// Number of messages to show, 1 to 100
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     count: u32,
 
@@ -68,7 +69,7 @@ pub struct FindArgs {
 }
 
 fn parse_time_ms(text: &str) -> Result<u64, String> {
-    parse::unix_time_ms(parse::time(text)?)
+    parse::unix_time_ms(parse::past_time(text)?)
 }
 
 pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
@@ -90,18 +91,15 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
         this_node,
         omit_bodies: false,
     };
-    let admin = args.read.scoped_admin(&args.admin.admin());
-    let parts = admin.query_all(request, AdminClient::find_messages).await?;
-    let is_truncated = parts.iter().any(|(_, part)| part.cut);
-    let found = parts.into_iter().flat_map(|(broker_group, part)| {
-        part.messages.into_iter().map(move |found| FoundView::new(&broker_group, found))
-    });
-    let mut views: Vec<_> = found.collect();
+    let admin = args.read.scoped_admin(&args.admin.admin()).await?;
+    let found = admin.call(request, AdminClient::find_messages).await?;
+    let mut views: Vec<_> = found.messages.into_iter().map(FoundView::new).collect();
     if views.is_empty() {
+        Failure::check_complete(&found.missing_broker_groups)?;
         let text = format!("no matching message found in topic {}", args.topic);
         return Err(Failure::new(Exit::NotFound, text));
     }
-    if is_truncated {
+    if found.cut {
         logging::print("warning: too many messages have this key; older ones may be missing\n");
     }
     if args.history {
@@ -112,7 +110,8 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
             view.history = history(&admin, &args.topic, view, this_node).await?;
         }
     }
-    output.print(&views, |views| views.iter().map(text).collect())
+    output.print(&views, |views| views.iter().map(text).collect())?;
+    Failure::check_complete(&found.missing_broker_groups)
 }
 
 /// Fetches a message's delivery history. Returns `None` if the message is not in a queue, because
@@ -171,7 +170,7 @@ struct GroupView {
 }
 
 impl FoundView {
-    fn new(broker_group: &str, found: FoundMessage) -> Self {
+    fn new(found: FoundMessage) -> Self {
         let (whereabouts, is_pending) = match found.whereabouts() {
             Whereabouts::InQueue => ("in queue", false),
             Whereabouts::Delayed => ("delayed", true),
@@ -182,14 +181,14 @@ impl FoundView {
             Whereabouts::Gone => ("gone", false),
         };
         Self {
-            broker_group: broker_group.to_owned(),
+            broker_group: found.broker_group.clone(),
             whereabouts,
             queue_id: found.queue_id,
             queue_offset: found.offset,
             since: output::time_ms(found.since_ms),
             next: is_pending.then(|| output::time_ms(found.next_ms)),
             checks: (found.whereabouts() == Whereabouts::Half).then_some(found.checks),
-            message: found.message.map(|message| MessageView::new(broker_group, message)),
+            message: found.message.map(|message| MessageView::new(&found.broker_group, message)),
             groups: found.groups.into_iter().map(GroupView::from).collect(),
             copies: found.copies.into_iter().map(PositionView::from).collect(),
             history: None,
@@ -246,7 +245,7 @@ mod tests {
     fn delayed_message_shows_its_delivery_time() {
         let mut found = FoundMessage { next_ms: 1_609_459_200_000, ..FoundMessage::default() };
         found.set_whereabouts(Whereabouts::Delayed);
-        let shown = text(&FoundView::new("", found));
+        let shown = text(&FoundView::new(found));
         let expected = "  delayed since 1970-01-01T00:00:00Z, next at 2021-01-01T00:00:00Z\n";
         assert_eq!(shown, expected);
     }
@@ -260,7 +259,7 @@ mod tests {
             group_state
         };
         let groups = vec![state("one", State::InFlight), state("two", State::Consumed)];
-        let shown = text(&FoundView::new("", FoundMessage { groups, ..FoundMessage::default() }));
+        let shown = text(&FoundView::new(FoundMessage { groups, ..FoundMessage::default() }));
         let expected = "  group one: in flight, attempt 2, until 1970-01-01T00:00:00Z\n  \
                         group two: consumed\n";
         assert_eq!(shown, expected);

@@ -49,19 +49,24 @@ pub async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
         this_node: args.read.this_node,
         lite_topic: args.lite_topic,
     };
-    let admin = args.read.scoped_admin(&args.admin.admin());
-    let parts = admin.query_all(request, AdminClient::peek_messages).await?;
-    let messages = parts.into_iter().flat_map(|(broker_group, part)| {
-        part.messages.into_iter().map(move |message| MessageView::new(&broker_group, message))
-    });
+    let admin = args.read.scoped_admin(&args.admin.admin()).await?;
+    let peeked = admin.call(request, AdminClient::peek_messages).await?;
+    let broker_groups =
+        peeked.broker_groups.iter().map(String::as_str).chain(std::iter::repeat(""));
+    let messages =
+        broker_groups.zip(peeked.messages).map(|(name, message)| MessageView::new(name, message));
     let messages: Vec<_> = messages.collect();
+    if messages.is_empty() {
+        Failure::check_complete(&peeked.missing_broker_groups)?;
+    }
     output.print(&messages, |messages| {
         if messages.is_empty() {
             "no messages found".to_owned()
         } else {
             messages.iter().map(text).collect()
         }
-    })
+    })?;
+    Failure::check_complete(&peeked.missing_broker_groups)
 }
 
 #[derive(Serialize)]

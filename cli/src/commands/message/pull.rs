@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::commands::EndpointArgs;
 use crate::commands::body::ContentView;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output;
 use crate::output::OutputArgs;
 use crate::parse;
@@ -26,6 +26,10 @@ pub struct PullArgs {
     #[arg(long, value_name = "ID")]
     queue: u32,
 
+    /// Broker group of the queue; required if several have the topic
+    #[arg(long, value_name = "NAME")]
+    broker_group: Option<String>,
+
     /// Offset of the first message to read
     #[arg(long)]
     offset: u64,
@@ -42,7 +46,7 @@ pub struct PullArgs {
     #[arg(long, default_value = "*", value_name = "TAGS")]
     filter: String,
 
-    /// Only messages that match this SQL92 filter, such as 'region = "eu" AND size > 3'
+    /// Only messages that match this SQL92 filter, such as "region = 'eu' AND size > 3"
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
@@ -63,13 +67,32 @@ pub async fn run(args: PullArgs, output: OutputArgs) -> Result<(), Failure> {
         count_max: args.count,
         wait: args.wait,
     };
-    let pulled = consumer.pull(pull).await;
+    let pulled = async {
+        let broker_group = select(consumer.broker_groups(), args.broker_group, &args.topic)?;
+        let pulled = consumer.pull(&broker_group, pull).await?;
+        Ok::<_, Failure>(PulledView { broker_group, ..pulled.into() })
+    };
+    let pulled = pulled.await;
     consumer.close().await;
-    output.print(&PulledView::from(pulled?), text)
+    output.print(&pulled?, text)
+}
+
+/// Returns the broker group to read from, among those that serve `topic`.
+fn select(serving: Vec<String>, wanted: Option<String>, topic: &str) -> Result<String, Failure> {
+    let text = format!("topic {topic} is served by these broker groups: {}", serving.join(", "));
+    match (wanted, &serving[..]) {
+        (None, [only]) => Ok(only.clone()),
+        (None, _) => Err(Failure::usage(text).hint("select one with --broker-group")),
+        (Some(name), _) if serving.contains(&name) => Ok(name),
+        (Some(name), _) => {
+            Err(Failure::new(Exit::Unavailable, format!("{text}, but not by {name}")))
+        }
+    }
 }
 
 #[derive(Serialize)]
 struct PulledView {
+    broker_group: String,
     messages: Vec<MessageView>,
     next_offset: u64,
 }
@@ -90,7 +113,7 @@ impl From<Pulled> for PulledView {
             queue_offset: delivery.queue_offset,
         };
         let messages = pulled.deliveries.into_iter().map(message).collect();
-        Self { messages, next_offset: pulled.next_offset }
+        Self { broker_group: String::new(), messages, next_offset: pulled.next_offset }
     }
 }
 
@@ -102,8 +125,9 @@ fn text(pulled: &PulledView) -> String {
         let heading = format!("{message_id}  offset {queue_offset}{tag}");
         text += &output::lines([heading, format!("  {body}")]);
     }
-    text.push_str(&format!("continue with --offset {}\n", pulled.next_offset));
-    text
+    let PulledView { broker_group, next_offset, .. } = pulled;
+    let next = format!("continue with --offset {next_offset} --broker-group {broker_group}");
+    text + &output::lines([next])
 }
 
 #[cfg(test)]
@@ -113,6 +137,7 @@ mod tests {
     #[test]
     fn output_shows_the_next_offset() {
         let pulled = Pulled { deliveries: Vec::new(), next_offset: 7 };
-        assert_eq!(text(&PulledView::from(pulled)), "continue with --offset 7\n");
+        let view = PulledView { broker_group: "a".to_owned(), ..pulled.into() };
+        assert_eq!(text(&view), "continue with --offset 7 --broker-group a\n");
     }
 }

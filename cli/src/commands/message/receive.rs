@@ -1,17 +1,19 @@
 //! `raftmq message receive`: receives and acknowledges messages as a member of a consumer group.
 
+use std::pin::pin;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 use raftmq_client::{Consumer, ConsumerOptions, Delivery, ReceiveOptions};
 use raftmq_proto::names;
 use serde::Serialize;
+use tracing::warn;
 
 use crate::commands::EndpointArgs;
 use crate::commands::body::ContentView;
 use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
-use crate::{output, parse};
+use crate::{output, parse, stop};
 
 /// The longest long-polling time that servers allow.
 const POLL_MAX: Duration = Duration::from_secs(20);
@@ -19,6 +21,10 @@ const POLL_MAX: Duration = Duration::from_secs(20);
 const POLL_MIN: Duration = Duration::from_secs(5);
 /// The maximum number of messages per receive request.
 const BATCH_MAX: u64 = 32;
+/// The pause after a failed request of `--follow`.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The minimum time between two warnings about failed requests of `--follow`.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub struct ReceiveArgs {
@@ -37,6 +43,10 @@ pub struct ReceiveArgs {
     #[arg(long, default_value = "10s", value_parser = parse::duration, value_name = "DURATION")]
     wait: Duration,
 
+    /// Keep receiving until Ctrl-C, and retry while nodes are unavailable
+    #[arg(long, short, conflicts_with_all = ["count", "wait"])]
+    follow: bool,
+
     /// Do not acknowledge the messages, so that they are redelivered after --invisible
     #[arg(long)]
     no_ack: bool,
@@ -49,7 +59,7 @@ pub struct ReceiveArgs {
     #[arg(long, default_value = "*", value_name = "TAGS")]
     filter: String,
 
-    /// Only messages that match this SQL92 filter, such as 'region = "eu" AND size > 3'
+    /// Only messages that match this SQL92 filter, such as "region = 'eu' AND size > 3"
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
@@ -69,6 +79,11 @@ pub async fn run(args: ReceiveArgs, output: OutputArgs) -> Result<(), Failure> {
         ..ConsumerOptions::new(args.endpoint.endpoints(), &args.topic, &args.group)
     };
     let consumer = Consumer::start(options).await?;
+    if args.follow {
+        let result = follow(&consumer, &args, output).await;
+        consumer.close().await;
+        return result;
+    }
     let received = receive(&consumer, &args, output).await;
     consumer.close().await;
     match received? {
@@ -112,6 +127,64 @@ async fn receive(
         }
     }
     Ok(count)
+}
+
+/// Receives and prints messages until a signal arrives or the reader closes standard output.
+async fn follow(
+    consumer: &Consumer,
+    args: &ReceiveArgs,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let (mut signal, mut closed) = (pin!(stop::requested()?), pin!(output::closed()));
+    let options =
+        ReceiveOptions { count_max: BATCH_MAX as u32, wait: POLL_MIN, invisible: args.invisible };
+    let (mut is_failing, mut last_warning) = (false, None::<Instant>);
+    loop {
+        let receive = async {
+            if is_failing {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            consumer.receive_round_robin(options).await
+        };
+        // Only the wait is interrupted, so every printed message is also acknowledged.
+        let result = tokio::select! {
+            biased;
+            () = &mut signal => return Ok(()),
+            () = &mut closed => return Ok(()),
+            result = receive => result,
+        };
+        let received = match result {
+            Ok(received) => received,
+            Err(error) if error.is_retryable() => {
+                // With several broker groups, failures alternate with successes.
+                if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+                    warn!(%error, "failed to receive; retrying");
+                    last_warning = Some(Instant::now());
+                }
+                is_failing = true;
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        is_failing = false;
+        let (arrived, mut printed) = (SystemTime::now(), 0);
+        for delivery in &received.deliveries {
+            let view = DeliveryView::new(delivery, &received.address, arrived);
+            if !output.try_print(&view, |view| text(view, args.no_ack))? {
+                break;
+            }
+            printed += 1;
+        }
+        if !args.no_ack {
+            let results = consumer.ack(&received.deliveries[..printed]).await;
+            if let Err(error) = results.and_then(|all| all.into_iter().collect::<Result<(), _>>()) {
+                warn!(%error, "failed to acknowledge messages; they will be redelivered");
+            }
+        }
+        if printed < received.deliveries.len() {
+            return Ok(());
+        }
+    }
 }
 
 fn timeout_failure(args: &ReceiveArgs, count: u64) -> Failure {

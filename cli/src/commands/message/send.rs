@@ -41,8 +41,9 @@ pub struct SendArgs {
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     delay: Option<Duration>,
 
-    /// Deliver no earlier than this time, such as 2026-01-31T10:00:00Z; for topics of type delay
-    #[arg(long, value_parser = parse::time, value_name = "TIME", conflicts_with = "delay")]
+    /// Deliver no earlier than this time, such as '2026-01-31 10:00' (local time); for topics of
+    /// type delay
+    #[arg(long, value_parser = parse::future_time, value_name = "TIME", conflicts_with = "delay")]
     at: Option<SystemTime>,
 
     /// Message priority, where higher values are delivered first; for topics of type priority

@@ -97,7 +97,10 @@ fn clock_ms(date: &str) -> Option<u64> {
     let words = date.split(' ').collect::<Vec<_>>();
     let [_, day, month, year, time, "GMT"] = words[..] else { return None };
     let month = MONTHS.iter().position(|name| *name == month)? + 1;
-    let second = parse::time(&format!("{year}-{month:02}-{day}T{time}Z")).ok()?;
+    let second = std::time::SystemTime::try_from(
+        format!("{year}-{month:02}-{day}T{time}Z").parse::<jiff::Timestamp>().ok()?,
+    )
+    .ok()?;
     parse::unix_time_ms(second + Duration::from_millis(500)).ok()
 }
 

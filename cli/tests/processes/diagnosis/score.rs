@@ -2,7 +2,11 @@
 //! diagnose correctly.
 //!
 //! The faults of a scenario are injected one after another into one cluster. Scenarios run
-//! concurrently.
+//! concurrently. The test is ignored by default:
+//!
+//! ```text
+//! cargo test --workspace --test processes -- --ignored at_least_18_of_20_faults_are_diagnosed
+//! ```
 
 use std::fs::File;
 use std::io::Write;
@@ -127,7 +131,7 @@ const PRODUCERS: &[Case] = &[
         fault: "the topic was deleted",
         inject: |scenario| {
             scenario.cluster.ok("topic create gone");
-            scenario.cluster.ok("topic delete gone");
+            scenario.cluster.ok("topic delete gone --execute");
         },
         command: "why not-writable gone",
         cause: "topic gone does not exist",
@@ -259,7 +263,10 @@ const CONTROL: &[Case] = &[
         command: "why lag well",
         cause: "well is not behind",
     },
-    healthy_case("why not-writable well", "well accepts messages of type normal"),
+    healthy_case(
+        "why not-writable well",
+        "found nothing wrong: well accepts messages of type normal",
+    ),
     healthy_case("doctor", NO_FINDINGS),
     healthy_case(DOCTOR_WITHOUT_ADMIN, NO_FINDINGS),
     healthy_case("why slow", "disks, nodes and network respond quickly"),

@@ -156,7 +156,7 @@ impl Subject<'_> {
                 ("secret", _) => json!({ "key": "a-forged-secret-key" }),
                 ("added", _) => json!([{ "resource": "*", "actions": ["All"] }]),
                 ("node_id" | "to_node_id", _) => json!(UNKNOWN_NODE_ID),
-                ("cancel", _) => json!(true),
+                ("cancel" | "execute", _) => json!(true),
                 _ => return None,
             })
         };

@@ -60,7 +60,8 @@ impl StartupLogServer {
             biased;
             done = &mut step => done,
             served = Box::pin(self.serve()) => {
-                tracing::warn!(?served, "startup log server stopped; peers cannot read entries");
+                let error = served.err().map(tracing::field::display);
+                tracing::warn!(error, "startup log server stopped; peers cannot read entries");
                 return step.await;
             }
         };

@@ -2,18 +2,21 @@
 //! logging.
 //!
 //! Any node accepts every request in `table`. Writes go to the leader. Reads also go to the
-//! leader, unless they target a specific node. A request may also target another broker group.
+//! leader, unless they target a specific node. A request may also target another broker group,
+//! or cover all of them: `fan_out` then sends it to each, and `merge` combines the responses.
 //! Nodes forward requests through the `Admin` gRPC service on the peer port. Unlike client
 //! requests, admin requests are never retried.
 //!
 //! `service::permissions` defines the required permissions, and `crate::admin` implements the
 //! handlers.
 
+pub mod fan_out;
+mod merge;
 mod server;
+mod suggestion;
 mod table;
 
 use std::error::Error as _;
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +31,11 @@ use raftmq_transport::ConnectionInfo as Connection;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
+use self::fan_out::{BrokerGroups, Part, Parts};
+use self::merge::Scope;
 pub use self::server::AdminGrpcServer;
 use crate::admission::audit;
+pub use crate::admission::audit::RequestJson;
 use crate::admission::memory::{ResponsePermit, response_budget_exceeded};
 use crate::node::Node;
 use crate::peers::BrokerGroupChannel;
@@ -64,6 +70,8 @@ pub struct AdminService {
     origin: AdminOrigin,
     /// The error that is not written to the audit log (see [`Self::expecting`]).
     expected: Option<Code>,
+    /// Whether a request that selects no broker group covers the whole cluster.
+    is_cluster_wide: bool,
 }
 
 /// The origin of admin requests, which determines how they are authenticated.
@@ -117,6 +125,12 @@ struct MethodSpec<R, A> {
     response_bytes: fn(&A) -> usize,
     /// The kind and name of the resource to sync to other broker groups after the request succeeds.
     syncs: Option<(Kind, String)>,
+    /// Whether the request only asks what a change would do.
+    is_preview: bool,
+    /// Returns the broker groups that the request covers if it selects none.
+    scope: fn(&R) -> Scope,
+    /// Combines the responses of several broker groups.
+    merge: fn(&R, Parts<A>) -> Result<A, Status>,
 }
 
 impl<R, A> MethodSpec<R, A> {
@@ -133,14 +147,34 @@ impl<R, A> MethodSpec<R, A> {
             reserved_bytes: if RequestName::Method(name).is_audited() { 0 } else { READ_BYTES },
             response_bytes,
             syncs: None,
+            is_preview: false,
+            scope: |_| Scope::Local,
+            merge: |_, _| unreachable!("a request for one broker group has one response"),
         }
+    }
+
+    /// Turns the row of a change into a read if the request is a preview. A preview keeps the
+    /// permission of the change, but is neither audited nor synced.
+    fn with_preview(self, is_preview: bool) -> Self {
+        if !is_preview {
+            return self;
+        }
+        let reserved_bytes = self.reserved_bytes.max(READ_BYTES);
+        Self { is_preview, target: Target::ConfirmedLeader, reserved_bytes, ..self }
     }
 }
 
 impl AdminService {
     /// Creates the service. `origin` determines how its requests are authenticated.
     pub fn new(node: Node, origin: AdminOrigin) -> Self {
-        Self { node, origin, expected: None }
+        let is_cluster_wide = matches!(origin, AdminOrigin::AdminPort);
+        Self { node, origin, expected: None, is_cluster_wide }
+    }
+
+    /// Returns a service whose requests cover the whole cluster, like those on the admin port.
+    /// Otherwise they stay in one broker group, because RocketMQ's tools ask each one themselves.
+    pub fn cluster_wide(self) -> Self {
+        Self { is_cluster_wide: true, ..self }
     }
 
     /// Returns a service that does not write failures with `code` to the audit log. RocketMQ's tools
@@ -157,12 +191,13 @@ impl AdminService {
         mut request: Request<R>,
     ) -> BoxFuture<'_, AdminResult<A>>
     where
-        R: fmt::Debug + Send + Sync + 'static,
+        R: Clone + prost::Name + Send + Sync + 'static,
         A: Send + 'static,
     {
         Box::pin(async move {
             let access = self.admit(&spec, &request).await?;
             let is_audited = match self.origin {
+                _ if spec.is_preview => false,
                 AdminOrigin::ThisNode => false,
                 // The forwarding node has logged the request. A change to users is logged again,
                 // because a peer with a stolen certificate would not log it.
@@ -170,12 +205,22 @@ impl AdminService {
                 AdminOrigin::AdminPort | AdminOrigin::Client(_) => access.request.is_audited(),
             };
             set_user_headers(request.metadata_mut(), &access);
+            // A change to a shared resource reaches every broker group, whichever one is selected,
+            // so its preview must cover all of them.
+            if let (true, Some((kind, name))) =
+                (spec.is_preview && self.is_cluster_wide, &spec.syncs)
+                && self.node.state.read().is_shared(*kind, name)
+            {
+                request.metadata_mut().remove(BROKER_GROUP_HEADER);
+            }
             let permit = self.response_permit(&access, &request);
             if !is_audited {
-                return self.execute_within_budget(spec, request, permit).await;
+                let result = self.execute_within_budget(spec, request, permit).await;
+                return self.with_suggestion(&access, result).await;
             }
             self.node.admit_change(&access).await;
-            let (service, description) = (self.clone(), format!("{:?}", request.get_ref()));
+            let (service, description) =
+                (self.clone(), RequestJson::from_message(request.get_ref()));
             // A change must complete and be audited even if the client disconnects: a half-moved
             // topic accepts no messages, and no change may bypass the audit log. Remove the
             // timeout, which would make the leader abort midway.
@@ -186,10 +231,24 @@ impl AdminService {
                 if error.is_none_or(|error| Some(error.code()) != service.expected) {
                     audit_change(&access, &description, error.map(Status::message));
                 }
-                result
+                service.with_suggestion(&access, result).await
             });
             task.await.map_err(|error| Status::internal(error.to_string()))?
         })
+    }
+
+    /// Suggests a similar name in a `NOT_FOUND` error. RocketMQ's tools and peers get none.
+    async fn with_suggestion<A>(
+        &self,
+        access: &AuthContext,
+        result: AdminResult<A>,
+    ) -> AdminResult<A> {
+        match result {
+            Err(error) if self.is_cluster_wide => {
+                Err(suggestion::add(&self.node, access, error).await)
+            }
+            other => other,
+        }
     }
 
     /// Authenticates and authorizes a request. Returns the caller's identity.
@@ -278,7 +337,7 @@ impl AdminService {
 
     /// Executes a request and charges its response to `permit`. The size of the response is not
     /// known in advance, so [`MethodSpec::reserved_bytes`] stands in for it until it is.
-    async fn execute_within_budget<R, A>(
+    async fn execute_within_budget<R: Clone + Send + Sync + 'static, A: Send + 'static>(
         &self,
         spec: MethodSpec<R, A>,
         request: Request<R>,
@@ -291,7 +350,7 @@ impl AdminService {
             let reserved = tokio::time::timeout(MEMORY_TIMEOUT, permit.reserve(reserved_bytes));
             reserved.await.map_err(exceeded)?;
         }
-        let mut response = self.execute(spec, request, permit.clone()).await?;
+        let mut response = self.execute_in_scope(&spec, request, permit.clone()).await?;
         let bytes = response_bytes(response.get_ref());
         permit.resize_unless_small(bytes);
         response.extensions_mut().insert(permit);
@@ -300,32 +359,70 @@ impl AdminService {
         Ok(response)
     }
 
-    /// Executes a request locally or forwards it to the responsible node.
-    async fn execute<R, A>(
+    /// Executes a request in the broker group that it selects, or else in those of its scope.
+    async fn execute_in_scope<R: Clone + Send + Sync + 'static, A: Send + 'static>(
         &self,
-        spec: MethodSpec<R, A>,
-        mut request: Request<R>,
+        spec: &MethodSpec<R, A>,
+        request: Request<R>,
         permit: Arc<ResponsePermit>,
     ) -> AdminResult<A> {
         let (node, local_group) = (&self.node, &self.node.config.broker_group);
-        let target_group = header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
-        let is_remote_group = !target_group.is_empty() && target_group != *local_group;
-        let peer = match spec.target {
-            Target::Anywhere => None,
+        let selected = request.metadata().contains_key(BROKER_GROUP_HEADER);
+        let selected = selected.then(|| header(request.metadata(), BROKER_GROUP_HEADER));
+        let remote_group = selected.filter(|name| !name.is_empty() && name != local_group);
+        let scope = match (spec.target, remote_group) {
+            (Target::Anywhere, _) | (Target::HereIf(true), None) => Scope::Local,
             // `Unavailable` makes the CLI try its next address, which may be in the target group.
-            Target::Here | Target::HereIf(true) | Target::Member(_) if is_remote_group => {
+            (Target::Here | Target::HereIf(true) | Target::Member(_), Some(target_group)) => {
                 let text = format!(
                     "this node is in broker group {local_group}; connect to a node of {target_group} (--admin)"
                 );
                 return Err(Status::unavailable(text));
             }
-            _ if is_remote_group => {
-                request.metadata_mut().remove(USER_REVISION_HEADER);
-                let leader = self.broker_group_leader(&target_group).await?;
-                let result = map_transport_error(spec.name, (spec.forward)(leader, request).await);
-                return result.map_err(|error| with_broker_group(&target_group, error));
+            (_, Some(_)) => Scope::Owner,
+            _ if selected.is_some() || !self.is_cluster_wide => Scope::Local,
+            _ => match (spec.scope)(request.get_ref()) {
+                Scope::AllOverHttp if matches!(self.origin, AdminOrigin::AdminPort) => Scope::Local,
+                scope => scope,
+            },
+        };
+        if scope == Scope::Local {
+            return Box::pin(self.execute(spec, request, permit)).await;
+        }
+        let broker_groups = BrokerGroups::select(node, spec.name, selected).await;
+        if broker_groups.is_local_only() {
+            return Box::pin(self.execute(spec, request, permit)).await;
+        }
+        let (mut metadata, message) = (request.metadata().clone(), request.get_ref().clone());
+        metadata.remove(USER_REVISION_HEADER);
+        let remote = |channel| {
+            let leader = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let request =
+                Request::from_parts(metadata.clone(), Default::default(), message.clone());
+            (spec.forward)(leader, request)
+        };
+        let local: Part<'_, _> = Box::pin(self.execute(spec, request, permit));
+        match scope {
+            Scope::Single(reason) => Err(merge::selection_required(reason)),
+            Scope::Local | Scope::Owner => broker_groups.first(local, &remote).await,
+            Scope::All | Scope::AllOverHttp => {
+                let Parts { found, missing } = broker_groups.all(local, &remote).await?;
+                let found = found.into_iter().map(|(name, part)| (name, part.into_inner()));
+                (spec.merge)(&message, Parts { found: found.collect(), missing }).map(Response::new)
             }
-            Target::Here | Target::HereIf(true) | Target::AnyMember => None,
+        }
+    }
+
+    /// Executes a request on this node, or forwards it to the responsible node of its broker group.
+    async fn execute<R, A>(
+        &self,
+        spec: &MethodSpec<R, A>,
+        request: Request<R>,
+        permit: Arc<ResponsePermit>,
+    ) -> AdminResult<A> {
+        let node = &self.node;
+        let peer = match spec.target {
+            Target::Anywhere | Target::Here | Target::HereIf(true) | Target::AnyMember => None,
             Target::Member(node_id) => self.remote_member(node_id)?,
             Target::Leader | Target::ConfirmedLeader | Target::HereIf(false) => {
                 self.remote_leader().await?
@@ -341,26 +438,13 @@ impl AdminService {
             node.raft.confirm_leadership().await.map_err(Status::unavailable)?;
         }
         let mut response = Response::new((spec.handler)(node, request.into_inner(), permit).await?);
-        if let Some((kind, name)) = spec.syncs {
-            let missing = metadata_sync::broadcast(node, kind, &name).await.join(",");
+        if let Some((kind, name)) = spec.syncs.as_ref().filter(|_| !spec.is_preview) {
+            let missing = metadata_sync::broadcast(node, *kind, name).await.join(",");
             if let (false, Ok(missing)) = (missing.is_empty(), missing.parse()) {
                 response.metadata_mut().insert(MISSING_HEADER, missing);
             }
         }
         Ok(response)
-    }
-
-    /// Returns an admin client for the leader of another broker group.
-    async fn broker_group_leader(&self, name: &str) -> Result<PeerAdminClient, Status> {
-        let others = self.node.other_broker_groups(Default::default()).await;
-        let others = others.map_err(Status::failed_precondition)?;
-        let broker_group = others.iter().find(|group| group.name == name);
-        let Some(leader) = broker_group.and_then(|group| self.node.peers.leader_channel(group))
-        else {
-            let text = format!("no name server lists a leader for broker group {name}");
-            return Err(Status::unavailable(text));
-        };
-        Ok(AdminClient::new(leader).max_decoding_message_size(RESPONSE_BYTES_MAX))
     }
 
     /// Waits for a leader and returns a client for it, or `None` if this node is the leader.
@@ -396,7 +480,8 @@ impl AdminService {
         let channel = member.and_then(|member| self.node.peers.peer_channel(&member.peer_address));
         let unknown =
             || Status::not_found(format!("node {node_id} is not a member of the broker group"));
-        Ok(Some(AdminClient::new(channel.ok_or_else(unknown)?)))
+        let member = AdminClient::new(channel.ok_or_else(unknown)?);
+        Ok(Some(member.max_decoding_message_size(RESPONSE_BYTES_MAX)))
     }
 }
 
@@ -409,20 +494,9 @@ fn set_user_headers(metadata: &mut MetadataMap, access: &AuthContext) {
     metadata.insert(USER_REVISION_HEADER, access.revision.into());
 }
 
-/// Prefixes an `Unavailable` error with the name of the remote broker group, so that it is not
-/// mistaken for an error of the local group.
-fn with_broker_group(name: &str, error: Status) -> Status {
-    match error.code() {
-        Code::Unavailable => {
-            Status::unavailable(format!("broker group {name}: {}", error.message()))
-        }
-        _ => error,
-    }
-}
-
 /// Maps the transport errors of a forwarded request. If the connection broke or the peer hung, the
 /// outcome of a change is unknown.
-fn map_transport_error<T>(method: &'static str, result: AdminResult<T>) -> AdminResult<T> {
+fn map_transport_error<T>(method: &'static str, result: Result<T, Status>) -> Result<T, Status> {
     let status = match result {
         // Only transport errors have a source; a status from the peer has none.
         Err(status) if status.source().is_some() => status,
@@ -456,14 +530,14 @@ pub fn auth_status(error: &RequestError) -> Status {
 
 /// Writes an admin change to the audit log. `asked` describes the request, and `reason` is the
 /// error if it failed. Failures are logged too, because the change may still have been applied.
-pub fn audit_change(access: &AuthContext, asked: &str, reason: Option<&str>) {
+pub fn audit_change(access: &AuthContext, asked: &RequestJson, reason: Option<&str>) {
     let AuthContext { user, from, request, .. } = access;
     let user = user.as_deref().unwrap_or("nobody");
-    let (asked, reason) = (audit::truncate(asked), reason.map(audit::truncate));
+    let (asked, reason) = (asked.as_str(), reason.map(audit::truncate));
     match reason {
-        None => tracing::info!(target: "audit", user, %from, %request, asked, "done"),
+        None => tracing::info!(target: "audit", user, %from, %request, %asked, "done"),
         Some(reason) => {
-            tracing::info!(target: "audit", user, %from, %request, asked, reason, "failed");
+            tracing::info!(target: "audit", user, %from, %request, reason, %asked, "failed");
         }
     }
 }

@@ -5,10 +5,11 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use tonic::Request;
 
-use super::{AdminResult, AdminService, MethodSpec, READ_BYTES, Target};
+use super::{AdminResult, AdminService, MethodSpec, READ_BYTES, Target, merge};
 use crate::admin;
 use crate::admin::MESSAGE_BYTES_MAX;
 use crate::admin::backups::ResponseStream;
+use crate::admin::topics::is_update_preview;
 use crate::request::Resources;
 use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_state::metadata::Kind;
@@ -26,6 +27,9 @@ use raftmq_state::metadata::Kind;
 ///   Every response is then charged with its encoded size.
 /// - `syncs`: the kind of resource to copy to the other broker groups after the request succeeds,
 ///   and the request field that names it.
+/// - `previews if`: whether the request is only a preview of the change.
+/// - `across`: the functions of `merge` that return the broker groups that the request covers, and
+///   that combine their responses. Without it, a request addresses one broker group.
 ///
 /// The row of a stream ends with `holds`: the bytes that are charged for its buffered chunks.
 macro_rules! admin_methods {
@@ -35,6 +39,8 @@ macro_rules! admin_methods {
             $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))?
             $(, with $permit:ident)? $(, reserves $reserved:tt)?
             $(, syncs $kind:ident($name:ident))?
+            $(, previews if |$asked:ident| ($is_preview:expr))?
+            $(, across $scope:ident $(by $merge:ident)?)?
         })*
         [$($read:ident($read_request:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident, holds $bytes:tt })*]
     ) => {
@@ -49,11 +55,12 @@ macro_rules! admin_methods {
                     forward: |mut other, request| Box::pin(async move { other.$call(request).await }),
                     $(syncs: Some((Kind::$kind, request.get_ref().$name.clone())),)?
                     $(reserved_bytes: $reserved,)?
+                    $(scope: merge::$scope, $(merge: merge::$merge,)?)?
                     ..MethodSpec::new(stringify!($call), prost::Message::encoded_len, |node, message, _permit| {
                         $(let $permit = _permit;)?
                         Box::pin(admin::$file::$function(node, message $(, $permit)?))
                     })
-                };
+                }$(.with_preview({ let $asked = request.get_ref(); $is_preview }))?;
                 self.call(spec, request)
             })*
 
@@ -94,66 +101,85 @@ fn source_group(request: &wire::ResetOffsetRequest) -> Option<(&'static str, Res
 
 admin_methods! {
     create_topic(CreateTopicRequest) -> Topic
-        { topics::create, Leader, about topic(name), syncs Topic(name) }
-    update_topic(UpdateTopicRequest) -> Topic
-        { topics::update, Leader, about topic(name), syncs Topic(name) }
+        { topics::create, Leader, about topic(name), syncs Topic(name),
+          previews if |asked| (asked.validate_only) }
+    update_topic(UpdateTopicRequest) -> UpdateTopicResponse
+        { topics::update, Leader, about topic(name), syncs Topic(name),
+          previews if |asked| (is_update_preview(asked)), across update_topic_scope by update_topic }
     delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
-        { topics::delete, Leader, about topic(name), syncs Topic(name) }
+        { topics::delete, Leader, about topic(name), syncs Topic(name),
+          previews if |asked| (!asked.execute), across delete_topic_scope by delete_topic }
     undelete_topic(UndeleteTopicRequest) -> Topic
-        { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_topic), syncs Topic(name) }
-    list_topics(ListTopicsRequest) -> ListTopicsResponse { topics::list, HereIf(this_node) }
+        { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_topic), syncs Topic(name),
+          across undelete_topic_scope by any }
+    list_topics(ListTopicsRequest) -> ListTopicsResponse
+        { topics::list, HereIf(this_node), across all by topics }
     describe_topic(DescribeTopicRequest) -> DescribeTopicResponse
-        { topics::describe, HereIf(this_node), about topic(name) }
+        { topics::describe, HereIf(this_node), about topic(name), across all by topic }
     list_lite_topics(ListLiteTopicsRequest) -> ListLiteTopicsResponse
-        { lite::list, HereIf(this_node), about topic(topic) }
+        { lite::list, HereIf(this_node), about topic(topic), across all by lite_topics }
 
     create_group(CreateGroupRequest) -> ConsumerGroup
-        { groups::create, Leader, about group(name), syncs ConsumerGroup(name) }
+        { groups::create, Leader, about group(name), syncs ConsumerGroup(name),
+          previews if |asked| (asked.validate_only) }
     update_group(UpdateGroupRequest) -> ConsumerGroup
-        { groups::update, Leader, about group(name), syncs ConsumerGroup(name) }
+        { groups::update, Leader, about group(name), syncs ConsumerGroup(name), across owner }
     delete_group(DeleteGroupRequest) -> DeleteGroupResponse
-        { groups::delete, Leader, about group(name), syncs ConsumerGroup(name) }
-    list_groups(ListGroupsRequest) -> ListGroupsResponse { groups::list, HereIf(this_node) }
+        { groups::delete, Leader, about group(name), syncs ConsumerGroup(name),
+          previews if |asked| (!asked.execute), across delete_group_scope by delete_group }
+    list_groups(ListGroupsRequest) -> ListGroupsResponse
+        { groups::list, HereIf(this_node), across all by groups }
     describe_group(DescribeGroupRequest) -> DescribeGroupResponse
-        { groups::describe, HereIf(this_node), about group(name) }
+        { groups::describe, HereIf(this_node), about group(name), across all by group }
     reset_offset(ResetOffsetRequest) -> ResetOffsetResponse
-        { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group), also (source_group) }
+        { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group), also (source_group),
+          previews if |asked| (!asked.execute), across all by reset }
 
-    list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse { dead_letters::list, ConfirmedLeader }
+    list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse
+        { dead_letters::list, ConfirmedLeader, across all by dead_letter_queues }
     redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-        { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group), reserves MESSAGE_BYTES_MAX }
+        { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group), reserves MESSAGE_BYTES_MAX,
+          previews if |asked| (!asked.execute), across dead_letters_scope by dead_letters }
     purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-        { dead_letters::purge, ConfirmedLeader, about group(group), reserves MESSAGE_BYTES_MAX }
+        { dead_letters::purge, ConfirmedLeader, about group(group), reserves MESSAGE_BYTES_MAX,
+          previews if |asked| (!asked.execute), across dead_letters_scope by dead_letters }
     // An empty topic name lists the transactions of all topics, which requires a policy
     // that covers all topics.
     list_transactions(ListTransactionsRequest) -> ListTransactionsResponse
-        { transactions::list, ConfirmedLeader, about topic(topic) }
+        { transactions::list, ConfirmedLeader, about topic(topic), across all by transactions }
     resolve_transaction(ResolveTransactionRequest) -> ResolveTransactionResponse
-        { transactions::resolve, Leader, about topic(topic) }
+        { transactions::resolve, Leader, about topic(topic), across all by resolved }
     peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
-        { messages::peek, HereIf(this_node), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX }
+        { messages::peek, HereIf(this_node), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
+          across all by peeked }
     find_messages(FindMessagesRequest) -> FindMessagesResponse
-        { find::find, HereIf(this_node), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX }
+        { find::find, HereIf(this_node), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
+          across all by found }
     message_history(MessageHistoryRequest) -> MessageHistoryResponse
-        { history::history, HereIf(this_node), about topic(topic) }
+        { history::history, HereIf(this_node), about topic(topic), across all by history }
 
     // The status is small, and operators need it most when the node is overloaded.
-    cluster_status(ClusterStatusRequest) -> ClusterStatusResponse { cluster::status, AnyMember, reserves 0 }
+    cluster_status(ClusterStatusRequest) -> ClusterStatusResponse
+        { cluster::status, AnyMember, reserves 0, across all_over_http by status }
     list_settings(ListSettingsRequest) -> ListSettingsResponse { cluster::settings, Member(node_id) }
     list_missing_topics(ListMissingTopicsRequest) -> ListMissingTopicsResponse
         { cluster::missing_topics, Member(node_id) }
+    get_metrics(GetMetricsRequest) -> GetMetricsResponse { cluster::metrics, Member(node_id) }
     change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
     list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::broker_groups, Anywhere }
-    drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse { drain::drain, ConfirmedLeader }
+    drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse
+        { drain::drain, ConfirmedLeader, across drain_scope by forgotten }
     transfer_leader(TransferLeaderCommand) -> TransferLeaderResult { cluster::transfer_leader, Leader }
     add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
-    remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader }
+    remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader, previews if |asked| (!asked.execute) }
     trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse { cluster::snapshot, Here }
-    list_losses(ListLossesRequest) -> ListLossesResponse { losses::list, ConfirmedLeader }
-    accept_loss(AcceptLossRequest) -> ListLossesResponse { losses::accept, ConfirmedLeader }
+    list_losses(ListLossesRequest) -> ListLossesResponse
+        { losses::list, ConfirmedLeader, across all by losses }
+    accept_loss(AcceptLossRequest) -> AcceptLossResponse { losses::accept, ConfirmedLeader, previews if |asked| (!asked.execute) }
 
     create_user(CreateUserRequest) -> User { users::create, Leader, syncs User(name) }
-    update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name) }
+    update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name),
+          previews if |asked| (asked.validate_only) }
     delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, syncs User(name) }
     list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node), reserves READ_BYTES }
     update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }

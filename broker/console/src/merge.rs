@@ -1,0 +1,159 @@
+//! Merges the statistics of all broker groups.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use raftmq_core::request::handle;
+use raftmq_core::service::admin_api::fan_out::{Parts, combine};
+use raftmq_proto::ids::TopicId;
+use raftmq_proto::raftmq as wire;
+
+/// The maximum number of lagging consumer groups in the overview.
+const LAGGING_MAX: usize = 5;
+/// The maximum time between two samples that are added. Each node samples once a minute.
+const SAMPLE_DISTANCE_MAX_MS: u64 = 60_000;
+
+pub(super) fn overview(parts: Parts<wire::OverviewPart>) -> wire::Overview {
+    let parts = parts.label(|part, name| {
+        let overview = part.overview.get_or_insert_default();
+        name.clone_into(&mut overview.disk_full_broker_group);
+    });
+    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.unshared_topics.extend(part.unshared_topics);
+        add_overview(sum.overview.get_or_insert_default(), part.overview.unwrap_or_default());
+    });
+    let mut overview = merged.overview.unwrap_or_default();
+    overview.topic_count += BTreeSet::from_iter(merged.unshared_topics).len() as u64;
+    combine(&mut overview.lagging, |group| group.name.clone(), add_group);
+    overview.lagging.retain(|group| group.lag_ms > 0);
+    overview.lagging.sort_by_key(|group| Reverse(group.lag_ms));
+    overview.lagging.truncate(LAGGING_MAX);
+    wire::Overview { missing_broker_groups, ..overview }
+}
+
+fn add_overview(sum: &mut wire::Overview, part: wire::Overview) {
+    let add = |sum: Option<f64>, part: Option<f64>| Some(sum? + part?);
+    sum.sent_per_second = add(sum.sent_per_second, part.sent_per_second);
+    sum.received_per_second = add(sum.received_per_second, part.received_per_second);
+    sum.send_ms = sum.send_ms.into_iter().chain(part.send_ms).reduce(f64::max);
+    sum.topic_count = sum.topic_count.max(part.topic_count);
+    sum.group_count = sum.group_count.max(part.group_count);
+    sum.lagging.extend(part.lagging);
+    sum.dead_letter_count += part.dead_letter_count;
+    if part.disk_full_after_ms.unwrap_or(u64::MAX) < sum.disk_full_after_ms.unwrap_or(u64::MAX) {
+        sum.disk_full_after_ms = part.disk_full_after_ms;
+        sum.disk_full_node_id = part.disk_full_node_id;
+        sum.disk_full_broker_group = part.disk_full_broker_group;
+    }
+    sum.cluster.get_or_insert_default().other_broker_groups.extend(part.cluster);
+}
+
+fn add_group(sum: &mut wire::GroupFigures, part: wire::GroupFigures) {
+    sum.topic_count = sum.topic_count.max(part.topic_count);
+    sum.lag_count += part.lag_count;
+    sum.lag_ms = sum.lag_ms.max(part.lag_ms);
+    sum.inflight_count += part.inflight_count;
+    sum.received_per_second += part.received_per_second;
+}
+
+/// Returns all topics, sorted by name.
+pub(super) fn topics(parts: Parts<wire::PageTopicsResponse>) -> wire::PageTopicsResponse {
+    let (mut merged, missing_broker_groups) =
+        parts.reduce(|sum, part| sum.topics.extend(part.topics));
+    combine(
+        &mut merged.topics,
+        |topic| topic.name.clone(),
+        |sum, part| {
+            sum.queue_count += part.queue_count;
+            sum.message_count += part.message_count;
+            sum.sent_per_second += part.sent_per_second;
+            sum.group_count = sum.group_count.max(part.group_count);
+            sum.lite_topic_count += part.lite_topic_count;
+        },
+    );
+    wire::PageTopicsResponse { missing_broker_groups, ..merged }
+}
+
+/// Returns all consumer groups, sorted by name.
+pub(super) fn groups(parts: Parts<wire::PageGroupsResponse>) -> wire::PageGroupsResponse {
+    let (mut merged, missing_broker_groups) =
+        parts.reduce(|sum, part| sum.groups.extend(part.groups));
+    combine(&mut merged.groups, |group| group.name.clone(), add_group);
+    wire::PageGroupsResponse { missing_broker_groups, ..merged }
+}
+
+pub(super) fn traffic(parts: Parts<wire::TrafficHistory>) -> wire::TrafficHistory {
+    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        add_samples(
+            &mut sum.samples,
+            &part.samples,
+            |sample| sample.time_ms,
+            |sum, part| {
+                sum.sent_per_second += part.sent_per_second;
+                sum.received_per_second += part.received_per_second;
+            },
+        );
+    });
+    wire::TrafficHistory { missing_broker_groups, ..merged }
+}
+
+pub(super) fn lags(parts: Parts<wire::LagHistory>) -> wire::LagHistory {
+    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        add_samples(
+            &mut sum.samples,
+            &part.samples,
+            |sample| sample.time_ms,
+            |sum, part| {
+                sum.lag_count += part.lag_count;
+                sum.lag_ms = sum.lag_ms.max(part.lag_ms);
+            },
+        );
+    });
+    wire::LagHistory { missing_broker_groups, ..merged }
+}
+
+/// Adds the closest sample of `part` to each sample of `sum`. Drops the samples for which `part`
+/// has none, because their total is unknown.
+fn add_samples<T>(sum: &mut Vec<T>, part: &[T], time_ms: fn(&T) -> u64, add: fn(&mut T, &T)) {
+    sum.retain_mut(|sample| {
+        let sampled_ms = time_ms(sample);
+        let distance_ms = |other: &&T| time_ms(other).abs_diff(sampled_ms);
+        let closest = part.iter().min_by_key(distance_ms);
+        let closest = closest.filter(|other| distance_ms(other) <= SAMPLE_DISTANCE_MAX_MS);
+        closest.map(|other| add(sample, other)).is_some()
+    });
+}
+
+/// Returns the first `count` delayed messages. The cursor is a timer, and orders the messages of
+/// all broker groups. The page therefore ends where the first broker group has stopped, and does
+/// not separate equal timers.
+pub(super) fn delayed(
+    parts: Parts<wire::ListDelayedResponse>,
+    count: usize,
+) -> wire::ListDelayedResponse {
+    let position = |handle: &str| {
+        let (_, timer) = handle::decode_recall(handle)?;
+        Some((timer.due_ms, timer.log_index, timer.offset))
+    };
+    let stopped_at = parts.found.iter().filter_map(|(_, part)| position(&part.next)).min();
+    let parts = parts.label(|part, name| {
+        for message in &mut part.messages {
+            name.clone_into(&mut message.broker_group);
+        }
+    });
+    let (merged, missing_broker_groups) =
+        parts.reduce(|sum, part| sum.messages.extend(part.messages));
+    let mut messages = merged.messages;
+    messages.sort_by_cached_key(|message| position(&message.recall_handle));
+    let last = messages.get(count - 1).filter(|_| messages.len() > count);
+    let end =
+        last.and_then(|last| position(&last.recall_handle)).into_iter().chain(stopped_at).min();
+    messages.retain(|message| end.is_none() || position(&message.recall_handle) <= end);
+    let end = end.map(|(due_ms, log_index, offset)| wire::Timer { due_ms, log_index, offset });
+    wire::ListDelayedResponse {
+        messages,
+        stopped_at_ms: end.map(|timer| timer.due_ms),
+        next: end.map(|timer| handle::encode_recall(TopicId(0), &timer)).unwrap_or_default(),
+        missing_broker_groups,
+    }
+}

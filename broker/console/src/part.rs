@@ -1,0 +1,292 @@
+//! Implements the `ConsolePart` service: one broker group's part of the console's statistics.
+//! `handlers` authorizes the request and merges the parts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_proto::ids::TopicId;
+use raftmq_proto::{ClientKey, raftmq as wire};
+use tonic::{Request, Response, Status};
+
+use crate::error::to_status;
+use crate::handlers::{COUNT_DEFAULT, COUNT_MAX};
+use crate::stats::StatsSnapshot;
+use crate::{Console, stats};
+use raftmq_core::admin;
+use raftmq_core::admin::{run_blocking, validate_limit};
+use raftmq_core::log::clock::now_ms;
+use raftmq_core::node::Node;
+use raftmq_core::produce::Recall;
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, handle};
+use raftmq_core::service::admin_api::{AdminOrigin, AdminResult, AdminService};
+use raftmq_core::service::throughput::{GetSendLatency, GetThroughput};
+use raftmq_state as state;
+
+/// The maximum number of timers to scan for one page of delayed messages. Each delayed message has
+/// a timer in the state store, but the scan also passes timers of other kinds and other topics.
+const TIMERS_MAX: usize = 10_000;
+/// The time for which the overview waits for the leader. It is short, because the overview is also
+/// useful without a leader.
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_millis(800);
+/// The time for which any other read waits for a leader. It exceeds the duration of an election.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum age of the log for a meaningful estimate of its growth rate.
+const LOG_AGE_MIN_MS: u64 = 600_000;
+
+/// The `ConsolePart` service of this node's broker group.
+pub(super) struct PartHandler {
+    pub(super) console: Console,
+    /// The context of the HTTP request, or `None` if another broker group has authorized it.
+    pub(super) caller: Option<RequestContext>,
+}
+
+impl PartHandler {
+    fn node(&self) -> &Node {
+        &self.console.service.node
+    }
+
+    /// Executes `request` on the leader. Other broker groups address the leader directly.
+    async fn call<R: BrokerRequest>(&self, request: &R) -> Result<R::Response, Status> {
+        if let Some(caller) = &self.caller {
+            let result = self.console.service.call(caller, request).await;
+            return result.map_err(|error| to_status(&error));
+        }
+        let key = ClientKey::new(None, "console");
+        let context = RequestContext::new(self.node(), key, String::new(), CATCH_UP_TIMEOUT);
+        request.handle(self.node(), &context).await.map_err(|error| match error {
+            HandleError::Rejected(error) => to_status(&error),
+            HandleError::RetryOnLeader(error) => Status::unavailable(error.to_string()),
+        })
+    }
+
+    /// Waits until this node has applied every write that has been acknowledged so far.
+    async fn catch_up(&self) -> Result<(), Status> {
+        let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
+        self.console.service.catch_up(deadline).await.map_err(|error| to_status(&error))
+    }
+
+    /// Returns statistics that reflect every write that has been acknowledged so far.
+    pub(super) async fn snapshot(&self) -> Result<Arc<StatsSnapshot>, Status> {
+        self.catch_up().await?;
+        let snapshot = self.console.stats.current_snapshot(self.node()).await;
+        snapshot.ok_or_else(shutting_down)
+    }
+}
+
+#[tonic::async_trait]
+impl wire::console_part_server::ConsolePart for PartHandler {
+    async fn get_overview(
+        &self,
+        _: Request<wire::GetOverviewRequest>,
+    ) -> AdminResult<wire::OverviewPart> {
+        let node = self.node();
+        let admin_service = AdminService::new(node.clone(), AdminOrigin::ThisNode);
+        let (cluster, traffic, send_ms, snapshot) = tokio::join!(
+            admin_service.cluster_status(Request::new(wire::ClusterStatusRequest {})),
+            self.call(&GetThroughput),
+            self.call(&GetSendLatency),
+            self.console.stats.snapshot_or_stale(node),
+        );
+        let (cluster, snapshot) = (cluster?.into_inner(), snapshot.ok_or_else(shutting_down)?);
+        let traffic = traffic.ok().map(|flows| flows.map(|flow| flow.per_second[0]));
+        let lagging = snapshot.groups.iter().map(|row| &row.stats);
+        let (oldest_ms, topic_count, group_count) = {
+            let state = node.state.read();
+            (state.oldest_message_ms(), state.topics.len(), state.groups.len() as u64)
+        };
+        let log_age_ms = if oldest_ms == 0 { 0 } else { now_ms().saturating_sub(oldest_ms) };
+        let retention = (node.config.retention.as_millis() as u64, node.config.retention_bytes);
+        let time_to_full = |member: &wire::MemberStatus| {
+            let full_after_ms = disk_full_after_ms(member, log_age_ms, retention)?;
+            Some((full_after_ms, member.node_id))
+        };
+        let first_full = cluster.members.iter().filter_map(time_to_full).min();
+        let overview = wire::Overview {
+            leader_since_ms: self.console.stats.leader_since_ms(),
+            sent_per_second: traffic.map(|[sent, _]| sent),
+            received_per_second: traffic.map(|[_, received]| received),
+            send_ms: send_ms.ok(),
+            topic_count: topic_count.saturating_sub(snapshot.unshared_topics.len()) as u64,
+            group_count,
+            lagging: lagging.filter(|group| group.lag_count > 0).cloned().collect(),
+            dead_letter_count: self.console.stats.new_dead_letters(&snapshot),
+            disk_full_after_ms: first_full.map(|(after_ms, _)| after_ms),
+            disk_full_node_id: first_full.map_or(0, |(_, node_id)| node_id),
+            cluster: Some(cluster),
+            ..Default::default()
+        };
+        let unshared_topics = snapshot.unshared_topics.clone();
+        Ok(Response::new(wire::OverviewPart { overview: Some(overview), unshared_topics }))
+    }
+
+    async fn get_traffic_history(
+        &self,
+        _: Request<wire::GetTrafficHistoryRequest>,
+    ) -> AdminResult<wire::TrafficHistory> {
+        let samples = self.console.stats.traffic(stats::Totals::from_node(self.node()));
+        Ok(Response::new(wire::TrafficHistory { samples, ..Default::default() }))
+    }
+
+    async fn page_topics(
+        &self,
+        request: Request<wire::PageRequest>,
+    ) -> AdminResult<wire::PageTopicsResponse> {
+        let (snapshot, search) = (self.snapshot().await?, request.into_inner().search);
+        let found = run_blocking(self.node(), move |_| {
+            let all = snapshot.topics.iter().map(|row| &row.stats);
+            let topics = stats::search(all, &search, stats::topic_key).cloned().collect();
+            Ok(wire::PageTopicsResponse { topics, ..Default::default() })
+        });
+        found.await.map(Response::new)
+    }
+
+    async fn page_groups(
+        &self,
+        request: Request<wire::PageRequest>,
+    ) -> AdminResult<wire::PageGroupsResponse> {
+        let (snapshot, search) = (self.snapshot().await?, request.into_inner().search);
+        let found = run_blocking(self.node(), move |_| {
+            let all = snapshot.groups.iter().map(|row| &row.stats);
+            let groups = stats::search(all, &search, stats::group_key).cloned().collect();
+            Ok(wire::PageGroupsResponse { groups, ..Default::default() })
+        });
+        found.await.map(Response::new)
+    }
+
+    async fn get_lag_history(
+        &self,
+        request: Request<wire::GetLagHistoryRequest>,
+    ) -> AdminResult<wire::LagHistory> {
+        let name = &request.get_ref().group;
+        self.catch_up().await?;
+        let group_id = self.node().state.read().group(name).map(|group| group.id());
+        let group_id = group_id.ok_or_else(|| admin::group_not_found(name))?;
+        let samples = self.console.stats.lags(group_id);
+        Ok(Response::new(wire::LagHistory { samples, ..Default::default() }))
+    }
+
+    async fn list_delayed(
+        &self,
+        request: Request<wire::ListDelayedRequest>,
+    ) -> AdminResult<wire::ListDelayedResponse> {
+        let wire::ListDelayedRequest { topic, count, after } = request.into_inner();
+        self.catch_up().await?;
+        let count = validate_limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
+        let (topic_id, next_due_ms) = {
+            let state = self.node().state.read();
+            let topic_id = match topic.as_str() {
+                "" => None,
+                name => {
+                    Some(state.topic(name).ok_or_else(|| admin::topic_not_found(name))?.record.id())
+                }
+            };
+            (topic_id, state.next_due_ms)
+        };
+        let from = first_timer(&after, next_due_ms)?;
+        let listed = run_blocking(self.node(), move |node| {
+            let (mut found, mut scanned, mut stopped_at) = (Vec::new(), 0, None);
+            state::timers_starting_at(node.raft.store(), &from, |timer, record, entry| {
+                // Skip the timers that are not for delayed messages: those that trigger transaction
+                // checks, and those that track the newest message of a key in a compacted topic.
+                let is_delayed = !record.check && record.newest.is_none();
+                if is_delayed && topic_id.is_none_or(|topic_id| topic_id == record.topic_id()) {
+                    found.push((timer, record, entry.stored_ms));
+                }
+                scanned += 1;
+                let should_continue = found.len() < count && scanned < TIMERS_MAX;
+                stopped_at = (!should_continue).then_some(timer);
+                should_continue
+            });
+            let messages =
+                node.state.flat_map_in_steps(&found, |state, (timer, record, stored_ms)| {
+                    Some(wire::DelayedMessage {
+                        topic: state.topics.get(&record.topic_id())?.record.name.clone(),
+                        message_id: String::from_utf8_lossy(&record.message_id).into_owned(),
+                        stored_ms: *stored_ms,
+                        due_ms: timer.due_ms,
+                        recall_handle: handle::encode_recall(record.topic_id(), timer),
+                        broker_group: String::new(),
+                    })
+                });
+            let stopped_at_ms = stopped_at.map(|timer| timer.due_ms);
+            let next = stopped_at
+                .map(|timer| handle::encode_recall(TopicId(0), &timer))
+                .unwrap_or_default();
+            Ok(wire::ListDelayedResponse { messages, stopped_at_ms, next, ..Default::default() })
+        });
+        listed.await.map(Response::new)
+    }
+
+    async fn recall_delayed(
+        &self,
+        request: Request<wire::RecallDelayedRequest>,
+    ) -> AdminResult<wire::RecallDelayedResponse> {
+        let wire::RecallDelayedRequest { topic, recall_handle } = request.into_inner();
+        let message_id = self.call(&Recall { topic, recall_handle }).await?;
+        Ok(Response::new(wire::RecallDelayedResponse { message_id }))
+    }
+}
+
+/// Returns the timer at which a page of delayed messages starts. `after` encodes the last timer
+/// that the previous page scanned, and is empty for the first page. No timer is due before
+/// `next_due_ms`, so the page never starts earlier.
+fn first_timer(after: &str, next_due_ms: u64) -> Result<wire::Timer, Status> {
+    let first = wire::Timer { due_ms: next_due_ms, ..Default::default() };
+    if after.is_empty() {
+        return Ok(first);
+    }
+    let Some((_, last)) =
+        handle::decode_recall(after).filter(|decoded| decoded.1.due_ms < u64::MAX)
+    else {
+        return Err(Status::invalid_argument("`after` must be the `next` of the previous page"));
+    };
+    let next = wire::Timer { offset: last.offset.saturating_add(1), ..last };
+    Ok(if next.due_ms < next_due_ms { first } else { next })
+}
+
+fn shutting_down() -> Status {
+    Status::unavailable("this node is shutting down")
+}
+
+/// Estimates the time until a node's disk is full, assuming that the log keeps growing at its
+/// average rate. Returns `None` if retention limits the log first, or if the log is empty or too
+/// young for an estimate. A retention limit of 0 means unlimited.
+fn disk_full_after_ms(
+    member: &wire::MemberStatus,
+    log_age_ms: u64,
+    (retention_ms, retention_bytes): (u64, u64),
+) -> Option<u64> {
+    let status = member.status.as_ref().filter(|status| status.log_bytes > 0)?;
+    let (log_bytes, age_ms) = (status.log_bytes as f64, log_age_ms as f64);
+    let bound = |limit: u64, bytes: f64| if limit > 0 { bytes } else { f64::INFINITY };
+    let max_log_bytes = bound(retention_ms, log_bytes * retention_ms as f64 / age_ms)
+        .min(bound(retention_bytes, retention_bytes as f64));
+    let free_bytes = status.disk_free_bytes.saturating_sub(member.disk_reserve_bytes) as f64;
+    let is_filling = log_age_ms >= LOG_AGE_MIN_MS && max_log_bytes - log_bytes > free_bytes;
+    is_filling.then(|| (free_bytes * age_ms / log_bytes) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_is_predicted_to_fill_unless_retention_limits_the_log() {
+        const HOUR_MS: u64 = 3_600_000;
+        let status =
+            wire::NodeStatusResponse { log_bytes: 100, disk_free_bytes: 250, ..Default::default() };
+        let member = wire::MemberStatus {
+            status: Some(status),
+            disk_reserve_bytes: 50,
+            ..Default::default()
+        };
+        let after_ms = |retention_ms, retention_bytes| {
+            disk_full_after_ms(&member, HOUR_MS, (retention_ms, retention_bytes))
+        };
+        assert_eq!(after_ms(0, 0), Some(2 * HOUR_MS));
+        assert_eq!(after_ms(4 * HOUR_MS, 0), Some(2 * HOUR_MS));
+        assert_eq!(after_ms(3 * HOUR_MS, 0), None);
+        assert_eq!(after_ms(0, 300), None);
+        assert_eq!(disk_full_after_ms(&member, 0, (0, 0)), None);
+    }
+}

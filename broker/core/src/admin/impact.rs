@@ -1,0 +1,163 @@
+//! Computes what a destructive request would delete in this broker group, for its preview.
+//!
+//! All functions block, and release the state lock between steps.
+
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::{names, raftmq as wire};
+use raftmq_state as state;
+use raftmq_state::{FIRST_LITE_QUEUE_ID, Queue, QueueCursor, State, Topic};
+use tonic::Status;
+
+use super::{find_topic, group_not_found, log_time_ms};
+use crate::node::Node;
+
+/// The maximum number of timers that one preview scans. The timers of all topics share one index.
+const TIMERS_MAX: usize = 200_000;
+
+/// Returns the offset of the first message in a queue that a request does not affect.
+type Cutoff<'a> = &'a dyn Fn(&State, &Topic, QueueId, &Queue) -> QueueOffset;
+
+/// Returns what the deletion of a topic loses.
+pub(super) fn of_topic_deletion(node: &Node, name: &str) -> Result<wire::Impact, Status> {
+    let topic_id = find_topic(&node.state.read(), name)?.id();
+    let mut impact = of_messages(node, topic_id, &|_, _, _, queue| queue.max);
+    add_timers(node, topic_id, &mut impact);
+    Ok(impact)
+}
+
+/// Returns what the deletion of a consumer group loses.
+pub(super) fn of_group_deletion(node: &Node, name: &str) -> Result<wire::Impact, Status> {
+    let mut impact = wire::Impact::default();
+    let (consumed, retry_topic_id) = {
+        let state = node.state.read();
+        let group = state.group(name).ok_or_else(|| group_not_found(name))?;
+        let dead_letters = state.topic(&names::dead_letter_topic(name));
+        let queue = dead_letters.and_then(|topic| topic.queues.first());
+        impact.kept_dead_letter_count = queue.map_or(0, |queue| queue.count_from(queue.min));
+        let consumed: Vec<_> = state.consumer_states.ids_for_group(group.id()).collect();
+        (consumed, state.topic(&names::retry_topic(name)).map(Topic::id))
+    };
+    impact.consumers = of_consumers(node, consumed, &|_, _, _, queue| queue.max);
+    // The retry topic is deleted with its consumer group.
+    if let Some(topic_id) = retry_topic_id {
+        add_timers(node, topic_id, &mut impact);
+    }
+    Ok(impact)
+}
+
+/// Returns the messages that expire immediately after `update`, or `None` if the update does not
+/// shorten the time for which messages are kept.
+pub(super) fn of_topic_update(
+    node: &Node,
+    topic: &wire::TopicRecord,
+    update: &wire::UpdateTopic,
+) -> Option<wire::Impact> {
+    let (topic_id, now_ms) = (topic.id(), log_time_ms(node));
+    // A time of 0 is unlimited.
+    let shorter =
+        |new: Option<u64>, old: u64| new.filter(|&new| new > 0 && (old == 0 || new < old));
+    let retention_ms = match topic.retention_ms {
+        0 => node.config.retention.as_millis() as u64,
+        own_ms => own_ms,
+    };
+    let mut impact = if let Some(retention_ms) = shorter(update.retention_ms, retention_ms) {
+        let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
+        let since_ms = now_ms.saturating_sub(retention_ms);
+        let first_kept = |(queue_id, queue)| {
+            state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms)
+        };
+        let cutoffs: Vec<_> = QueueId::all().zip(queues).map(first_kept).collect();
+        of_messages(node, topic_id, &|_, _, queue_id, queue| {
+            cutoffs.get(queue_id.index()).copied().unwrap_or(queue.min)
+        })
+    } else {
+        let expiration_ms = shorter(update.lite_expiration_ms, topic.lite_expiration_ms)?;
+        of_messages(node, topic_id, &|state, topic, queue_id, queue| {
+            let touched_ms = topic.lite.get(queue_id).map_or(now_ms, |lite| lite.touched_ms);
+            let mut consumers = state.consumer_states.for_topic(topic_id);
+            let expires = now_ms.saturating_sub(touched_ms) >= expiration_ms
+                && consumers.all(|(_, consumer)| consumer.lite.subscriber_count(queue_id) == 0);
+            if expires { queue.max } else { queue.min }
+        })
+    };
+    impact.consumers.iter_mut().for_each(|consumer| consumer.offset_count = 0);
+    Some(impact)
+}
+
+/// Counts the messages of a topic that precede `cutoff`, and those of them that are unconsumed.
+fn of_messages(node: &Node, topic_id: TopicId, cutoff: Cutoff<'_>) -> wire::Impact {
+    let (mut message_count, mut from) = (0, QueueId(0));
+    let consumers = loop {
+        let state = node.state.read();
+        let Some(topic) = state.topics.get(&topic_id) else { break Vec::new() };
+        let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
+            from = queue_id.next();
+            message_count += unconsumed(queue, None, cutoff(&state, topic, queue_id, queue));
+        });
+        if is_done {
+            break state.consumer_states.ids_for_topic(topic_id).collect();
+        }
+    };
+    let consumers = of_consumers(node, consumers, cutoff);
+    wire::Impact { message_count, consumers, ..Default::default() }
+}
+
+fn of_consumers(
+    node: &Node,
+    all: Vec<GroupTopic>,
+    cutoff: Cutoff<'_>,
+) -> Vec<wire::ConsumerImpact> {
+    let mut found: Vec<_> =
+        all.into_iter().filter_map(|ids| of_consumer(node, ids, cutoff)).collect();
+    found.sort_by(|left, right| (&left.group, &left.topic).cmp(&(&right.group, &right.topic)));
+    found
+}
+
+/// Returns `None` if the topic or the consumer group has been deleted.
+fn of_consumer(node: &Node, ids: GroupTopic, cutoff: Cutoff<'_>) -> Option<wire::ConsumerImpact> {
+    let (mut impact, mut from) = (wire::ConsumerImpact::default(), QueueId(0));
+    loop {
+        let state = node.state.read();
+        let (topic, consumer) = (state.topics.get(&ids.topic)?, state.consumer_states.get(&ids)?);
+        // A consumer group needs every regular queue, but only the lite topics that it has used.
+        let regular = QueueId::all().take(topic.queues.len()).skip(from.index());
+        let lite = consumer.cursors_from(from.max(FIRST_LITE_QUEUE_ID)).map(|(id, _)| id);
+        let is_done = state.step(regular.chain(lite), |queue_id| {
+            from = queue_id.next();
+            let Some(queue) = topic.queue(queue_id) else { return };
+            let (cursor, end) = (consumer.cursor(queue_id), cutoff(&state, topic, queue_id, queue));
+            impact.unconsumed_count += unconsumed(queue, cursor, end);
+            impact.offset_count += u64::from(cursor.is_some());
+        });
+        if is_done {
+            impact.group.clone_from(&state.groups.get(&ids.group)?.name);
+            impact.topic.clone_from(&topic.record.name);
+            return Some(impact);
+        }
+    }
+}
+
+/// Counts the messages before `end` that `cursor` has not consumed, or all of them without a cursor.
+fn unconsumed(queue: &Queue, cursor: Option<&QueueCursor>, end: QueueOffset) -> u64 {
+    let next = cursor.map_or(queue.min, |cursor| cursor.next_offset.max(queue.min));
+    let passed = match cursor {
+        Some(cursor) if end >= next => cursor.unconsumed_count(),
+        Some(cursor) => cursor.inflight.range(..end).count() as u64,
+        None => 0,
+    };
+    passed + end.distance_from(next).min(queue.count_from(next))
+}
+
+/// Counts the delayed messages and the open transactions of a topic. Each has one timer.
+fn add_timers(node: &Node, topic_id: TopicId, impact: &mut wire::Impact) {
+    let (next_due_ms, mut scanned) = (node.state.read().next_due_ms, 0);
+    state::timers_from(node.raft.store(), next_due_ms, |_, record, _| {
+        if record.topic_id() == topic_id && record.newest.is_none() {
+            impact.transaction_count += u64::from(record.check);
+            impact.delayed_count += u64::from(!record.check);
+        }
+        scanned += 1;
+        scanned < TIMERS_MAX
+    });
+    impact.is_truncated = scanned == TIMERS_MAX;
+}

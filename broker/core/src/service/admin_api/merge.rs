@@ -1,0 +1,447 @@
+//! The functions that the `across` clauses of the request table name. A scope function returns the
+//! broker groups that a request covers, and a merge function combines their responses.
+
+use std::cmp::Reverse;
+
+use prost::Message;
+use raftmq_proto::raftmq::find_messages_request::By;
+use raftmq_proto::{names, raftmq as wire};
+use tonic::Status;
+
+use super::fan_out::{Parts, combine};
+use crate::admin;
+
+/// The broker groups that a request covers if its caller has not selected one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// The broker group of the receiving node.
+    Local,
+    All,
+    /// `All` for the HTTP API, and `Local` on the admin port, where tools compare the views of
+    /// individual nodes.
+    AllOverHttp,
+    /// The first broker group that has the resource, which then syncs the change if it is shared.
+    Owner,
+    /// The only broker group. If there are several, the request is rejected for the given reason.
+    Single(&'static str),
+}
+
+type Merged<A> = Result<A, Status>;
+
+pub(super) fn all<R>(_: &R) -> Scope {
+    Scope::All
+}
+
+pub(super) fn all_over_http<R>(_: &R) -> Scope {
+    Scope::AllOverHttp
+}
+
+pub(super) fn owner<R>(_: &R) -> Scope {
+    Scope::Owner
+}
+
+/// A preview covers all broker groups. So does a change to a retry or dead-letter topic, because
+/// each broker group has its own and does not sync it.
+fn topic_change_scope(name: &str, is_preview: bool) -> Scope {
+    if is_preview || names::is_broker_managed_topic(name) { Scope::All } else { Scope::Owner }
+}
+
+pub(super) fn update_topic_scope(request: &wire::UpdateTopicRequest) -> Scope {
+    topic_change_scope(&request.name, admin::topics::is_update_preview(request))
+}
+
+pub(super) fn delete_topic_scope(request: &wire::DeleteTopicRequest) -> Scope {
+    topic_change_scope(&request.name, !request.execute)
+}
+
+pub(super) fn undelete_topic_scope(request: &wire::UndeleteTopicRequest) -> Scope {
+    topic_change_scope(&request.name, false)
+}
+
+pub(super) fn delete_group_scope(request: &wire::DeleteGroupRequest) -> Scope {
+    if request.execute { Scope::Owner } else { Scope::All }
+}
+
+pub(super) fn dead_letters_scope(request: &wire::DeadLettersRequest) -> Scope {
+    if request.from_offset == 0 && request.to_offset.is_none() {
+        Scope::All
+    } else {
+        Scope::Single("the offsets of dead letters are specific to a broker group")
+    }
+}
+
+pub(super) fn drain_scope(request: &wire::DrainBrokerGroupRequest) -> Scope {
+    if request.forget.is_empty() { Scope::Local } else { Scope::All }
+}
+
+/// Returns the error for a request that needs a broker group to be selected because of `reason`.
+pub(super) fn selection_required(reason: &str) -> Status {
+    Status::invalid_argument(format!(
+        "{reason}; select one with --broker-group, or with `broker_group` in the HTTP API"
+    ))
+}
+
+/// Returns the first response, for a type that cannot name missing broker groups.
+pub(super) fn any<R, A: Default>(_: &R, parts: Parts<A>) -> Merged<A> {
+    match parts.reduce(|_, _| ()) {
+        (first, missing) if missing.is_empty() => Ok(first),
+        (_, missing) => Err(Status::unknown(format!(
+            "the change was applied, except in broker group {}: {}",
+            missing[0].name, missing[0].reason
+        ))),
+    }
+}
+
+fn add_topic(sum: &mut wire::Topic, part: wire::Topic) {
+    sum.total_queue_count += part.total_queue_count;
+    sum.lite_topic_count += part.lite_topic_count;
+}
+
+fn add_impact(sum: &mut Option<wire::Impact>, part: Option<wire::Impact>) {
+    let Some(part) = part else { return };
+    let sum = sum.get_or_insert_default();
+    sum.message_count += part.message_count;
+    sum.delayed_count += part.delayed_count;
+    sum.transaction_count += part.transaction_count;
+    sum.is_truncated |= part.is_truncated;
+    sum.kept_dead_letter_count += part.kept_dead_letter_count;
+    sum.consumers.extend(part.consumers);
+    let key = |consumer: &wire::ConsumerImpact| (consumer.group.clone(), consumer.topic.clone());
+    combine(&mut sum.consumers, key, |sum, part| {
+        sum.unconsumed_count += part.unconsumed_count;
+        sum.offset_count += part.offset_count;
+    });
+}
+
+/// Keeps the first of two texts that is not empty.
+fn first_text(sum: &mut String, part: String) {
+    if sum.is_empty() {
+        *sum = part;
+    }
+}
+
+/// Prefixes a text that is not empty with the broker group that it applies to.
+fn label_text(text: &mut String, broker_group: &str) {
+    if !text.is_empty() {
+        *text = format!("broker group {broker_group}: {text}");
+    }
+}
+
+fn sort_unique(names: &mut Vec<String>) {
+    names.sort_unstable();
+    names.dedup();
+}
+
+/// Defines a merge function. It sets the `broker_group` of the items of the list in `label`, adds
+/// each response to the first with `add`, runs `finish`, and names the missing broker groups.
+macro_rules! merge {
+    (
+        $name:ident($request:tt: $request_type:ident) -> $response:ident
+        $(, label $list:ident)?,
+        add |$sum:tt, $part:tt| $add:expr
+        $(, finish |$merged:ident| $finish:expr)? $(,)?
+    ) => {
+        pub(super) fn $name(
+            $request: &wire::$request_type,
+            parts: Parts<wire::$response>,
+        ) -> Merged<wire::$response> {
+            $(let parts = parts.label(|part, name| {
+                for item in &mut part.$list {
+                    name.clone_into(&mut item.broker_group);
+                }
+            });)?
+            let (mut merged, missing) = parts.reduce(|$sum, $part| $add);
+            merged.missing_broker_groups = missing;
+            $(let $merged = &mut merged; $finish;)?
+            Ok(merged)
+        }
+    };
+}
+
+merge! {
+    update_topic(_: UpdateTopicRequest) -> UpdateTopicResponse,
+    add |sum, part| add_impact(&mut sum.impact, part.impact),
+}
+
+merge! {
+    delete_topic(_: DeleteTopicRequest) -> DeleteTopicResponse,
+    add |sum, part| add_impact(&mut sum.impact, part.impact),
+}
+
+merge! {
+    delete_group(_: DeleteGroupRequest) -> DeleteGroupResponse,
+    add |sum, part| add_impact(&mut sum.impact, part.impact),
+}
+
+merge! {
+    topics(_: ListTopicsRequest) -> ListTopicsResponse,
+    add |sum, part| sum.topics.extend(part.topics),
+    finish |merged| combine(&mut merged.topics, |topic| topic.name.clone(), add_topic),
+}
+
+pub(super) fn topic(
+    _: &wire::DescribeTopicRequest,
+    parts: Parts<wire::DescribeTopicResponse>,
+) -> Merged<wire::DescribeTopicResponse> {
+    let parts = parts.label(|part, name| {
+        label_text(&mut part.refused, name);
+        for queue in &mut part.queues {
+            name.clone_into(&mut queue.broker_group);
+        }
+    });
+    let (mut merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        add_topic(sum.topic.get_or_insert_default(), part.topic.unwrap_or_default());
+        sum.queues.extend(part.queues);
+        sum.groups.extend(part.groups);
+        first_text(&mut sum.refused, part.refused);
+    });
+    sort_unique(&mut merged.groups);
+    Ok(wire::DescribeTopicResponse { missing_broker_groups, ..merged })
+}
+
+merge! {
+    lite_topics(request: ListLiteTopicsRequest) -> ListLiteTopicsResponse, label lite_topics,
+    add |sum, part| {
+        sum.lite_topics.extend(part.lite_topics);
+        sum.total_count += part.total_count;
+        if sum.next_name.is_empty() || !part.next_name.is_empty() && part.next_name < sum.next_name {
+            sum.next_name = part.next_name;
+        }
+    },
+    finish |merged| cut_lite_topics(merged, request.count),
+}
+
+/// Ends a page before the first name that a broker group has not listed, and after `count` items.
+/// The items of one name stay on one page, because the cursor is a name.
+fn cut_lite_topics(page: &mut wire::ListLiteTopicsResponse, count: u32) {
+    let wire::ListLiteTopicsResponse { lite_topics, next_name, .. } = page;
+    lite_topics.retain(|lite| next_name.is_empty() || lite.name < *next_name);
+    lite_topics.sort_by(|left, right| left.name.cmp(&right.name));
+    let count = if count == 0 { admin::lite::PAGE_DEFAULT } else { count } as usize;
+    let starts_name = |index: &usize| lite_topics[*index].name != lite_topics[index - 1].name;
+    if let Some(end) = (count..lite_topics.len()).find(starts_name) {
+        next_name.clone_from(&lite_topics[end].name);
+        lite_topics.truncate(end);
+    }
+}
+
+merge! {
+    groups(_: ListGroupsRequest) -> ListGroupsResponse,
+    add |sum, part| {
+        sum.groups.extend(part.groups);
+        sum.lags.extend(part.lags);
+        sum.filter_conflicts.extend(part.filter_conflicts);
+        sum.shared_client_ids.extend(part.shared_client_ids);
+    },
+    finish |merged| {
+        combine(&mut merged.groups, |group| group.name.clone(), |_, _| ());
+        combine(&mut merged.lags, |lag| lag.group.clone(), |sum, part| {
+            sum.lag_count += part.lag_count;
+        });
+        combine(&mut merged.filter_conflicts, |conflict| (conflict.group.clone(), conflict.topic.clone()), |_, _| ());
+        let key = |id: &wire::SharedClientId| (id.group.clone(), id.client_id.clone());
+        combine(&mut merged.shared_client_ids, key, |_, _| ());
+    },
+}
+
+pub(super) fn group(
+    _: &wire::DescribeGroupRequest,
+    parts: Parts<wire::DescribeGroupResponse>,
+) -> Merged<wire::DescribeGroupResponse> {
+    let parts = parts.label(|part, name| {
+        label_text(&mut part.refused, name);
+        for queue in &mut part.progress {
+            name.clone_into(&mut queue.broker_group);
+        }
+    });
+    let (mut merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.progress.extend(part.progress);
+        sum.clients.extend(part.clients);
+        sum.filters.extend(part.filters);
+        sum.expired.extend(part.expired);
+        sum.unreadable_topics.extend(part.unreadable_topics);
+        first_text(&mut sum.refused, part.refused);
+    });
+    merged.progress.sort_by(|left, right| left.topic.cmp(&right.topic));
+    // A client connects to every broker group, so it appears in several responses.
+    combine(&mut merged.clients, |client| client.client_id.clone(), add_client);
+    combine(
+        &mut merged.filters,
+        |filters| filters.topic.clone(),
+        |sum, part| {
+            sum.expressions.extend(part.expressions);
+            sort_unique(&mut sum.expressions);
+        },
+    );
+    combine(
+        &mut merged.expired,
+        |expired| expired.topic.clone(),
+        |sum, part| {
+            sum.count += part.count;
+            sum.last_ms_ago = sum.last_ms_ago.min(part.last_ms_ago);
+        },
+    );
+    sort_unique(&mut merged.unreadable_topics);
+    Ok(wire::DescribeGroupResponse { missing_broker_groups, ..merged })
+}
+
+fn add_client(sum: &mut wire::GroupClient, part: wire::GroupClient) {
+    sum.last_seen_ms_ago = sum.last_seen_ms_ago.min(part.last_seen_ms_ago);
+    sum.alive |= part.alive;
+    sum.kept_count += part.kept_count;
+    if sum.process_addresses.len() < part.process_addresses.len() {
+        sum.process_addresses = part.process_addresses;
+    }
+}
+
+merge! {
+    reset(_: ResetOffsetRequest) -> ResetOffsetResponse, label queues,
+    add |sum, part| sum.queues.extend(part.queues),
+}
+
+merge! {
+    dead_letter_queues(_: ListDeadLettersRequest) -> ListDeadLettersResponse,
+    add |sum, part| sum.queues.extend(part.queues),
+    finish |merged| combine(&mut merged.queues, |queue| queue.group.clone(), |sum, part| {
+        sum.count += part.count;
+        sum.oldest_stored_ms = sum.oldest_stored_ms.min(part.oldest_stored_ms);
+        sum.newest_stored_ms = sum.newest_stored_ms.max(part.newest_stored_ms);
+    }),
+}
+
+pub(super) fn dead_letters(
+    _: &wire::DeadLettersRequest,
+    parts: Parts<wire::DeadLettersResponse>,
+) -> Merged<wire::DeadLettersResponse> {
+    let parts = parts.label(|part, name| {
+        part.next_offsets.extend(part.next_offset.map(|offset| (name.to_owned(), offset)));
+    });
+    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.done_count += part.done_count;
+        sum.skipped_count += part.skipped_count;
+        sum.executed |= part.executed;
+        // A caller that reads only this field must not conclude that it has seen the last page.
+        sum.next_offset = sum.next_offset.or(part.next_offset);
+        sum.next_offsets.extend(part.next_offsets);
+    });
+    Ok(wire::DeadLettersResponse { missing_broker_groups, ..merged })
+}
+
+merge! {
+    transactions(request: ListTransactionsRequest) -> ListTransactionsResponse, label transactions,
+    add |sum, part| {
+        sum.transactions.extend(part.transactions);
+        sum.total_count += part.total_count;
+    },
+    finish |merged| {
+        let count = Some(request.count).filter(|count| *count > 0);
+        merged.transactions.sort_by_key(|transaction| transaction.stored_ms);
+        merged.transactions.truncate(count.unwrap_or(admin::transactions::COUNT_DEFAULT) as usize);
+    },
+}
+
+// A send that was retried may have stored its half message in several broker groups.
+merge! { resolved(_: ResolveTransactionRequest) -> ResolveTransactionResponse, add |_, _| () }
+
+merge! { forgotten(_: DrainBrokerGroupRequest) -> DrainBrokerGroupResponse, add |_, _| () }
+
+pub(super) fn peeked(
+    _: &wire::PeekMessagesRequest,
+    parts: Parts<wire::PeekMessagesResponse>,
+) -> Merged<wire::PeekMessagesResponse> {
+    let parts =
+        parts.label(|part, name| part.broker_groups = vec![name.to_owned(); part.messages.len()]);
+    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.messages.extend(part.messages);
+        sum.broker_groups.extend(part.broker_groups);
+    });
+    admin::check_response_size(merged.messages.iter().map(|message| message.body.len()).sum())?;
+    Ok(wire::PeekMessagesResponse { missing_broker_groups, ..merged })
+}
+
+merge! {
+    found(request: FindMessagesRequest) -> FindMessagesResponse, label messages,
+    add |sum, part| {
+        sum.messages.extend(part.messages);
+        sum.cut |= part.cut;
+    },
+    finish |merged| {
+        match request.by {
+            Some(By::Stored(_)) => merged.messages.sort_by_key(|found| found.since_ms),
+            _ => merged.messages.sort_by_key(|found| Reverse(found.since_ms)),
+        }
+        merged.messages.truncate(request.count.max(1) as usize);
+        if merged.messages.len() > 1 {
+            admin::check_response_size(merged.encoded_len())?;
+        }
+    },
+}
+
+pub(super) fn history(
+    _: &wire::MessageHistoryRequest,
+    parts: Parts<wire::MessageHistoryResponse>,
+) -> Merged<wire::MessageHistoryResponse> {
+    if parts.found.len() > 1 {
+        return Err(selection_required("several broker groups have a message at this offset"));
+    }
+    let (history, missing_broker_groups) = parts.reduce(|_, _| ());
+    Ok(wire::MessageHistoryResponse { missing_broker_groups, ..history })
+}
+
+pub(super) fn losses(
+    _: &wire::ListLossesRequest,
+    parts: Parts<wire::ListLossesResponse>,
+) -> Merged<wire::ListLossesResponse> {
+    let parts = parts.label(|part, name| {
+        let own = wire::ListLossesResponse { broker_group: name.to_owned(), ..part.clone() };
+        part.broker_groups = vec![own];
+    });
+    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.unavailable.extend(part.unavailable);
+        sum.accepted.extend(part.accepted);
+        sum.lost_messages += part.lost_messages;
+        sum.broker_groups.extend(part.broker_groups);
+    });
+    Ok(wire::ListLossesResponse { missing_broker_groups, ..merged })
+}
+
+merge! {
+    status(_: ClusterStatusRequest) -> ClusterStatusResponse,
+    add |sum, part| sum.other_broker_groups.push(part),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_of_lite_topics_list_every_item_once() {
+        let stored = [("a", vec!["1", "2", "3", "7"]), ("b", vec!["2", "4", "5", "6", "8"])];
+        let (mut from_name, mut listed) = (String::new(), Vec::new());
+        loop {
+            let part = |(broker_group, names): &(&str, Vec<&str>)| {
+                let mut rest = names.iter().filter(|name| **name >= from_name.as_str());
+                let lite = |name: &&str| wire::LiteTopic {
+                    name: (*name).to_owned(),
+                    ..Default::default()
+                };
+                let lite_topics = rest.by_ref().take(2).map(lite).collect();
+                let next_name = rest.next().map_or("", |name| *name).to_owned();
+                let page =
+                    wire::ListLiteTopicsResponse { lite_topics, next_name, ..Default::default() };
+                ((*broker_group).to_owned(), page)
+            };
+            let parts = Parts { found: stored.iter().map(part).collect(), missing: Vec::new() };
+            let request = wire::ListLiteTopicsRequest { count: 2, ..Default::default() };
+            let page = lite_topics(&request, parts).unwrap();
+            listed.extend(
+                page.lite_topics.into_iter().map(|conflict| conflict.broker_group + &conflict.name),
+            );
+            from_name = page.next_name;
+            if from_name.is_empty() {
+                break;
+            }
+        }
+        assert_eq!(listed, ["a1", "a2", "b2", "a3", "b4", "b5", "b6", "a7", "b8"]);
+    }
+}

@@ -1,0 +1,64 @@
+//! Adds "did you mean" to admin errors about a topic, consumer group or user that does not exist.
+
+use raftmq_proto::names;
+use tonic::{Code, Status};
+
+use crate::node::Node;
+use crate::request::{AuthContext, RequestName, Resources};
+
+/// The maximum number of names whose edit distance is computed for one error.
+const CANDIDATES_MAX: usize = 2000;
+
+/// Replaces the advice in a `NOT_FOUND` error with a similar name that the caller may see.
+///
+/// The error may come from any node, so the name is taken from its text. The node that received the
+/// request calls this function, because policies depend on the caller's address.
+pub(super) async fn add(node: &Node, access: &AuthContext, error: Status) -> Status {
+    if error.code() != Code::NotFound {
+        return error;
+    }
+    let Some((subject, _)) = error.message().split_once(" does not exist") else { return error };
+    let (subject, access) = (subject.to_owned(), access.clone());
+    let suggested = node.spawn_blocking(move |node| {
+        let (kind, name) = subject.rsplit_once(' ')?;
+        let similar = similar_name(node, &access, kind, name)?;
+        Some(Status::not_found(format!("{subject} does not exist; did you mean {similar}?")))
+    });
+    suggested.await.flatten().unwrap_or(error)
+}
+
+fn similar_name(node: &Node, access: &AuthContext, kind: &str, name: &str) -> Option<String> {
+    // A typing error rarely changes both ends of a name, or its length by much.
+    let ends = |text: &str| {
+        [text.bytes().next(), text.bytes().next_back()].map(|end| Some(end?.to_ascii_lowercase()))
+    };
+    let [first, last] = ends(name);
+    let candidate = |other: &String| {
+        let [other_first, other_last] = ends(other);
+        let is_close = other.len().abs_diff(name.len()) <= 3;
+        (is_close && (first == other_first || last == other_last)).then(|| other.clone())
+    };
+    let may = |method, resources: Resources<'_>| {
+        let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
+        node.is_authorized(&access, resources)
+    };
+    let mut candidates: Vec<String> = match kind {
+        "topic" => node.state.filter_map_topics(|topic| candidate(&topic.record.name)),
+        "consumer group" => {
+            node.state.map_groups(|group| candidate(&group.name)).into_iter().flatten().collect()
+        }
+        "user" if may("list_users", Resources::default()) => {
+            node.acl.borrow().users().filter_map(|user| candidate(&user.name)).collect()
+        }
+        _ => return None,
+    };
+    candidates.truncate(CANDIDATES_MAX);
+    let similar = candidates.iter().map(String::as_str);
+    let similar = similar.filter(|other| names::suggestion(name, [*other]).is_some());
+    let visible = similar.filter(|other| match kind {
+        "topic" => may("describe_topic", Resources::topic(other)),
+        "consumer group" => may("describe_group", Resources::group(other)),
+        _ => true,
+    });
+    names::suggestion(name, visible).map(str::to_owned)
+}

@@ -1,0 +1,40 @@
+//! The `Discovery` service, which tells admin tools which node and which port they have reached.
+
+use raftmq_proto::raftmq::discovery_server::{Discovery, DiscoveryServer};
+use raftmq_proto::raftmq::{DiscoverRequest, DiscoverResponse, PortKind};
+use tonic::{Request, Response, Status};
+
+use crate::node::Node;
+
+/// The maximum size of a request, which has no fields.
+const REQUEST_BYTES_MAX: usize = 1_024;
+
+/// Describes this node. It requires no credentials and no leader, and contacts no other server.
+pub struct DiscoveryService {
+    node: Node,
+    port: PortKind,
+}
+
+/// Returns the service for a port of the given kind.
+pub fn server(node: &Node, port: PortKind) -> DiscoveryServer<DiscoveryService> {
+    DiscoveryServer::new(DiscoveryService { node: node.clone(), port })
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
+}
+
+#[tonic::async_trait]
+impl Discovery for DiscoveryService {
+    async fn discover(
+        &self,
+        _: Request<DiscoverRequest>,
+    ) -> Result<Response<DiscoverResponse>, Status> {
+        let config = &self.node.config;
+        let members = self.node.raft.members().into_iter();
+        let others = members.filter(|member| member.node_id != config.node_id);
+        let others = others.map(|member| member.client_address);
+        Ok(Response::new(DiscoverResponse {
+            port: self.port.into(),
+            nodes: vec![self.node.announcement()],
+            referrals: config.name_servers.iter().cloned().chain(others).collect(),
+        }))
+    }
+}

@@ -1,0 +1,130 @@
+//! `raftmq export` and `raftmq apply`: write the definitions of a cluster to a file, and back.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::Args;
+use serde_json::json;
+
+use super::AdminArgs;
+use crate::confirm::ConfirmArgs;
+use crate::definitions::{self, Change, Definitions};
+use crate::exit::Failure;
+use crate::output::{Format, OutputArgs, plural};
+
+const EXPORT_HELP: &str = "\
+Examples:
+  raftmq export
+  raftmq export --file definitions.toml
+
+The file contains no secret keys. docs/definitions.md describes its format.";
+
+const APPLY_HELP: &str = "\
+Examples:
+  raftmq apply --file definitions.toml --dry-run   only show the diff
+  raftmq apply --file definitions.toml
+  raftmq export | raftmq apply --file -
+
+Resources that the file does not list are left alone. A key that is omitted has its default value,
+and the listed policies of a user replace its current policies. See docs/definitions.md.";
+
+/// The first lines of an exported file.
+const HEADER: &str = "\
+# RaftMQ definitions, for `raftmq apply --file FILE`. A key that is omitted has its default value.
+# To create a user, add secret_key_file or secret_key_env to its table.
+";
+
+/// Write all topics, consumer groups, users and policies as TOML.
+#[derive(Args)]
+#[command(after_help = EXPORT_HELP)]
+pub struct ExportArgs {
+    /// File to write [default: standard output]
+    #[arg(long, short, value_name = "FILE")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    admin: AdminArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Create and update topics, consumer groups, users and policies to match a TOML file.
+#[derive(Args)]
+#[command(after_help = APPLY_HELP)]
+pub struct ApplyArgs {
+    /// File in the format of `raftmq export`, or - for standard input
+    #[arg(long, short, value_name = "FILE")]
+    file: PathBuf,
+    /// Validate the file and show the diff, but change nothing
+    #[arg(long, conflicts_with = "execute")]
+    dry_run: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+    #[command(flatten)]
+    admin: AdminArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub async fn export(args: ExportArgs) -> Result<(), Failure> {
+    let (definitions, missing) = definitions::export(&args.admin.admin()).await?;
+    let table = definitions.to_table();
+    let text = format!("{HEADER}\n{table}");
+    let Some(path) = args.file.filter(|path| path != Path::new("-")) else {
+        args.output.print(&table, |_| text)?;
+        return Failure::check_complete(&missing);
+    };
+    // A partial export must not replace a complete file.
+    Failure::check_complete(&missing)?;
+    let file = path.display().to_string();
+    fs::write(&path, text)
+        .map_err(|error| Failure::failed(format!("failed to write {file}: {error}")))?;
+    let Definitions { topics, groups, users } = definitions;
+    let (topics, groups, users) = (topics.len(), groups.len(), users.len());
+    let summary =
+        json!({ "file": file, "topic_count": topics, "group_count": groups, "user_count": users });
+    args.output.print(&summary, |_| {
+        format!("wrote {file} (topics: {topics}, consumer groups: {groups}, users: {users})")
+    })
+}
+
+pub async fn apply(args: ApplyArgs) -> Result<(), Failure> {
+    let file = read(&args.file)?;
+    let (admin, output) = (args.admin.admin(), args.output);
+    let changes = definitions::plan(&admin, &file).await?;
+    let result = |applied: bool| json!({ "changes": changes, "applied": applied });
+    let diff: String = changes.iter().map(Change::text).collect();
+    if changes.is_empty() {
+        let text = "nothing changes: the cluster already matches the file";
+        return output.print(&result(false), |_| text.to_owned());
+    }
+    if args.dry_run {
+        return output.print(&result(false), |_| diff + "this is a dry run; nothing was changed");
+    }
+    if changes.iter().any(Change::is_destructive) {
+        let question = "Apply these changes, and delete the messages that expire?";
+        args.confirm.confirm(output, &result(false), |_| diff, question)?;
+    } else if output.output == Format::Text {
+        output.report(&(), |()| diff)?;
+    }
+    let count = changes.len();
+    for (done, change) in changes.iter().enumerate() {
+        change.apply(&admin).await.map_err(|error| {
+            Failure::from(error).details([format!(
+                "  the change of {} failed after {done} of {count} changes were applied; the same \
+                 command applies the rest",
+                change.resource()
+            )])
+        })?;
+    }
+    output.print(&result(true), |_| format!("applied {}", plural(count, "change")))
+}
+
+fn read(path: &Path) -> Result<Definitions, Failure> {
+    let (source, text) = if path == Path::new("-") {
+        ("standard input".to_owned(), io::read_to_string(io::stdin()))
+    } else {
+        (path.display().to_string(), fs::read_to_string(path))
+    };
+    let text = text.map_err(|error| Failure::usage(format!("failed to read {source}: {error}")))?;
+    Definitions::parse(&text, &source, path.parent().unwrap_or(path))
+}

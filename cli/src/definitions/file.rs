@@ -1,0 +1,419 @@
+//! The format of a definitions file. A key that is omitted has its default value.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use raftmq_proto::limits::{POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
+use raftmq_proto::names;
+use raftmq_proto::raftmq::{
+    Backoff, ConsumerGroup, CreateGroupRequest, CreateTopicRequest, Policy, Secret, Start, Topic,
+    TopicPermission, TopicRecord, User,
+};
+use raftmq_proto::route::QUEUES_DEFAULT;
+use raftmq_proto::v2::MessageType;
+use raftmq_state::LITE_SUBSCRIPTIONS_DEFAULT;
+use raftmq_state::acl::validate_policy;
+use serde::{Deserialize, Serialize};
+use toml::{Table, Value};
+
+use super::value::{Millis, Text, Types};
+use crate::commands::group::ATTEMPTS_DEFAULT;
+use crate::commands::policy::Decision;
+use crate::commands::topic::TopicType;
+use crate::exit::Failure;
+
+/// The keys that are exported even with their default value. TOML would omit the header of a user
+/// that has only policies, which is where its secret key must be added.
+const ALWAYS_EXPORTED: [&str; 3] = ["type", "queues", "super"];
+
+/// The topics, consumer groups and users of a file or a cluster, by name.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Definitions {
+    pub topics: BTreeMap<String, TopicDefinition>,
+    pub groups: BTreeMap<String, GroupDefinition>,
+    pub users: BTreeMap<String, UserDefinition>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table such as [topics.orders]")]
+pub struct TopicDefinition {
+    #[serde(rename = "type")]
+    pub types: Text<Types>,
+    /// The number of queues in each broker group.
+    pub queues: u32,
+    pub retention: Text<Millis>,
+    pub send_rate: u32,
+    pub permission: Text<TopicPermission>,
+    pub lite_topics: u32,
+    pub lite_expiration: Text<Millis>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table such as [groups.billing]")]
+pub struct GroupDefinition {
+    pub fifo: bool,
+    pub start: Text<Start>,
+    pub max_attempts: u32,
+    pub backoff: Text<Backoff>,
+    pub receive_rate: u32,
+    pub lite_subscriptions: u32,
+    pub lite_exclusive: bool,
+    pub keep_locks: bool,
+    pub broadcasting: bool,
+    pub paused: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table such as [users.shop]")]
+pub struct UserDefinition {
+    #[serde(rename = "super")]
+    pub is_super: bool,
+    pub disabled: bool,
+    #[serde(skip_serializing)]
+    secret_key_file: Option<PathBuf>,
+    #[serde(skip_serializing)]
+    secret_key_env: Option<String>,
+    /// The secret key that was read from the file or the variable.
+    #[serde(skip)]
+    pub secret: Option<Secret>,
+    /// The policies, sorted.
+    pub policies: Vec<PolicyDefinition>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PolicyDefinition {
+    pub resource: String,
+    #[serde(default)]
+    decision: Decision,
+    actions: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    source_ips: Vec<String>,
+}
+
+impl Definitions {
+    /// Parses and validates the text of the file `source`, and reads the secret keys that it refers
+    /// to. Relative paths start at `directory`.
+    pub fn parse(text: &str, source: &str, directory: &Path) -> Result<Self, Failure> {
+        let mut file: Self =
+            toml::from_str(text).map_err(|error| syntax_failure(&error, text, source))?;
+        let mut errors = Vec::new();
+        let mut check = |kind: &str, name: &str, result: Result<(), String>| {
+            errors.extend(result.err().map(|error| format!("  {kind} {name}: {error}")));
+        };
+        for (name, topic) in &file.topics {
+            check("topic", name, topic.validate(name));
+        }
+        for (name, group) in &file.groups {
+            check("consumer group", name, group.validate(name));
+        }
+        for (name, user) in &mut file.users {
+            check("user", name, names::validate_user(name).map_err(|error| error.to_string()));
+            check("user", name, user.normalize_policies());
+            check("user", name, user.read_secret(directory));
+        }
+        if errors.is_empty() {
+            Ok(file)
+        } else {
+            Err(Failure::usage(format!("{source} is invalid:")).details(errors))
+        }
+    }
+
+    /// Returns the content of the file, without the keys that have their default value.
+    pub fn to_table(&self) -> Table {
+        fn section<T: Serialize + Default>(resources: &BTreeMap<String, T>) -> Table {
+            let defaults = settings(&T::default());
+            let entry = |(name, resource): (&String, &T)| {
+                let mut table = settings(resource);
+                table.retain(|key, value| {
+                    ALWAYS_EXPORTED.contains(&key) || defaults.get(key) != Some(value)
+                });
+                (name.clone(), Value::Table(table))
+            };
+            resources.iter().map(entry).collect()
+        }
+        let sections = [
+            ("topics", section(&self.topics)),
+            ("groups", section(&self.groups)),
+            ("users", section(&self.users)),
+        ];
+        let sections = sections.into_iter().filter(|(_, section)| !section.is_empty());
+        sections.map(|(name, section)| (name.to_owned(), Value::Table(section))).collect()
+    }
+}
+
+/// Returns all keys of a resource with their values.
+pub fn settings(resource: &impl Serialize) -> Table {
+    // The conversion fails only for types that TOML cannot represent, which no resource has.
+    Table::try_from(resource).unwrap_or_default()
+}
+
+/// Describes a TOML error by its line number. The line itself may contain a secret key.
+fn syntax_failure(error: &toml::de::Error, text: &str, source: &str) -> Failure {
+    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+    let (line, message) = (before.matches('\n').count() + 1, error.message());
+    let failure = Failure::usage(format!("{source}, line {line}: {message}"));
+    // The message quotes an unknown name, and then the known names.
+    let mut quoted = message.split('`').skip(1).step_by(2);
+    match quoted.next().filter(|_| message.starts_with("unknown ")) {
+        Some("secret_key") => failure.hint("use secret_key_file or secret_key_env"),
+        Some(name) => match names::suggestion(name, quoted) {
+            Some(known) => failure.hint(format!("did you mean {known}?")),
+            None => failure,
+        },
+        None => failure,
+    }
+}
+
+/// Rejects counts of 0, for which the admin API would select a default that the file does not show.
+fn check_positive<const N: usize>(counts: [(&str, u32); N]) -> Result<(), String> {
+    let zero = counts.into_iter().find(|(_, count)| *count == 0);
+    zero.map_or(Ok(()), |(key, _)| Err(format!("{key} is 0; it must be at least 1")))
+}
+
+impl Default for TopicDefinition {
+    fn default() -> Self {
+        Self {
+            types: Text(TopicType::Normal.into()),
+            queues: QUEUES_DEFAULT,
+            retention: Text::default(),
+            send_rate: 0,
+            permission: Text(TopicPermission::ReadWrite),
+            lite_topics: raftmq_state::lite_topics_max(&TopicRecord::default()),
+            lite_expiration: Text::default(),
+        }
+    }
+}
+
+impl From<Topic> for TopicDefinition {
+    fn from(topic: Topic) -> Self {
+        let message_types = topic.message_types().collect();
+        Self {
+            types: Text(Types { message_types, compacted: topic.compacted }),
+            queues: topic.queue_count,
+            retention: Text(Millis(topic.retention_ms)),
+            send_rate: topic.send_rate_max,
+            permission: Text(topic.permission()),
+            lite_topics: match topic.lite_topics_max {
+                0 => Self::default().lite_topics,
+                count => count,
+            },
+            lite_expiration: Text(Millis(topic.lite_expiration_ms)),
+        }
+    }
+}
+
+impl TopicDefinition {
+    fn validate(&self, name: &str) -> Result<(), String> {
+        names::validate_new_topic(name).map_err(|error| error.to_string())?;
+        if names::is_system_topic(name) {
+            return Err("the broker manages this topic; remove it from the file".to_owned());
+        }
+        check_positive([("queues", self.queues), ("lite_topics", self.lite_topics)])
+    }
+
+    pub fn create_request(&self, name: &str, validate_only: bool) -> CreateTopicRequest {
+        let Types { message_types, compacted } = &self.types.0;
+        let has_lite_limit = message_types.contains(&MessageType::Lite)
+            || self.lite_topics != Self::default().lite_topics;
+        CreateTopicRequest {
+            name: name.to_owned(),
+            queue_count: self.queues,
+            message_types: message_types.iter().copied().map(i32::from).collect(),
+            retention_ms: self.retention.0.0,
+            send_rate_max: self.send_rate,
+            lite_topics_max: if has_lite_limit { self.lite_topics } else { 0 },
+            lite_expiration_ms: self.lite_expiration.0.0,
+            compacted: *compacted,
+            permission: self.permission.0.into(),
+            validate_only,
+        }
+    }
+}
+
+impl Default for GroupDefinition {
+    fn default() -> Self {
+        Self::from(ConsumerGroup { max_attempts: ATTEMPTS_DEFAULT, ..ConsumerGroup::default() })
+    }
+}
+
+impl From<ConsumerGroup> for GroupDefinition {
+    fn from(group: ConsumerGroup) -> Self {
+        Self {
+            fifo: group.fifo,
+            start: Text(group.start.unwrap_or_default()),
+            max_attempts: group.max_attempts,
+            backoff: Text(group.backoff.unwrap_or_default()),
+            receive_rate: group.receive_rate_max,
+            lite_subscriptions: match group.lite_subscriptions_max {
+                0 => LITE_SUBSCRIPTIONS_DEFAULT,
+                count => count,
+            },
+            lite_exclusive: group.lite_exclusive,
+            keep_locks: group.keep_locks,
+            broadcasting: !group.broadcasting_disabled,
+            paused: group.paused,
+        }
+    }
+}
+
+impl GroupDefinition {
+    fn validate(&self, name: &str) -> Result<(), String> {
+        names::validate_new_consumer_group(name).map_err(|error| error.to_string())?;
+        if name == names::TOOLS_GROUP {
+            return Err("the broker manages this group; remove it from the file".to_owned());
+        }
+        check_positive([
+            ("max_attempts", self.max_attempts),
+            ("lite_subscriptions", self.lite_subscriptions),
+        ])
+    }
+
+    pub fn create_request(&self, name: &str, validate_only: bool) -> CreateGroupRequest {
+        CreateGroupRequest {
+            name: name.to_owned(),
+            max_attempts: self.max_attempts,
+            fifo: self.fifo,
+            start: Some(self.start.0),
+            backoff: Some(self.backoff.0.clone()).filter(|backoff| *backoff != Backoff::default()),
+            receive_rate_max: self.receive_rate,
+            lite_subscriptions_max: self.lite_subscriptions,
+            lite_exclusive: self.lite_exclusive,
+            paused: self.paused,
+            keep_locks: self.keep_locks,
+            broadcasting_disabled: !self.broadcasting,
+            validate_only,
+        }
+    }
+}
+
+impl From<User> for UserDefinition {
+    fn from(user: User) -> Self {
+        let mut policies: Vec<_> = user.policies.into_iter().map(PolicyDefinition::from).collect();
+        policies.sort();
+        Self { is_super: user.is_super, disabled: user.disabled, policies, ..Self::default() }
+    }
+}
+
+impl UserDefinition {
+    /// Validates the policies, and brings them into the form in which a broker stores them.
+    fn normalize_policies(&mut self) -> Result<(), String> {
+        if self.policies.len() > POLICIES_MAX {
+            let count = self.policies.len();
+            return Err(format!("{count} policies exceed the maximum {POLICIES_MAX}"));
+        }
+        for policy in &mut self.policies {
+            *policy = validate_policy(policy.to_wire())?.into();
+        }
+        self.policies.sort();
+        let repeated = self.policies.windows(2).find(|pair| {
+            (&pair[0].resource, pair[0].decision) == (&pair[1].resource, pair[1].decision)
+        });
+        repeated.map_or(Ok(()), |pair| {
+            Err(format!("two policies have the same decision for {}; merge them", pair[0].resource))
+        })
+    }
+
+    fn read_secret(&mut self, directory: &Path) -> Result<(), String> {
+        let key = match (&self.secret_key_file, &self.secret_key_env) {
+            (None, None) => return Ok(()),
+            (Some(_), Some(_)) => {
+                return Err("set either secret_key_file or secret_key_env, not both".to_owned());
+            }
+            (Some(path), None) => {
+                let path = directory.join(path);
+                let text = fs::read_to_string(&path);
+                text.map_err(|error| format!("failed to read {}: {error}", path.display()))?
+            }
+            (None, Some(name)) => env::var(name)
+                .map_err(|_| format!("the variable {name} is not set, or is not valid UTF-8"))?,
+        };
+        let key = key.trim_end().to_owned();
+        if !(SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&key.len()) {
+            return Err(format!(
+                "the secret key has {} bytes; it must have {SECRET_KEY_BYTES_MIN} to \
+                 {SECRET_KEY_BYTES_MAX}",
+                key.len()
+            ));
+        }
+        self.secret = Some(Secret { key });
+        Ok(())
+    }
+
+    pub fn is_enabled_super_user(&self) -> bool {
+        self.is_super && !self.disabled
+    }
+}
+
+impl From<Policy> for PolicyDefinition {
+    fn from(policy: Policy) -> Self {
+        let Policy { resource, actions, source_ips, deny } = policy;
+        let decision = if deny { Decision::Deny } else { Decision::Allow };
+        Self { resource, decision, actions, source_ips }
+    }
+}
+
+impl PolicyDefinition {
+    pub fn to_wire(&self) -> Policy {
+        let Self { resource, decision, actions, source_ips } = self.clone();
+        Policy { resource, actions, source_ips, deny: decision == Decision::Deny }
+    }
+
+    /// Describes the policy on one line, such as `allow Pub on Topic:orders`.
+    pub fn summary(&self) -> String {
+        let decision = if self.decision == Decision::Deny { "deny" } else { "allow" };
+        let from = if self.source_ips.is_empty() { "" } else { " from " };
+        let (actions, source_ips) = (self.actions.join(","), self.source_ips.join(","));
+        format!("{decision} {actions} on {}{from}{source_ips}", self.resource)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Definitions, String> {
+        Definitions::parse(text, "f.toml", Path::new("")).map_err(|failure| failure.to_string())
+    }
+
+    #[test]
+    fn equal_definitions_have_one_spelling() {
+        let file = parse(
+            "topics.t = { type = 'Delay, normal', retention = '5400s', send_rate = 0 }\n\
+             groups.g = { start = 2021-01-01T08:00:00+08:00, backoff = 'exponential:max=120m' }\n\
+             users.u.policies = [{ resource = 'topic:b', actions = ['pub'] }]",
+        );
+        let text = file.as_ref().unwrap().to_table().to_string();
+        for value in [
+            "normal,delay",
+            "90m",
+            "2021-01-01T00:00:00Z",
+            "exponential:initial=1s,max=2h,multiplier=2",
+            "Topic:b",
+        ] {
+            assert!(text.contains(&format!("= \"{value}\"\n")), "{value} is not in {text}");
+        }
+        assert!(!text.contains("send_rate"), "{text}");
+        assert_eq!(parse(&text), file);
+    }
+
+    #[test]
+    fn errors_name_the_place_and_the_remedy() {
+        for (text, expected) in [
+            ("[topics.t]\nretension = '1h'", "did you mean retention?"),
+            ("[topic.t]", "did you mean topics?"),
+            ("[topics.t]\nretention = 72", "line 2: invalid duration \"72\""),
+            ("[topics.t]\nqueues = 0", "topic t: queues is 0"),
+            ("[topics.'%DLQ%g']", "topic %DLQ%g: "),
+            ("[groups.g]\nstart = '10m'", "a time with a zone"),
+            ("[users.u]\nsecret_key = 'do-not-print'", "use secret_key_file"),
+            ("[users.u]\nsecret_key_file = 'no-such-file'", "failed to read no-such-file"),
+            ("[[users.u.policies]]\nresource = '*'\nactions = ['Send']", "invalid action"),
+        ] {
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(expected) && !error.contains("do-not-print"), "{error}");
+        }
+    }
+}

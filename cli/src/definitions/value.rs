@@ -1,0 +1,163 @@
+//! The values of a definitions file that are written as text. Each has one canonical spelling, so
+//! that `90m` in the file equals `5400s` in the cluster.
+
+use clap::ValueEnum;
+use jiff::Timestamp;
+use raftmq_proto::raftmq::start::Kind;
+use raftmq_proto::raftmq::{Backoff, Start, TopicPermission};
+use raftmq_proto::v2::MessageType;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::commands::group::parse_backoff_update;
+use crate::commands::topic::{TopicType, parse_permission};
+use crate::parse;
+
+/// A value with a text form.
+pub trait Spelling: Sized {
+    fn parse(text: &str) -> Result<Self, String>;
+    fn format(&self) -> String;
+}
+
+/// A value that is serialized in its text form.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Text<T>(pub T);
+
+impl<T: Spelling> Serialize for Text<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.0.format())
+    }
+}
+
+impl<'de, T: Spelling> Deserialize<'de> for Text<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // Values of other types also reach the parser, whose error shows the expected form.
+        let text = match toml::Value::deserialize(deserializer)? {
+            toml::Value::String(text) => text,
+            other => other.to_string(),
+        };
+        T::parse(&text).map(Text).map_err(D::Error::custom)
+    }
+}
+
+/// A duration in milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Millis(pub u64);
+
+impl Spelling for Millis {
+    fn parse(text: &str) -> Result<Self, String> {
+        parse::duration(text).map(|duration| Self(duration.as_millis() as u64))
+    }
+
+    fn format(&self) -> String {
+        if self.0 == 0 {
+            return "0s".to_owned();
+        }
+        let mut units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")].into_iter();
+        let (ms, unit) = units.find(|(ms, _)| self.0.is_multiple_of(*ms)).unwrap_or((1, "ms"));
+        format!("{}{unit}", self.0 / ms)
+    }
+}
+
+impl Spelling for TopicPermission {
+    fn parse(text: &str) -> Result<Self, String> {
+        parse_permission(text).map_err(|error| format!("invalid permission {text:?}: {error}"))
+    }
+
+    fn format(&self) -> String {
+        self.name().to_owned()
+    }
+}
+
+impl Spelling for Backoff {
+    fn parse(text: &str) -> Result<Self, String> {
+        parse_backoff_update(text)
+    }
+
+    fn format(&self) -> String {
+        let duration = |ms: &u64| Millis(*ms).format();
+        if *self == Backoff::default() {
+            "default".to_owned()
+        } else if self.delays_ms.is_empty() {
+            let (initial, max) = (duration(&self.initial_ms), duration(&self.max_ms));
+            format!("exponential:initial={initial},max={max},multiplier={}", self.multiplier)
+        } else {
+            self.delays_ms.iter().map(duration).collect::<Vec<_>>().join(",")
+        }
+    }
+}
+
+impl Spelling for Start {
+    /// Rejects local and relative times, which would mean another time in each run.
+    fn parse(text: &str) -> Result<Self, String> {
+        let (kind, timestamp_ms) = match (text, text.parse::<Timestamp>()) {
+            ("first", _) => (Kind::First, 0),
+            ("last", _) => (Kind::Last, 0),
+            (_, Ok(time)) if time.as_millisecond() > 0 => {
+                (Kind::Timestamp, time.as_millisecond().unsigned_abs())
+            }
+            _ => {
+                return Err(format!(
+                    "invalid start {text:?}: expected first, last, or a time with a zone such as \
+                     2026-01-31T10:00:00Z"
+                ));
+            }
+        };
+        Ok(Start { kind: kind.into(), timestamp_ms })
+    }
+
+    fn format(&self) -> String {
+        match self.kind() {
+            Kind::First => "first".to_owned(),
+            Kind::Last => "last".to_owned(),
+            Kind::Timestamp => {
+                let ms = i64::try_from(self.timestamp_ms).unwrap_or(i64::MAX);
+                Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX).to_string()
+            }
+        }
+    }
+}
+
+/// The type of a topic: a value of `--type`, or a combination such as `normal,delay`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Types {
+    /// The accepted message types, in ascending order.
+    pub message_types: Vec<MessageType>,
+    pub compacted: bool,
+}
+
+impl From<TopicType> for Types {
+    fn from(kind: TopicType) -> Self {
+        let message_types = kind.message_types().to_vec();
+        Self { message_types, compacted: kind == TopicType::Compacted }
+    }
+}
+
+impl Spelling for Types {
+    fn parse(text: &str) -> Result<Self, String> {
+        let mut types = Self { message_types: Vec::new(), compacted: false };
+        for part in text.split(',') {
+            let kind = TopicType::from_str(part.trim(), true).map_err(|_| {
+                let all = TopicType::value_variants().iter().map(|kind| Self::from(*kind).format());
+                let all = all.collect::<Vec<_>>().join(", ");
+                format!("invalid topic type {part:?}: expected one of {all}")
+            })?;
+            types.message_types.extend(kind.message_types());
+            types.compacted |= kind == TopicType::Compacted;
+        }
+        types.message_types.sort_unstable();
+        types.message_types.dedup();
+        Ok(types)
+    }
+
+    fn format(&self) -> String {
+        let named = TopicType::value_variants().iter().find(|kind| Self::from(**kind) == *self);
+        match named.and_then(ValueEnum::to_possible_value) {
+            Some(value) => value.get_name().to_owned(),
+            None => {
+                let names = self.message_types.iter().map(|kind| kind.as_str_name().to_lowercase());
+                names.collect::<Vec<_>>().join(",")
+            }
+        }
+    }
+}

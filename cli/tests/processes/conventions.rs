@@ -1,0 +1,64 @@
+//! Tests of shell completions, man pages and `message receive --follow`.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use raftmq_chaos_tests::process::Process;
+
+use crate::cluster::{Cluster, OutputExt, command, eventually};
+
+#[test]
+fn completions_and_man_pages_omit_hidden_commands() {
+    for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
+        let script = command(&["completions", shell]).output().unwrap().out();
+        assert!(script.contains("reset-offset") && !script.contains("echo-server"), "{shell}");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let pages = dir.path().join("man1");
+    command(&["man", "-o", "json", "--dir"]).arg(&pages).output().unwrap().json();
+    let page = std::fs::read_to_string(pages.join("raftmq-topic-create.1")).unwrap();
+    assert!(page.contains("queues") && page.contains("endpoint"), "{page}");
+    assert!(pages.join("raftmq.1").exists() && !pages.join("raftmq-bench-store.1").exists());
+}
+
+#[test]
+fn follow_survives_a_node_failure_and_stops_cleanly() {
+    let mut cluster = Cluster::start(3);
+    let endpoints: Vec<_> = cluster.nodes.iter().map(|node| node.client()).collect();
+    let endpoints = endpoints.join(",");
+    let send = |body: &str| {
+        let mut send = command(&["message", "send", "t", body, "--endpoint", &endpoints]);
+        eventually("a message is sent", || send.output().unwrap().status.success().then_some(()));
+    };
+    let follow = |group: &str| {
+        let mut follow = command(&["message", "receive", "t", "--follow", "--invisible", "10s"]);
+        follow.args(["--group", group, "--endpoint", &endpoints]).stdout(Stdio::piped());
+        let mut process = Process::spawn("follow", &mut follow).unwrap();
+        let lines = BufReader::new(process.take_stdout().unwrap()).lines();
+        (process, lines.map(Result::unwrap))
+    };
+    let exit_code = |process: &mut Process| {
+        eventually("the command exits", || process.exit_status().unwrap()).code()
+    };
+
+    let (mut interrupted, mut lines) = follow("a");
+    send("before");
+    assert!(lines.any(|line| line == "  before"));
+    let leader = cluster.leader();
+    cluster.nodes[leader].kill();
+    send("after");
+    assert!(lines.any(|line| line == "  after"));
+    interrupted.signal("INT").unwrap();
+    assert_eq!(exit_code(&mut interrupted), Some(0));
+
+    // The command notices the closed pipe although it has nothing more to print.
+    let (mut piped, lines) = follow("b");
+    let mut unseen = vec!["  before", "  after"];
+    for line in lines {
+        unseen.retain(|body| *body != line);
+        if unseen.is_empty() {
+            break;
+        }
+    }
+    assert_eq!((exit_code(&mut piped), unseen.len()), (Some(0), 0));
+}

@@ -1,0 +1,202 @@
+//! Tests of the rule for destructive operations: a preview first, and a change only after a
+//! confirmation. Also tests the suggestions for misspelled names.
+
+use std::io::{Read, Write};
+use std::process::{Command, Stdio};
+
+use raftmq_proto::names::shell_quote;
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, OutputExt, client, command, eventually, spawn};
+use crate::groups::BrokerGroups;
+
+/// Sends an HTTP request to the first node, and returns the status code and the JSON body.
+fn http(cluster: &Cluster, request: &str, body: &str) -> (u16, Value) {
+    let response = cluster.nodes[0].http_request(request, body);
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap())
+}
+
+/// Sends five messages to the topic `orders` in this broker group. `billing` consumes two of them.
+fn fill(cluster: &Cluster) {
+    for _ in 0..5 {
+        assert_eq!(http(cluster, "POST /v1/topics/orders/messages", "x").0, 200);
+    }
+    for _ in 0..2 {
+        let receive = "POST /v1/groups/billing/topics/orders/receive?count=1&wait_ms=20000";
+        let received = http(cluster, receive, "").1;
+        let handle = &received["messages"][0]["system_properties"]["receipt_handle"];
+        let ack = json!({ "receipt_handles": [handle, "wrong"] }).to_string();
+        let (status, body) = http(cluster, "POST /v1/groups/billing/topics/orders/ack", &ack);
+        assert_eq!(status, 400, "{body}");
+        let expected = "1 of 2 messages were acknowledged; receipt_handles[1] failed";
+        assert!(body.to_string().contains(expected), "{body}");
+    }
+}
+
+fn start() -> Cluster {
+    let cluster = Cluster::start(1);
+    cluster.ok("topic create orders --queues 1 --type mixed");
+    cluster.ok("group create billing");
+    fill(&cluster);
+    cluster
+}
+
+#[test]
+fn nothing_is_lost_without_a_confirmation() {
+    let cluster = start();
+    client("message send orders later --delay 1h", &cluster.nodes[0].client());
+    let billing = |offset_count| {
+        json!([{
+            "group": "billing", "topic": "orders", "unconsumed_count": 3, "offset_count": offset_count
+        }])
+    };
+    let deletion = cluster.cli("topic delete orders").preview();
+    assert_eq!((&deletion["message_count"], &deletion["delayed_count"]), (&json!(5), &json!(1)));
+    assert_eq!(deletion["consumers"], billing(1));
+    assert_eq!(cluster.cli("group delete billing").preview()["consumers"], billing(1));
+    assert_eq!(cluster.cli("topic update orders --retention 1h").preview()["message_count"], 0);
+    let expiry = cluster.cli("topic update orders --retention 1ms").preview();
+    assert_eq!((&expiry["message_count"], &expiry["consumers"]), (&json!(5), &billing(0)));
+    for line in [
+        "group reset-offset billing --topic orders --to last",
+        "dlq purge billing",
+        "dlq redrive billing",
+        "cluster remove-node 1",
+    ] {
+        assert_eq!(cluster.cli(line).preview()["executed"], false, "{line}");
+    }
+    for request in [
+        "DELETE /v1/topics/orders",
+        "PATCH /v1/topics/orders?retention_ms=1",
+        "DELETE /v1/groups/billing",
+        "POST /v1/groups/billing/offsets?topic=orders&offset=5",
+        "POST /v1/dead-letters/billing/purge",
+        "POST /v1/dead-letters/billing/redrive",
+        "DELETE /v1/cluster/nodes/1",
+        "POST /v1/cluster/losses",
+    ] {
+        let (status, body) = http(&cluster, request, "");
+        assert_eq!((status, &body["executed"]), (200, &json!(false)), "{request}: {body}");
+        assert!(body["notice"].as_str().unwrap().contains("only a preview"), "{body}");
+    }
+    assert_eq!(cluster.cli("topic delete orders").preview(), deletion);
+
+    // A longer retention loses nothing, so it needs no confirmation.
+    cluster.ok("topic update orders --retention 1h --execute");
+    assert_eq!(cluster.ok("topic update orders --retention 2h")["retention_ms"], 7_200_000);
+    let rejected = cluster.cli("topic update orders --retention 7d").err();
+    assert!(
+        rejected.contains("168h is too long") && rejected.contains("at most 72h"),
+        "{rejected}"
+    );
+
+    let deleted = http(&cluster, "DELETE /v1/topics/orders?execute=true", "").1;
+    assert_eq!((&deleted["executed"], &deleted["notice"]), (&json!(true), &Value::Null));
+    assert_eq!(cluster.cli("topic describe orders").code(), 3);
+    let log = eventually("the deletion is audited", || {
+        Some(cluster.nodes[0].log()).filter(|log| log.contains("delete_topic"))
+    });
+    let audited =
+        ["delete_topic", "delete_group", "reset_offset"].map(|method| log.matches(method).count());
+    assert_eq!(audited, [1, 0, 0], "{log}");
+}
+
+#[test]
+fn command_asks_on_a_terminal() {
+    let cluster = start();
+    let line = format!(
+        "{} topic delete orders --admin {}",
+        shell_quote(env!("CARGO_BIN_EXE_raftmq")),
+        cluster.nodes[0].admin()
+    );
+    for (answer, code, describe_code) in [("\n", 6, 0), ("no\n", 6, 0), ("y\n", 0, 3)] {
+        // `script` runs the command on a pseudo-terminal.
+        let mut script = Command::new("script");
+        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+        script.env_clear().envs(std::env::var("PATH").map(|path| ("PATH", path)));
+        script.stdin(Stdio::piped());
+        let mut child = spawn(script);
+        let mut shown = Vec::new();
+        while !shown.ends_with(b"Delete topic orders? [y/N] ") {
+            let mut byte = [0];
+            let read = child.stdout.as_mut().unwrap().read_exact(&mut byte);
+            assert!(read.is_ok(), "no question: {}", String::from_utf8_lossy(&shown));
+            shown.extend(byte);
+        }
+        assert!(String::from_utf8_lossy(&shown).contains("would be deleted: 5"));
+        let mut input = child.stdin.take().unwrap();
+        input.write_all(answer.as_bytes()).unwrap();
+        assert_eq!(child.wait_with_output().unwrap().code(), code, "{answer}");
+        assert_eq!(cluster.cli("topic describe orders").code(), describe_code, "{answer}");
+    }
+}
+
+#[test]
+fn preview_sums_all_broker_groups_and_names_a_missing_one() {
+    let mut groups = BrokerGroups::start();
+    groups.a.ok("topic create orders --queues 1");
+    groups.a.ok("group create billing");
+    groups.run_b();
+    fill(&groups.a);
+    fill(&groups.b);
+    let lines =
+        ["topic delete orders", "topic update orders --retention 1ms", "group delete billing"];
+    for line in lines {
+        let preview = groups.a.cli(line).preview();
+        assert_eq!(preview["consumers"][0]["unconsumed_count"], 6, "{line}: {preview}");
+    }
+    // The deletion is not limited to the selected broker group, and so neither is its preview.
+    assert_eq!(groups.a.cli("topic delete orders --broker-group b").preview()["message_count"], 10);
+    assert_eq!(http(&groups.b, "DELETE /v1/topics/orders", "").1["impact"]["message_count"], 10);
+    groups.b.nodes[0].kill();
+    for line in lines.into_iter().chain(["group reset-offset billing --topic orders --to last"]) {
+        let preview = groups.a.cli(line).preview();
+        assert_eq!(preview["missing_broker_groups"][0]["name"], "b", "{line}: {preview}");
+    }
+}
+
+#[test]
+fn suggestions_include_only_names_that_the_user_may_see() {
+    let secret = "0123456789abcdef";
+    let credentials = |user: &str| {
+        vec![("RAFTMQ_ACCESS_KEY", user.to_owned()), ("RAFTMQ_SECRET_KEY", secret.to_owned())]
+    };
+    let mut cluster = Cluster::new(1);
+    cluster.options =
+        vec!["--require-auth=true".to_owned(), format!("--first-user=admin:{secret}")];
+    cluster.cli_env = credentials("admin");
+    cluster.run(0);
+    eventually("the user exists", || {
+        cluster.cli("topic create orders").status.success().then_some(())
+    });
+    cluster.ok("group create billing");
+    let create =
+        ["user", "create", "shop", "--secret-key", secret, "--admin", &cluster.nodes[0].admin()];
+    let created = command(&create).envs(credentials("admin")).output().unwrap();
+    assert_eq!(created.code(), 0, "{}", created.err());
+    for (line, name) in [
+        ("topic delete odrers --execute", "orders"),
+        ("topic describe odrers", "orders"),
+        ("group update biling --paused true", "billing"),
+        ("group reset-offset biling --topic orders --to first", "billing"),
+        ("dlq redrive biling", "billing"),
+        ("user delete shpo", "shop"),
+        ("policy list shpo", "shop"),
+        ("topic list --broker-group borker-a", "broker-a"),
+        ("cluster status --broker-group borker-a", "broker-a"),
+    ] {
+        let error = cluster.cli(line).err();
+        assert!(error.contains(&format!("did you mean {name}?")), "{line}: {error}");
+    }
+
+    let policy = |actions| {
+        cluster.cli(&format!("policy create shop --resources Topic:od* --actions {actions}")).err()
+    };
+    assert_eq!(policy("Pub"), "");
+    assert!(policy("Get").contains("it had Pub, and now has only Get"));
+    cluster.cli_env = credentials("shop");
+    let hidden = cluster.cli("topic describe odrers");
+    assert_eq!(hidden.code(), 3, "{}", hidden.err());
+    assert!(!hidden.err().contains("orders"), "{}", hidden.err());
+}

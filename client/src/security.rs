@@ -1,0 +1,129 @@
+//! The TLS files and credentials of this process, and the diagnosis of rejected connections.
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::time::Duration;
+use std::{env, fs};
+
+use raftmq_proto::signature::Credentials;
+use raftmq_transport::{Plaintext, TlsError, init_operator_tls};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+static INSTALLED: OnceLock<Security> = OnceLock::new();
+
+/// The timeout of each probe in [`connection_problem`].
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The HTTP/2 connection preface and an empty `SETTINGS` frame.
+const HTTP2_PROBE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const HTTP1_PROBE: &[u8] = b"HEAD / HTTP/1.0\r\n\r\n";
+/// An empty `ClientHello`, to which a TLS server responds with an alert.
+const TLS_PROBE: &[u8] = b"\x16\x03\x01\0\x04\x01\0\0\0";
+const TLS_ALERT: u8 = 0x15;
+/// A remoting request with an unassigned code and a binary header without fields.
+const REMOTING_PROBE: &[u8] =
+    b"\0\0\0\x19\x01\0\0\x15\x7f\xff\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+
+/// How this process authenticates servers and itself.
+#[derive(Clone, Default)]
+pub struct Security {
+    /// The credentials with which requests are signed.
+    pub credentials: Option<Credentials>,
+    /// The file of the CA certificate. Connections use TLS if it is set.
+    pub tls_ca: Option<PathBuf>,
+    /// The files of the client certificate and its key.
+    pub tls_identity: Option<(PathBuf, PathBuf)>,
+    /// Whether connections fall back to plaintext if TLS fails.
+    pub plaintext_fallback: bool,
+}
+
+impl Security {
+    /// Reads `RAFTMQ_TLS_CA`, `RAFTMQ_TLS_CERTIFICATE`, `RAFTMQ_TLS_KEY` and `RAFTMQ_PLAINTEXT`.
+    ///
+    /// The credentials are `RAFTMQ_ACCESS_KEY` and `RAFTMQ_SECRET_KEY` if both are set, or else
+    /// `RAFTMQ_FIRST_USER`, the variable from which a broker creates its first user. That variable
+    /// holds the credentials, or `@` and a file path.
+    pub fn from_env() -> Self {
+        let file = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+        Self {
+            credentials: credentials_from_env(),
+            tls_ca: file("RAFTMQ_TLS_CA"),
+            tls_identity: file("RAFTMQ_TLS_CERTIFICATE").zip(file("RAFTMQ_TLS_KEY")),
+            plaintext_fallback: env::var("RAFTMQ_PLAINTEXT").is_ok_and(|who| who == "everybody"),
+        }
+    }
+
+    /// Applies these settings to all clients that this process creates afterwards. Must be called
+    /// at most once, and within a tokio runtime. Without it, clients use no TLS and take their
+    /// credentials from the environment.
+    ///
+    /// # Errors
+    /// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
+    pub fn install(self) -> Result<(), TlsError> {
+        let Self { tls_ca, tls_identity, plaintext_fallback, .. } = INSTALLED.get_or_init(|| self);
+        let Some(ca) = tls_ca.clone() else { return Ok(()) };
+        let plaintext = plaintext_fallback.then_some(Plaintext::Everybody);
+        init_operator_tls(ca, tls_identity.clone(), plaintext)
+    }
+}
+
+/// Returns the credentials with which this process signs requests.
+pub fn credentials() -> Option<Credentials> {
+    INSTALLED.get().map_or_else(credentials_from_env, |security| security.credentials.clone())
+}
+
+fn credentials_from_env() -> Option<Credentials> {
+    let keys = env::var("RAFTMQ_ACCESS_KEY").ok().zip(env::var("RAFTMQ_SECRET_KEY").ok());
+    if let Some((access_key, secret_key)) = keys {
+        return Some(Credentials { access_key, secret_key });
+    }
+    let first_user = env::var("RAFTMQ_FIRST_USER").ok()?;
+    let first_user = match first_user.strip_prefix('@') {
+        Some(file) => fs::read_to_string(file).ok()?,
+        None => first_user,
+    };
+    first_user.trim_end().parse().ok()
+}
+
+/// Explains why a gRPC connection to `address` failed with `cause`, if the port accepts connections
+/// but expects something else. A server closes such a connection without giving a reason, so this
+/// function tests which protocols the port responds to.
+pub(crate) async fn connection_problem(address: &str, cause: &str) -> Option<String> {
+    let security = INSTALLED.get().cloned().unwrap_or_default();
+    // These errors of the TLS library already name the cause.
+    if cause.contains("certificate") {
+        return None;
+    }
+    let responds_to = async |request| first_byte(address, request).await.ok();
+    let problem = if responds_to(HTTP2_PROBE).await? == Some(0) {
+        if security.tls_ca.is_none() || responds_to(TLS_PROBE).await?.is_some() {
+            return None;
+        }
+        "this port does not use TLS, but a CA file is set"
+    } else if responds_to(HTTP1_PROBE).await? == Some(b'H') {
+        "this is an HTTP port; use the gRPC port of a name server or broker, by default 8081"
+    } else if responds_to(REMOTING_PROBE).await? == Some(0) {
+        "this is a remoting port; use the gRPC port of the same server, by default 8081"
+    } else if responds_to(TLS_PROBE).await? != Some(TLS_ALERT) {
+        return None;
+    } else if security.tls_ca.is_none() {
+        "this port requires TLS"
+    } else if security.tls_identity.is_none() {
+        "this port requires TLS with a client certificate"
+    } else {
+        "this port rejected the client certificate: it has expired, is from another CA or is not \
+         an operator's, or this is a peer port, which accepts only brokers"
+    };
+    Some(problem.to_owned())
+}
+
+/// Sends `request` on a new connection, and returns the first byte of the response, or `None` if
+/// the server closes the connection. Fails if the server is unreachable or hung.
+async fn first_byte(address: &str, request: &[u8]) -> std::io::Result<Option<u8>> {
+    let exchange = async {
+        let mut stream = TcpStream::connect(address).await?;
+        stream.write_all(request).await?;
+        Ok(stream.read_u8().await.ok())
+    };
+    tokio::time::timeout(PROBE_TIMEOUT, exchange).await?
+}

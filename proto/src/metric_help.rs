@@ -1,0 +1,229 @@
+//! The help texts of the Prometheus metrics of brokers and name servers.
+
+/// Returns the help text of the metric `name`, or `None` if there is no such metric.
+pub fn get(name: &str) -> Option<&'static str> {
+    ALL.iter().find(|(known, _)| *known == name).map(|(_, help)| *help)
+}
+
+/// The name and the help text of every metric, except for the standard `process_` metrics.
+pub const ALL: &[(&str, &str)] = &[
+    (
+        "raftmq_accept_errors_total",
+        "Failures to accept a connection, for example because no file descriptor is left.",
+    ),
+    (
+        "raftmq_apply_seconds",
+        "Time to apply one log entry, including the wait for readers of the state.",
+    ),
+    ("raftmq_backup_age_seconds", "Time since the last complete backup of the broker group began."),
+    (
+        "raftmq_broker_group_up",
+        "Whether a broker group of the cluster has a leader that is registered with a name server.",
+    ),
+    ("raftmq_build_info", "Always 1. The label has the version of the broker."),
+    (
+        "raftmq_carried_records_total",
+        "Records that retention copied to the end of the log because they are still needed.",
+    ),
+    ("raftmq_certificate_expiry_seconds", "Expiry time of a certificate, as Unix time."),
+    (
+        "raftmq_checkpoint_seconds",
+        "Time to write the write-back cache of the state store to RocksDB.",
+    ),
+    ("raftmq_clock_seconds", "The clock of this node, as Unix time."),
+    ("raftmq_commands_per_entry", "Commands batched per log entry."),
+    ("raftmq_connections", "Open connections, by port and transport."),
+    (
+        "raftmq_connections_refused_total",
+        "Connections rejected or evicted because of a limit, a timeout or a failed handshake.",
+    ),
+    (
+        "raftmq_delay_lateness_seconds",
+        "Time from the due time of a delayed message until it was enqueued.",
+    ),
+    ("raftmq_disk_free_bytes", "Free space on the file system of the data directory."),
+    ("raftmq_disk_reserve_bytes", "Free space below which the broker group rejects sends."),
+    (
+        "raftmq_disk_stalls_total",
+        "Leadership transfers that this node started because its disk was slow or full.",
+    ),
+    ("raftmq_disk_total_bytes", "Size of the file system of the data directory."),
+    ("raftmq_draining", "Whether the broker group is being drained before its removal."),
+    (
+        "raftmq_dropped_log_lines_total",
+        "Log lines dropped because standard error was not read fast enough.",
+    ),
+    (
+        "raftmq_elections_on_broken_connection_total",
+        "Elections started early because the leader refused connections.",
+    ),
+    (
+        "raftmq_expired_unconsumed_messages_total",
+        "Messages that retention deleted before the consumer group had consumed them.",
+    ),
+    ("raftmq_fetched_bytes_total", "Bytes of segments and snapshots fetched from peers."),
+    (
+        "raftmq_flush_sync",
+        "Whether this node flushes an entry to disk before it acknowledges the entry.",
+    ),
+    (
+        "raftmq_half_message_age_seconds",
+        "Age of the oldest undecided transactional message of the topic.",
+    ),
+    ("raftmq_healthy", "Whether the status of this node reports no problem."),
+    (
+        "raftmq_inflight_limit_reached_total",
+        "Times that a queue delivered nothing because of a limit on in-flight messages.",
+    ),
+    ("raftmq_leader_changes_total", "Leadership changes seen by this node."),
+    ("raftmq_lite_topics", "Lite topics of the parent topic."),
+    ("raftmq_lite_topics_expired_total", "Lite topics deleted because they had expired."),
+    ("raftmq_log_appended_bytes_total", "Bytes appended to the commit log."),
+    ("raftmq_log_appends_per_flush", "Appends to the commit log batched per flush."),
+    ("raftmq_log_bytes", "Size of the commit log on the local disk."),
+    (
+        "raftmq_log_damaged_segments_total",
+        "Segments of the commit log that were found corrupt or incomplete.",
+    ),
+    ("raftmq_log_flush_seconds", "Duration of one fdatasync call on the commit log."),
+    (
+        "raftmq_log_lost_total",
+        "Times that this node found that it may have lost acknowledged log entries.",
+    ),
+    (
+        "raftmq_log_message_first_index",
+        "Index of the oldest log entry that is kept for its messages.",
+    ),
+    ("raftmq_log_oldest_unflushed_seconds", "Age of the oldest append that is not flushed yet."),
+    (
+        "raftmq_log_repaired_segments_total",
+        "Segments of the commit log that were repaired from another copy.",
+    ),
+    ("raftmq_log_scrubbed_index", "Log index up to which the last scrub verified the checksums."),
+    ("raftmq_log_segments_created_total", "Segments of the commit log that were created."),
+    (
+        "raftmq_lost_messages_total",
+        "Messages removed because an operator accepted the loss of their log entries.",
+    ),
+    ("raftmq_memory_bytes", "Memory that a component of the broker uses."),
+    ("raftmq_metrics_cut", "Whether the named metric is incomplete because it reached a limit."),
+    ("raftmq_namesrv_groups", "Broker groups whose leader has registered."),
+    ("raftmq_namesrv_queries_total", "Client requests, by RPC and status code."),
+    ("raftmq_namesrv_registrations_total", "Leader registrations (heartbeats), by result."),
+    (
+        "raftmq_namesrv_topics",
+        "Topics summed over all registered broker groups; a topic counts once in each.",
+    ),
+    ("raftmq_raft_applied_index", "Index of the last log entry that this node has applied."),
+    (
+        "raftmq_raft_commit_index",
+        "Index of the last log entry that this node knows to be committed.",
+    ),
+    (
+        "raftmq_raft_failures_survivable",
+        "Further voters that can fail before the broker group loses its quorum.",
+    ),
+    (
+        "raftmq_raft_follower_lag",
+        "Log entries of the leader that the follower has not acknowledged.",
+    ),
+    ("raftmq_raft_is_leader", "Whether this node is the leader of its broker group."),
+    ("raftmq_raft_last_log_index", "Index of the last entry in the log of this node."),
+    ("raftmq_raft_leader_id", "Node ID of the leader, or 0 if this node knows none."),
+    ("raftmq_raft_snapshot_index", "Index of the last log entry that the newest snapshot covers."),
+    ("raftmq_raft_term", "Current Raft term of this node."),
+    ("raftmq_raft_voters", "Voting members of the broker group."),
+    ("raftmq_recalled_total", "Delayed messages recalled before their due time."),
+    ("raftmq_repeated_sends_total", "Messages that were sent again and deduplicated."),
+    (
+        "raftmq_replicate_seconds",
+        "Time from proposing a log entry until the leader has committed and applied it.",
+    ),
+    (
+        "raftmq_requests_refused_total",
+        "Requests rejected by a limit, a full disk or access control, by cause.",
+    ),
+    (
+        "raftmq_requests_without_leader_total",
+        "Requests that failed because the broker group had no leader.",
+    ),
+    (
+        "raftmq_retention_held_index",
+        "Log index at which messages that are still needed hold back retention, or 0.",
+    ),
+    ("raftmq_snapshots_built_total", "Snapshots that this node has built."),
+    ("raftmq_snapshots_installed_total", "Snapshots that this node has received and installed."),
+    ("raftmq_state_differs", "Whether the state of this node differs from that of its peers."),
+    (
+        "raftmq_state_lock_seconds",
+        "Time for which the state lock was held, by source file. Holds under 1 ms are omitted.",
+    ),
+    (
+        "raftmq_state_rebuilds_total",
+        "Times that this node began to rebuild its state from the snapshot of a peer.",
+    ),
+    ("raftmq_tier_failures_total", "Failed operations on the object store of tiered storage."),
+    ("raftmq_tier_read_bytes_total", "Bytes read from the object store of tiered storage."),
+    ("raftmq_tier_written_bytes_total", "Bytes written to the object store of tiered storage."),
+    ("raftmq_timer_late_seconds", "Time by which the earliest pending timer is overdue."),
+    ("raftmq_transaction_checks_total", "Checks of undecided transactions, by outcome."),
+    (
+        "raftmq_transactions_given_up_total",
+        "Transactions that stayed undecided after their last check.",
+    ),
+    ("raftmq_unreadable_messages_total", "Failures to read a stored message for a consumer."),
+    ("raftmq_uptime_seconds", "Time since this node started."),
+    ("rocketmq_broker_permission", "Always 6, which is RocketMQ's permission to read and write."),
+    ("rocketmq_commit_messages_total", "Transactional messages that were committed."),
+    ("rocketmq_consumer_connections", "Consumers connected to this node."),
+    ("rocketmq_consumer_group_number", "Consumer groups in the broker group."),
+    (
+        "rocketmq_consumer_inflight_messages",
+        "Messages delivered to the consumer group and not acknowledged yet.",
+    ),
+    (
+        "rocketmq_consumer_lag_latency_milliseconds",
+        "Age of the oldest message that the consumer group has not acknowledged.",
+    ),
+    ("rocketmq_consumer_lag_messages", "Ready and in-flight messages of the consumer group."),
+    (
+        "rocketmq_consumer_queueing_latency_milliseconds",
+        "Age of the oldest message that is ready for the consumer group.",
+    ),
+    ("rocketmq_consumer_ready_messages", "Messages that wait for delivery to the consumer group."),
+    ("rocketmq_half_messages", "Undecided transactional messages of the topic."),
+    ("rocketmq_message_size", "Size of the stored messages, in bytes."),
+    ("rocketmq_messages_in_total", "Messages stored in the topic."),
+    ("rocketmq_messages_out_total", "Messages delivered to the consumer group."),
+    ("rocketmq_pop_revive_lag_milliseconds", "Always 0, because redelivery has no revive step."),
+    (
+        "rocketmq_pop_revive_latency_milliseconds",
+        "Always 0, because redelivery has no revive step.",
+    ),
+    ("rocketmq_processor_watermark", "Commands that wait to be appended to the log."),
+    ("rocketmq_producer_connections", "Producers connected to this node."),
+    ("rocketmq_proxy_up", "Always 1, because every broker serves gRPC clients itself."),
+    ("rocketmq_rollback_messages_total", "Transactional messages that were rolled back."),
+    (
+        "rocketmq_rpc_latency_milliseconds",
+        "Time to handle a client request, by protocol, request and response code.",
+    ),
+    (
+        "rocketmq_send_to_dlq_messages_total",
+        "Messages moved to the dead-letter queue of the consumer group.",
+    ),
+    (
+        "rocketmq_storage_dispatch_behind_bytes",
+        "Bytes of the commit log that this node has not applied yet.",
+    ),
+    (
+        "rocketmq_storage_flush_behind_bytes",
+        "Bytes of the commit log that this node has not flushed yet.",
+    ),
+    ("rocketmq_storage_message_reserve_time_milliseconds", "Age of the oldest stored message."),
+    ("rocketmq_storage_size_bytes", "Size of the commit log on the local disk."),
+    ("rocketmq_throughput_in_total", "Bytes of the messages stored in the topic."),
+    ("rocketmq_throughput_out_total", "Bytes of the messages delivered to the consumer group."),
+    ("rocketmq_timing_messages", "Delayed messages of the topic that are not due yet."),
+    ("rocketmq_topic_number", "Topics in the broker group."),
+];
