@@ -109,7 +109,7 @@ class NativeClient(Client):
         return self.count(reply)
 
     def send(self, in_flight, seconds):
-        classic = ["--classic"] if self.protocol == "remoting" else []
+        classic = ["--remoting"] if self.protocol == "remoting" else []
         return self.bench("send", *classic, f"--concurrency={in_flight}", f"--connections={min(in_flight, 4)}", seconds=seconds)
 
     def send_batches(self, in_flight, seconds):

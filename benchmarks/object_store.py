@@ -136,7 +136,7 @@ def brokers(nodes, *options):
     peer_ports = {number: ports[1] for number, ports in enumerate(nodes.values(), 1)}
     group = [start(
         RAFTMQ, *broker_arguments(number, TEMP / name, ports, peer_ports),
-        "--auto-create-topics", "--auto-create-groups", f"--segment-bytes={SEGMENT}", "--retention-interval-ms=1000", *options,
+        "--auto-create-topics", "--auto-create-groups", f"--segment-size={SEGMENT}B", "--retention-check-interval=1s", *options,
         stderr=stderr_without_audit(),
     ) for number, (name, ports) in enumerate(nodes.items(), 1)]
     for ports in nodes.values():
@@ -229,7 +229,7 @@ def backups():
 def outage(server):
     def troubles():
         status = json.loads(attempt("cluster", "status")[0] or "[]")
-        return " ".join(node["trouble"] for group in status for node in group["members"])
+        return " ".join(node["warnings"] for group in status for node in group["members"])
 
     kill(server)
     load = POOL.submit(steady, "while the store is down", 4)
@@ -261,13 +261,13 @@ def run():
     def restart(*options):
         """Restarts the group to empty its caches. No segment is old enough to upload unless `options` lower the age."""
         kill(*group)
-        group[:] = brokers(NODES, f"--tier-to={TIER}", *options)
+        group[:] = brokers(NODES, f"--tiered-storage-url={TIER}", *options)
 
     quiet, loaded = [], []
     for number in range(ROUNDS):
         quiet.append(steady("without tiering"))
         # Limits the local read to the link's speed, so that local and remote reads use the same CPU time.
-        raftmq("group", "create", f"local-{number}", f"--receive-rate={LINK_BYTES_PER_S // BODY}")
+        raftmq("group", "create", f"local-{number}", f"--max-receive-rate={LINK_BYTES_PER_S // BODY}")
         read = POOL.submit(drain, "backlog", f"local-{number}", wanted)
         loaded.append(steady("during a backlog read from the disk"))
         read.result()
@@ -278,7 +278,7 @@ def run():
     for _ in range(ROUNDS):
         restart()
         quiet.append(steady("between uploads"))
-        restart("--tier-after-ms=0")
+        restart("--local-retention=0")
         if not until(lambda: metric("raftmq_tier_written_bytes_total")):
             sys.exit(f"no segment was uploaded: {attempt('cluster', 'status')}")
         begin, first = time.monotonic(), UP.bytes
@@ -297,9 +297,9 @@ def run():
     yield f"state store on the disk of a node, with {messages:,} messages", f"{local('state/*/*.sst') / messages:.0f} bytes per message"
 
     raftmq("backup", "create", BACKUPS, "--skip-tiered")
-    verified = raftmq("backup", "verify", BACKUPS, f"--tier-to={TIER}")
+    verified = raftmq("backup", "verify", BACKUPS, f"--tiered-storage-url={TIER}")
     check("verify finds the tiered segments", verified.get("tiered_objects") and not verified["unchecked_objects"], verified)
-    _, error = attempt("backup", "verify", BACKUPS, f"--tier-to={TIER}-other")
+    _, error = attempt("backup", "verify", BACKUPS, f"--tiered-storage-url={TIER}-other")
     check("verify reports missing segments at a wrong tier URL", "are missing from" in error, error)
     outage(server)
 

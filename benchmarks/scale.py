@@ -77,7 +77,7 @@ def restart(processes, directory, options):
 def measure(rows):
     count = 3 if rows == "dead-node" else 1
     # The default retention interval of 30 s is longer than a measurement phase.
-    options = ["--retention-interval-ms=500"] if "trims" in rows else []
+    options = ["--retention-check-interval=500ms"] if "trims" in rows else []
     with brokers(ALONE, count, options), brokers(BESIDE, count, options) as (processes, directory):
         if rows == "dead-node":
             processes[-1].kill()
@@ -103,7 +103,7 @@ def measure(rows):
 
 def large_log():
     """Measures the startup time of a node with 100 GiB of log."""
-    options = ["--segment-bytes=65536"]
+    options = ["--segment-size=64KiB"]
     with brokers(BESIDE, 1, options) as (processes, directory):
         while len(segments := sorted(Path(directory, "0", "log").glob("*.log"))) < 1610:
             bench("send", "--topic=large", "--body-bytes=60000", "--concurrency=1", "--connections=1", "--seconds=2")

@@ -61,7 +61,7 @@ for round in $(seq "$rounds"); do
         send "127.0.0.1:$port" --concurrency 1 --connections 1 --seconds 3 >>"$work/send-$nodes-1.json"
         send "127.0.0.1:$port" --concurrency 32 --messages-per-request 32 --seconds "$seconds" \
             >>"$work/send-$nodes-batch.json"
-        send "127.0.0.1:$port" --classic --concurrency 256 --seconds "$seconds" >>"$work/send-$nodes-classic.json"
+        send "127.0.0.1:$port" --remoting --concurrency 256 --seconds "$seconds" >>"$work/send-$nodes-classic.json"
         "$raftmq" bench receive --endpoint "127.0.0.1:$port" --topic bench --group bench \
             --seconds "$seconds" --output json >>"$work/receive-$nodes.json"
         if [ "$nodes" = 3 ]; then

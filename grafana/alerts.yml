@@ -16,19 +16,19 @@ groups:
         annotations:
           summary: "Broker group {{ $labels.broker_group }} has no leader and cannot serve sends or receives."
           runbook_url: docs/runbooks.md#raftmqnoleader
-      - alert: RaftmqTwoLeaders
+      - alert: RaftmqMultipleLeaders
         expr: sum by (cluster, broker_group) (max by (cluster, broker_group, node_id) (raftmq_raft_is_leader)) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "More than one node of broker group {{ $labels.broker_group }} claims to be the leader."
-          runbook_url: docs/runbooks.md#raftmqtwoleaders
+          runbook_url: docs/runbooks.md#raftmqmultipleleaders
       - alert: RaftmqMemberMissing
         # The second condition covers a node that Prometheus can reach but the leader cannot.
         expr: |
           count by (cluster, broker_group) (max by (cluster, broker_group, node_id) (raftmq_raft_term))
             < max by (cluster, broker_group) (raftmq_raft_voters)
-          or max by (cluster, broker_group) (raftmq_raft_failures_survivable + floor(raftmq_raft_voters / 2) + 1)
+          or max by (cluster, broker_group) (raftmq_raft_failure_tolerance + floor(raftmq_raft_voters / 2) + 1)
             < max by (cluster, broker_group) (raftmq_raft_voters)
         for: 2m
         labels: {severity: warning}
@@ -47,7 +47,7 @@ groups:
         annotations:
           summary: "Broker group {{ $labels.broker_group }} is down, so its messages cannot be consumed."
           runbook_url: docs/runbooks.md#raftmqbrokergroupdown
-      - alert: RaftmqGroupMissing
+      - alert: RaftmqBrokerGroupMissing
         # Drained broker groups are excluded, because they may be removed on purpose.
         expr: |
           group by (cluster, broker_group) (last_over_time(raftmq_raft_term[1d]))
@@ -58,7 +58,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ with $labels.broker_group }}No node of broker group {{ . }} is scraped any more.{{ else }}No broker is scraped at all.{{ end }}"
-          runbook_url: docs/runbooks.md#raftmqgroupmissing
+          runbook_url: docs/runbooks.md#raftmqbrokergroupmissing
       - alert: RaftmqMemberLagging
         expr: max by (cluster, broker_group, follower_id) (raftmq_raft_follower_lag) > 10000
         for: 2m
@@ -79,13 +79,13 @@ groups:
         annotations:
           summary: "Broker group {{ $labels.broker_group }} had {{ $value }} elections in ten minutes."
           runbook_url: docs/runbooks.md#raftmqleaderflapping
-      - alert: RaftmqNodeInTrouble
+      - alert: RaftmqNodeUnhealthy
         expr: max by (cluster, broker_group, node_id) (raftmq_healthy) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} is unhealthy."
-          runbook_url: docs/runbooks.md#raftmqnodeintrouble
+          runbook_url: docs/runbooks.md#raftmqnodeunhealthy
       - alert: RaftmqRestartLoop
         expr: max by (cluster, broker_group, node_id) (resets(raftmq_uptime_seconds[15m])) >= 3
         labels: {severity: warning}
@@ -93,7 +93,7 @@ groups:
           summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} restarted {{ $value }} times in 15 minutes."
           runbook_url: docs/runbooks.md#raftmqrestartloop
       - alert: RaftmqClockSkew
-        expr: max by (cluster, broker_group, node_id) (abs(timestamp(raftmq_clock_seconds) - raftmq_clock_seconds)) > 5
+        expr: max by (cluster, broker_group, node_id) (abs(timestamp(raftmq_time_seconds) - raftmq_time_seconds)) > 5
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -122,12 +122,12 @@ groups:
           runbook_url: docs/runbooks.md#raftmqbackupold
   - name: raftmq-certificates
     rules:
-      - alert: RaftmqCertificateExpires
+      - alert: RaftmqCertificateExpiring
         expr: min by (job, instance, file) (raftmq_certificate_expiry_seconds) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the certificate in {{ $labels.file }} expires in {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbooks.md#raftmqcertificateexpires
+          runbook_url: docs/runbooks.md#raftmqcertificateexpiring
   - name: raftmq-disk
     rules:
       - alert: RaftmqFlushSlow
@@ -150,7 +150,7 @@ groups:
         annotations:
           summary: "The disk of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} is nearly full; sends are being rejected or soon will be."
           runbook_url: docs/runbooks.md#raftmqdiskfull
-      - alert: RaftmqDiskFillsUp
+      - alert: RaftmqDiskFillingUp
         expr: |
           min by (cluster, broker_group, node_id) (
             (raftmq_disk_free_bytes - raftmq_disk_reserve_bytes > 0)
@@ -160,20 +160,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At the current rate, the disk of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} will be nearly full in {{ $value | printf \"%.0f\" }} hours, and sends will be rejected."
-          runbook_url: docs/runbooks.md#raftmqdiskfillsup
-      - alert: RaftmqLogDamaged
+          runbook_url: docs/runbooks.md#raftmqdiskfillingup
+      - alert: RaftmqLogCorrupt
         # Corruption is often detected at startup. If the process has a new address, its series
         # starts above zero and increase() misses it.
         expr: |
-          sum by (job, instance) (increase(raftmq_log_damaged_segments_total[1h])) > 0
+          sum by (job, instance) (increase(raftmq_log_corrupt_segments_total[1h])) > 0
           or sum by (job, instance) (increase(raftmq_log_lost_total[1h])) > 0
           or sum by (job, instance) (
-            raftmq_log_damaged_segments_total + raftmq_log_lost_total unless raftmq_log_lost_total offset 1h
+            raftmq_log_corrupt_segments_total + raftmq_log_lost_total unless raftmq_log_lost_total offset 1h
           ) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} detected corruption in its commit log, and repairs it if the broker group has other nodes."
-          runbook_url: docs/runbooks.md#raftmqlogdamaged
+          runbook_url: docs/runbooks.md#raftmqlogcorrupt
       - alert: RaftmqStateDiffers
         # The counter catches a rebuild that starts and finishes between two scrapes.
         expr: |
@@ -219,7 +219,7 @@ groups:
             unless on (cluster, node_id, consumer_group) rocketmq_consumer_connections,
             "broker_group", "$1", "node_id", "(.*)"
           ))
-          unless on (cluster, broker_group) raftmq_metrics_cut{metric="rocketmq_consumer_connections"} == 1
+          unless on (cluster, broker_group) raftmq_metrics_truncated{metric="rocketmq_consumer_connections"} == 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -244,7 +244,7 @@ groups:
           summary: "Messages of topic {{ $labels.topic }} expired before consumer group {{ $labels.consumer_group }} consumed them."
           runbook_url: docs/runbooks.md#raftmqmessagesexpired
       - alert: RaftmqTimersLate
-        expr: max by (cluster, broker_group) (raftmq_timer_late_seconds) > 5
+        expr: max by (cluster, broker_group) (raftmq_timer_lag_seconds) > 5
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -257,13 +257,13 @@ groups:
         annotations:
           summary: "A transaction on topic {{ $labels.topic }} has been unresolved for {{ $value }} s."
           runbook_url: docs/runbooks.md#raftmqhalfmessagesstuck
-      - alert: RaftmqMetricsCut
-        expr: max by (cluster, broker_group, metric) (raftmq_metrics_cut) == 1
+      - alert: RaftmqMetricsTruncated
+        expr: max by (cluster, broker_group, metric) (raftmq_metrics_truncated) == 1
         for: 15m
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.metric }} of broker group {{ $labels.broker_group }} has reached its series limit; alerts may miss some topics or consumer groups."
-          runbook_url: docs/runbooks.md#raftmqmetricscut
+          runbook_url: docs/runbooks.md#raftmqmetricstruncated
   - name: raftmq-clients
     rules:
       # The fraction of sends that failed with a server-side error. It is absent while there are no
@@ -281,13 +281,13 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the sends to {{ $labels.job }} failed in the last hour."
           runbook_url: docs/runbooks.md#raftmqerrorbudget
-      - alert: RaftmqRequestsRefused
-        expr: sum by (job, instance, cause) (rate(raftmq_requests_refused_total{cause!~"send_rate|disk_full"}[5m])) > 1
+      - alert: RaftmqRequestsRejected
+        expr: sum by (job, instance, cause) (rate(raftmq_requests_rejected_total{cause!~"send_rate|disk_full"}[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is rejecting {{ $value }} requests per second (cause: {{ $labels.cause }})."
-          runbook_url: docs/runbooks.md#raftmqrequestsrefused
+          runbook_url: docs/runbooks.md#raftmqrequestsrejected
       - alert: RaftmqRequestsWithoutLeader
         expr: sum by (job, instance) (increase(raftmq_requests_without_leader_total[5m])) > 0
         labels: {severity: warning}
@@ -302,7 +302,7 @@ groups:
           summary: "{{ $labels.instance }} has too many connections on its {{ $labels.port }} port, and is closing some."
           runbook_url: docs/runbooks.md#raftmqconnectionsrefused
       - alert: RaftmqNameServerWithoutRoutes
-        expr: max by (job, instance) (raftmq_namesrv_groups) == 0
+        expr: max by (job, instance) (raftmq_namesrv_broker_groups) == 0
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -22,14 +22,14 @@ tests:
       - {series: 'raftmq_raft_is_leader{cluster="c", broker_group="a", node_id="1"}', values: '1x20'}
       - {series: 'raftmq_raft_is_leader{cluster="c", broker_group="a", node_id="2"}', values: '0x5 1x15'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: RaftmqTwoLeaders, exp_alerts: []}
+      - {eval_time: 5m, alertname: RaftmqMultipleLeaders, exp_alerts: []}
       - eval_time: 10m
-        alertname: RaftmqTwoLeaders
+        alertname: RaftmqMultipleLeaders
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, broker_group: a}
             exp_annotations:
               summary: "More than one node of broker group a claims to be the leader."
-              runbook_url: docs/runbooks.md#raftmqtwoleaders
+              runbook_url: docs/runbooks.md#raftmqmultipleleaders
   - interval: 1m
     input_series:
       - {series: 'raftmq_raft_term{cluster="c", broker_group="a", node_id="1"}', values: '1x20'}
@@ -41,7 +41,7 @@ tests:
       - {series: 'raftmq_raft_term{cluster="c", broker_group="b", node_id="2"}', values: '1x20'}
       - {series: 'raftmq_raft_term{cluster="c", broker_group="b", node_id="3"}', values: '1x20'}
       - {series: 'raftmq_raft_voters{cluster="c", broker_group="b", node_id="1"}', values: '3x20'}
-      - {series: 'raftmq_raft_failures_survivable{cluster="c", broker_group="b", node_id="1"}', values: '1x5 0x15'}
+      - {series: 'raftmq_raft_failure_tolerance{cluster="c", broker_group="b", node_id="1"}', values: '1x5 0x15'}
     alert_rule_test:
       - {eval_time: 5m, alertname: RaftmqMemberMissing, exp_alerts: []}
       - eval_time: 10m
@@ -81,24 +81,24 @@ tests:
       - {series: 'raftmq_draining{cluster="c", broker_group="a", node_id="1"}', values: '0x5 stale'}
       - {series: 'raftmq_draining{cluster="c", broker_group="b", node_id="1"}', values: '1x5 stale'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: RaftmqGroupMissing, exp_alerts: []}
+      - {eval_time: 5m, alertname: RaftmqBrokerGroupMissing, exp_alerts: []}
       - eval_time: 10m
-        alertname: RaftmqGroupMissing
+        alertname: RaftmqBrokerGroupMissing
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, broker_group: a}
             exp_annotations:
               summary: "No node of broker group a is scraped any more."
-              runbook_url: docs/runbooks.md#raftmqgroupmissing
+              runbook_url: docs/runbooks.md#raftmqbrokergroupmissing
   - interval: 1m
     input_series: []
     alert_rule_test:
       - eval_time: 10m
-        alertname: RaftmqGroupMissing
+        alertname: RaftmqBrokerGroupMissing
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "No broker is scraped at all."
-              runbook_url: docs/runbooks.md#raftmqgroupmissing
+              runbook_url: docs/runbooks.md#raftmqbrokergroupmissing
   - interval: 1m
     input_series:
       - {series: 'raftmq_raft_follower_lag{cluster="c", broker_group="a", node_id="1", follower_id="2"}', values: '0x20'}
@@ -142,14 +142,14 @@ tests:
       - {series: 'raftmq_healthy{cluster="c", broker_group="a", node_id="1"}', values: '1x20'}
       - {series: 'raftmq_healthy{cluster="c", broker_group="a", node_id="2"}', values: '1x5 0x15'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: RaftmqNodeInTrouble, exp_alerts: []}
+      - {eval_time: 5m, alertname: RaftmqNodeUnhealthy, exp_alerts: []}
       - eval_time: 10m
-        alertname: RaftmqNodeInTrouble
+        alertname: RaftmqNodeUnhealthy
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, node_id: "2"}
             exp_annotations:
               summary: "Node 2 of broker group a is unhealthy."
-              runbook_url: docs/runbooks.md#raftmqnodeintrouble
+              runbook_url: docs/runbooks.md#raftmqnodeunhealthy
   # A single restart does not fire the alert.
   - interval: 1m
     input_series:
@@ -166,8 +166,8 @@ tests:
               runbook_url: docs/runbooks.md#raftmqrestartloop
   - interval: 1m
     input_series:
-      - {series: 'raftmq_clock_seconds{cluster="c", broker_group="a", node_id="1"}', values: '0+60x20'}
-      - {series: 'raftmq_clock_seconds{cluster="c", broker_group="a", node_id="2"}', values: '0+60x5 330+60x14'}
+      - {series: 'raftmq_time_seconds{cluster="c", broker_group="a", node_id="1"}', values: '0+60x20'}
+      - {series: 'raftmq_time_seconds{cluster="c", broker_group="a", node_id="2"}', values: '0+60x5 330+60x14'}
     alert_rule_test:
       - {eval_time: 5m, alertname: RaftmqClockSkew, exp_alerts: []}
       - eval_time: 10m
@@ -230,14 +230,14 @@ tests:
       - {series: 'raftmq_certificate_expiry_seconds{job="j", instance="x", file="tls.crt"}', values: '1210200x30'}
       - {series: 'raftmq_certificate_expiry_seconds{job="j", instance="x", file="ca.crt"}', values: '300000000x30'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: RaftmqCertificateExpires, exp_alerts: []}
+      - {eval_time: 5m, alertname: RaftmqCertificateExpiring, exp_alerts: []}
       - eval_time: 20m
-        alertname: RaftmqCertificateExpires
+        alertname: RaftmqCertificateExpiring
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x, file: tls.crt}
             exp_annotations:
               summary: "x: the certificate in tls.crt expires in 13d 23h 50m 0s."
-              runbook_url: docs/runbooks.md#raftmqcertificateexpires
+              runbook_url: docs/runbooks.md#raftmqcertificateexpiring
   - interval: 1m
     input_series:
       - {series: 'raftmq_log_flush_seconds_bucket{job="j", instance="x", le="0.1"}', values: '0+100x10 1000+0x20'}
@@ -284,34 +284,34 @@ tests:
       - {series: 'raftmq_disk_free_bytes{cluster="c", broker_group="a", node_id="1"}', values: '7516192768x60 7516192768-5242880x120'}
       - {series: 'raftmq_disk_reserve_bytes{cluster="c", broker_group="a", node_id="1"}', values: '1073741824x180'}
     alert_rule_test:
-      - {eval_time: 60m, alertname: RaftmqDiskFillsUp, exp_alerts: []}
+      - {eval_time: 60m, alertname: RaftmqDiskFillingUp, exp_alerts: []}
       - eval_time: 170m
-        alertname: RaftmqDiskFillsUp
+        alertname: RaftmqDiskFillingUp
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, node_id: "1"}
             exp_annotations:
               summary: "At the current rate, the disk of node 1 of broker group a will be nearly full in 19 hours, and sends will be rejected."
-              runbook_url: docs/runbooks.md#raftmqdiskfillsup
+              runbook_url: docs/runbooks.md#raftmqdiskfillingup
   - interval: 1m
     input_series:
-      - {series: 'raftmq_log_damaged_segments_total{job="j", instance="x"}', values: '0x5 1x5'}
+      - {series: 'raftmq_log_corrupt_segments_total{job="j", instance="x"}', values: '0x5 1x5'}
       - {series: 'raftmq_log_lost_total{job="j", instance="x"}', values: '0x10'}
       # A restarted pod has a new address.
-      - {series: 'raftmq_log_damaged_segments_total{job="j", instance="new"}', values: '_x6 0x5'}
+      - {series: 'raftmq_log_corrupt_segments_total{job="j", instance="new"}', values: '_x6 0x5'}
       - {series: 'raftmq_log_lost_total{job="j", instance="new"}', values: '_x6 1x5'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: RaftmqLogDamaged, exp_alerts: []}
+      - {eval_time: 5m, alertname: RaftmqLogCorrupt, exp_alerts: []}
       - eval_time: 7m
-        alertname: RaftmqLogDamaged
+        alertname: RaftmqLogCorrupt
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x}
             exp_annotations:
               summary: "x detected corruption in its commit log, and repairs it if the broker group has other nodes."
-              runbook_url: docs/runbooks.md#raftmqlogdamaged
+              runbook_url: docs/runbooks.md#raftmqlogcorrupt
           - exp_labels: {severity: warning, job: j, instance: new}
             exp_annotations:
               summary: "new detected corruption in its commit log, and repairs it if the broker group has other nodes."
-              runbook_url: docs/runbooks.md#raftmqlogdamaged
+              runbook_url: docs/runbooks.md#raftmqlogcorrupt
   - interval: 1m
     input_series:
       - {series: 'raftmq_state_differs{job="j", instance="x"}', values: '0x5 1x5'}
@@ -373,7 +373,7 @@ tests:
       # The connection metric is truncated because there are too many consumer groups.
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", node_id="b", member_id="1", consumer_group="g", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", node_id="b", member_id="1", consumer_group="g", topic="t"}', values: '900000x40'}
-      - {series: 'raftmq_metrics_cut{cluster="c", broker_group="b", node_id="1", metric="rocketmq_consumer_connections"}', values: '1x40'}
+      - {series: 'raftmq_metrics_truncated{cluster="c", broker_group="b", node_id="1", metric="rocketmq_consumer_connections"}', values: '1x40'}
       # This consumer group consumes in another cluster, and a mirror copies its offsets.
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", node_id="a", member_id="1", consumer_group="h", topic="t"}', values: '7x40'}
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", node_id="a", member_id="1", consumer_group="h", topic="t"}', values: '5000x40'}
@@ -421,7 +421,7 @@ tests:
       - {eval_time: 25m, alertname: RaftmqMessagesExpired, exp_alerts: []}
   - interval: 1m
     input_series:
-      - {series: 'raftmq_timer_late_seconds{cluster="c", broker_group="a", node_id="1"}', values: '0x5 0+60x10'}
+      - {series: 'raftmq_timer_lag_seconds{cluster="c", broker_group="a", node_id="1"}', values: '0x5 0+60x10'}
     alert_rule_test:
       - {eval_time: 5m, alertname: RaftmqTimersLate, exp_alerts: []}
       - eval_time: 10m
@@ -445,17 +445,17 @@ tests:
               runbook_url: docs/runbooks.md#raftmqhalfmessagesstuck
   - interval: 1m
     input_series:
-      - {series: 'raftmq_metrics_cut{cluster="c", broker_group="a", node_id="1", metric="rocketmq_consumer_lag_messages"}', values: '0x20 1x20'}
-      - {series: 'raftmq_metrics_cut{cluster="c", broker_group="a", node_id="1", metric="raftmq_lite_topics"}', values: '0x40'}
+      - {series: 'raftmq_metrics_truncated{cluster="c", broker_group="a", node_id="1", metric="rocketmq_consumer_lag_messages"}', values: '0x20 1x20'}
+      - {series: 'raftmq_metrics_truncated{cluster="c", broker_group="a", node_id="1", metric="raftmq_lite_topics"}', values: '0x40'}
     alert_rule_test:
-      - {eval_time: 30m, alertname: RaftmqMetricsCut, exp_alerts: []}
+      - {eval_time: 30m, alertname: RaftmqMetricsTruncated, exp_alerts: []}
       - eval_time: 40m
-        alertname: RaftmqMetricsCut
+        alertname: RaftmqMetricsTruncated
         exp_alerts:
           - exp_labels: {severity: info, cluster: c, broker_group: a, metric: rocketmq_consumer_lag_messages}
             exp_annotations:
               summary: "rocketmq_consumer_lag_messages of broker group a has reached its series limit; alerts may miss some topics or consumer groups."
-              runbook_url: docs/runbooks.md#raftmqmetricscut
+              runbook_url: docs/runbooks.md#raftmqmetricstruncated
   - interval: 1m
     input_series:
       - {series: 'rocketmq_rpc_latency_milliseconds_count{job="j", request_code="send_message", response_code="ok"}', values: '0+950x150'}
@@ -497,17 +497,17 @@ tests:
               runbook_url: docs/runbooks.md#raftmqerrorbudget
   - interval: 1m
     input_series:
-      - {series: 'raftmq_requests_refused_total{job="j", instance="x", cause="polls"}', values: '0x10 0+120x20'}
-      - {series: 'raftmq_requests_refused_total{job="j", instance="x", cause="send_rate"}', values: '0+6000x30'}
+      - {series: 'raftmq_requests_rejected_total{job="j", instance="x", cause="polls"}', values: '0x10 0+120x20'}
+      - {series: 'raftmq_requests_rejected_total{job="j", instance="x", cause="send_rate"}', values: '0+6000x30'}
     alert_rule_test:
-      - {eval_time: 10m, alertname: RaftmqRequestsRefused, exp_alerts: []}
+      - {eval_time: 10m, alertname: RaftmqRequestsRejected, exp_alerts: []}
       - eval_time: 25m
-        alertname: RaftmqRequestsRefused
+        alertname: RaftmqRequestsRejected
         exp_alerts:
           - exp_labels: {severity: warning, job: j, instance: x, cause: polls}
             exp_annotations:
               summary: "x is rejecting 2 requests per second (cause: polls)."
-              runbook_url: docs/runbooks.md#raftmqrequestsrefused
+              runbook_url: docs/runbooks.md#raftmqrequestsrejected
   - interval: 1m
     input_series:
       - {series: 'raftmq_requests_without_leader_total{job="j", instance="x"}', values: '0x5 4x5'}
@@ -535,7 +535,7 @@ tests:
               runbook_url: docs/runbooks.md#raftmqconnectionsrefused
   - interval: 1m
     input_series:
-      - {series: 'raftmq_namesrv_groups{job="j", instance="x"}', values: '1x5 0x15'}
+      - {series: 'raftmq_namesrv_broker_groups{job="j", instance="x"}', values: '1x5 0x15'}
     alert_rule_test:
       - {eval_time: 5m, alertname: RaftmqNameServerWithoutRoutes, exp_alerts: []}
       - eval_time: 10m

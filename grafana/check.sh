@@ -75,7 +75,7 @@ send() {
 for delay in 1s 1h; do send later x --delay "$delay"; done
 # This message is received twice, which produces a redelivery.
 send again x
-"$raftmq" message receive again --group bench --no-ack --invisible 10s > /dev/null
+"$raftmq" message receive again --group bench --no-ack --invisible-duration 10s > /dev/null
 "$raftmq" bench send --rate 50 --seconds 3 > "$work/send.log"
 # Runs until the end, because connection and client metrics exist only while clients are connected.
 "$raftmq" bench end-to-end --rate 50 --seconds 600 > "$work/bench.log" 2>&1 &

@@ -34,7 +34,8 @@ use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::{Service, members, peer_routes};
 use raftmq_core::tasks::{
-    disk, first_user, metadata_sync, redelivery, registrar, retention, revocation, tiering, timers,
+    bootstrap_user, disk, metadata_sync, redelivery, registrar, retention, revocation, tiering,
+    timers,
 };
 use raftmq_grpc as grpc;
 use raftmq_grpc::{AdmissionLayer, MessagingService};
@@ -164,11 +165,11 @@ impl Broker {
         tasks.spawn(revocation::run(node.clone(), stop.clone()));
         tasks.spawn(disk::watch(node.clone(), stop.clone()));
         tasks.spawn(retention::run(node.clone(), stop.clone()));
-        if config.tier_to.is_some() {
+        if config.tiered_storage_url.is_some() {
             tasks.spawn(tiering::run(node.clone(), stop.clone()));
         }
         tasks.spawn(timers::run(node.clone(), stop.clone()));
-        tasks.spawn(first_user::run(node.clone(), stop.clone()));
+        tasks.spawn(bootstrap_user::run(node.clone(), stop.clone()));
         tasks.spawn(metadata_sync::run(node.clone(), stop.clone()));
         for name_server in &config.name_servers {
             tasks.spawn(registrar::run(node.clone(), name_server.clone(), stop.clone()));
@@ -364,7 +365,7 @@ async fn log_readiness(node: Node) {
 fn initialize_counters() {
     for name in [
         "raftmq_disk_stalls_total",
-        "raftmq_log_damaged_segments_total",
+        "raftmq_log_corrupt_segments_total",
         "raftmq_log_lost_total",
         "raftmq_requests_without_leader_total",
         "raftmq_state_rebuilds_total",

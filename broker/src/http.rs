@@ -90,7 +90,7 @@ async fn render_metrics(
 async fn liveness(State(state): State<HttpState>) -> (StatusCode, String) {
     let status = state.node.raft.status();
     if status.role == "stopped" {
-        return (StatusCode::SERVICE_UNAVAILABLE, status.trouble);
+        return (StatusCode::SERVICE_UNAVAILABLE, status.warnings);
     }
     (StatusCode::OK, "alive".to_owned())
 }
@@ -117,7 +117,7 @@ async fn startup(State(state): State<HttpState>) -> (StatusCode, String) {
     if status.term > 0 && status.membership != "none" && !is_catching_up {
         (StatusCode::OK, format!("a {} of the broker group", status.membership))
     } else {
-        let text = format!("not a member of the broker group yet: {}", status.trouble);
+        let text = format!("not a member of the broker group yet: {}", status.warnings);
         (StatusCode::SERVICE_UNAVAILABLE, text)
     }
 }

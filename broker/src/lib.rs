@@ -26,6 +26,8 @@ pub use broker::{Broker, StartError};
 pub use fatal::{fatal_exit, set_fatal_exit_hook};
 pub use http::http_routes;
 pub use raftmq_core::broker_settings;
-pub use raftmq_core::config::{Config, FlushMode, Member, Plaintext, Settings, Timing, Tls};
+pub use raftmq_core::config::{
+    Config, FlushMode, Member, Plaintext, Settings, Timing, Tls, duration_text, size_text,
+};
 pub use raftmq_env::CorruptStateStore;
 pub use raftmq_raft_store::FatalError;

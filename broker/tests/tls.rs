@@ -51,7 +51,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     // This broker group also acts as the name server of the three-node group below.
     let other = Cluster::start_with(1, |config| {
         config.broker_group = "broker-b".to_owned();
-        (config.tls, config.plaintext) = (tls.clone(), Some(Plaintext::Nobody));
+        (config.tls, config.plaintext) = (tls.clone(), Some(Plaintext::None));
     });
     let other = other.await;
     let cluster = Cluster::start_with(3, |config| {

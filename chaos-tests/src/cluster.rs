@@ -145,7 +145,7 @@ impl Cluster {
         name: &str,
         options: &[&str],
     ) -> anyhow::Result<()> {
-        let (directory, group) = (directory.join(name), format!("--group={name}"));
+        let (directory, group) = (directory.join(name), format!("--broker-group={name}"));
         std::fs::create_dir_all(&directory)?;
         let member = Member::new(ServerPlacement::loopback(&directory, "data"))?;
         let options = [options, &[group.as_str()]].concat();
@@ -568,8 +568,8 @@ impl Cluster {
     /// use.
     pub async fn inventory(&self) -> anyhow::Result<Vec<String>> {
         let mut admin = self.admin().await?;
-        let topics = admin.list_topics(wire::ListTopicsRequest { this_node: false }).await?;
-        let groups = admin.list_groups(wire::ListGroupsRequest { this_node: false }).await?;
+        let topics = admin.list_topics(wire::ListTopicsRequest { local: false }).await?;
+        let groups = admin.list_groups(wire::ListGroupsRequest { local: false }).await?;
         let topics = topics.into_inner().topics.into_iter().map(|topic| topic.name);
         let topics = topics.filter(|name| !name.starts_with(DEAD_LETTER_PREFIX));
         let topics = topics.map(|name| format!("topic {name}"));
@@ -578,7 +578,10 @@ impl Cluster {
         let mut lines: Vec<String> = topics.chain(groups).collect();
         for server in self.name_servers.iter().filter(|server| server.process.is_some()) {
             for route in server.routes().await? {
-                lines.push(format!("route {}/{} at {}", route.cluster, route.group, server.name));
+                lines.push(format!(
+                    "route {}/{} at {}",
+                    route.cluster, route.broker_group, server.name
+                ));
             }
         }
         lines.sort_unstable();

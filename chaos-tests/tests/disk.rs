@@ -45,7 +45,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     // small.
     volume.fill(100 << 20).unwrap();
     eventually("the broker to reject messages", TEST_TIMEOUT, async || {
-        let report = raftmq(&["why", "not-writable", "topic"]);
+        let report = raftmq(&["doctor", "send", "topic"]);
         ensure!(report.starts_with("all sends are rejected: the disk of node 1"), "{report}");
         Ok(())
     })

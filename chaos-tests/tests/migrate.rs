@@ -302,7 +302,7 @@ async fn fill(name_server: &str) -> anyhow::Result<()> {
     let mut sent = 0;
     eventually("the backlog", COPY_TIMEOUT, async || {
         let mut command = paths::command()?;
-        command.args(["bench", "send", "--classic", "--output=json", "--endpoint", name_server]);
+        command.args(["bench", "send", "--remoting", "--output=json", "--endpoint", name_server]);
         command.args(["--messages-per-request=32", "--concurrency=16", "--rate=51200"]);
         command.args(["--seconds=1", "--warmup-seconds=0"]);
         let output = tokio::task::spawn_blocking(move || command.output()).await??;

@@ -194,7 +194,7 @@ impl Servers {
                     ("RAFTMQ_TLS_CA", path("ca.crt")),
                     ("RAFTMQ_TLS_CERTIFICATE", path(&certificate)),
                     ("RAFTMQ_TLS_KEY", path(&key)),
-                    ("RAFTMQ_PLAINTEXT", "nobody".to_owned()),
+                    ("RAFTMQ_ALLOW_PLAINTEXT", "none".to_owned()),
                 ],
             };
             let variables = variables.into_iter().map(|(name, text)| (name.to_owned(), text));
@@ -211,8 +211,8 @@ impl Servers {
             sites.insert(name, ServerPlacement { environment: environment(name, issued)?, ..site });
         }
         let cli_environment = environment("operator", authority.issue_operator("operator")?)?;
-        let first_user = format!("--first-user=admin:{SECRET}");
-        let options = ["--require-auth=true", &first_user];
+        let bootstrap_user = format!("--bootstrap-user=admin:{SECRET}");
+        let options = ["--require-auth=true", &bootstrap_user];
         let site_for = |name: &str| sites[name].clone();
         let cluster =
             Cluster::start_at(&directory, ClusterSize::default(), &options, site_for).await?;

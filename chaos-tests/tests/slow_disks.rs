@@ -69,7 +69,7 @@ async fn leadership_moves_away_from_the_only_slow_disk() -> anyhow::Result<()> {
 async fn retention_advances_although_every_snapshot_takes_12_s() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
     let options =
-        ["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=1000"];
+        ["--segment-size=256KiB", "--retention-size=1MiB", "--retention-check-interval=1s"];
     let mut group = SlowDiskGroup::start("slow-snapshots", 1, &options).await?;
     // Each snapshot flushes its `MANIFEST` file once, so this delays each snapshot by 12 s.
     let manifest = "snapshots/building/MANIFEST";

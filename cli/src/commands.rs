@@ -29,7 +29,6 @@ pub mod profile;
 pub mod topic;
 pub mod transaction;
 pub mod user;
-pub mod why;
 
 use clap::{Args, Subcommand};
 use raftmq_client::{Admin, addresses};
@@ -89,14 +88,14 @@ pub struct ReadArgs {
     /// Read the local state of the contacted node, even if that node is cut off from its peers and
     /// the state is stale
     #[arg(long)]
-    pub this_node: bool,
+    pub local: bool,
 }
 
 impl ReadArgs {
-    /// Returns the admin client to read with. It covers all broker groups or, with `--this-node`,
+    /// Returns the admin client to read with. It covers all broker groups or, with `--local`,
     /// one that must be unambiguous.
     pub async fn scoped_admin(self, admin: &Admin) -> Result<Admin, Failure> {
-        if !self.this_node {
+        if !self.local {
             return Ok(admin.clone());
         }
         let admin = admin.for_one_broker_group().await?;

@@ -3,19 +3,16 @@
 //! In increasing order of precedence, a value comes from the default, the file, an environment
 //! variable or a flag. `declare_settings!` turns the table of a server's settings into one struct
 //! of optional fields, which `clap` fills from flags and environment variables and `serde` fills
-//! from the file. Unknown keys in the file are errors. Names include the unit: `_ms`, `_bytes`.
+//! from the file. Unknown keys in the file are errors. Durations and sizes have units (`units`).
 
 mod broker;
 mod namesrv;
 mod running;
+pub mod units;
 
 use std::fmt;
 use std::net::{Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use raftmq_transport::{Plaintext, Tls};
@@ -59,27 +56,27 @@ pub enum TlsMode {
 #[serde(rename_all = "kebab-case")]
 pub enum PlaintextMode {
     /// Clients, other servers and admins may connect without TLS
-    Everybody,
+    All,
     /// Only clients may connect without TLS
     Clients,
     /// All connections require TLS
-    Nobody,
+    None,
 }
 
 impl SettingValue<Option<Plaintext>> for PlaintextMode {
     fn to_field(&self) -> Option<Plaintext> {
         Some(match self {
-            Self::Everybody => Plaintext::Everybody,
+            Self::All => Plaintext::All,
             Self::Clients => Plaintext::Clients,
-            Self::Nobody => Plaintext::Nobody,
+            Self::None => Plaintext::None,
         })
     }
 
     fn from_field(field: &Option<Plaintext>) -> Option<Self> {
         field.map(|plaintext| match plaintext {
-            Plaintext::Everybody => Self::Everybody,
+            Plaintext::All => Self::All,
             Plaintext::Clients => Self::Clients,
-            Plaintext::Nobody => Self::Nobody,
+            Plaintext::None => Self::None,
         })
     }
 }
@@ -199,28 +196,6 @@ impl<T: Clone> SettingValue<Option<T>> for T {
     }
 }
 
-/// Durations are written in milliseconds and capped at `i64::MAX`, the largest TOML integer. A
-/// larger value would overflow when added to a timestamp.
-impl SettingValue<Duration> for u64 {
-    fn to_field(&self) -> Duration {
-        Duration::from_millis((*self).min(i64::MAX as u64))
-    }
-
-    fn from_field(field: &Duration) -> Option<u64> {
-        Some(u64::try_from(field.as_millis()).unwrap_or(u64::MAX))
-    }
-}
-
-impl SettingValue<Arc<AtomicU64>> for u64 {
-    fn to_field(&self) -> Arc<AtomicU64> {
-        Arc::new(AtomicU64::new(*self))
-    }
-
-    fn from_field(field: &Arc<AtomicU64>) -> Option<u64> {
-        Some(field.load(Relaxed))
-    }
-}
-
 /// Setting values by name. An unset setting is null.
 type Fields = Map<String, Value>;
 
@@ -294,9 +269,9 @@ fn tls(
         }
     };
     let has_ca = matches!(tls, Tls::Files { ca: Some(_), .. });
-    if !has_ca && plaintext.is_some_and(|plaintext| plaintext != PlaintextMode::Everybody) {
+    if !has_ca && plaintext.is_some_and(|plaintext| plaintext != PlaintextMode::All) {
         return Err(Failure::usage(
-            "without tls_ca, plaintext must be \"everybody\"; otherwise servers cannot connect to \
+            "without tls_ca, allow_plaintext must be \"all\"; otherwise servers cannot connect to \
              each other",
         ));
     }
@@ -357,6 +332,10 @@ Each setting is available as a flag, an environment variable, and a key in the f
 `--config`: `--node-id 1`, `RAFTMQ_NODE_ID=1`, `node_id = 1`. Flags override environment variables,
 which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in the file.
 
+Durations and sizes need a unit: `retention = \"72h\"`, `segment_size = \"64MiB\"`. The units are
+`ms`, `s`, `m`, `h` and `d`, and `B`, `KiB`, `MiB`, `GiB` and `TiB`, or `KB` to `TB` for powers of
+ten. An unknown key in the file is an error, and an unknown `RAFTMQ_*` variable causes a warning.
+
     raftmq broker --config broker.toml --print-config    # all settings, including defaults
     raftmq config show                                   # values and sources on running brokers
 
@@ -401,10 +380,10 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
     #[test]
     fn flag_variable_and_help_are_derived_from_the_declaration() {
         let command = BrokerSettings::augment_args(clap::Command::new("keys"));
-        let argument = command.get_arguments().find(|arg| arg.get_id() == "retention_ms").unwrap();
-        assert_eq!(argument.get_long(), Some("retention-ms"));
-        assert_eq!(argument.get_env().unwrap(), "RAFTMQ_RETENTION_MS");
-        assert!(argument.get_help().unwrap().to_string().ends_with(" [default: 259200000]"));
+        let argument = command.get_arguments().find(|arg| arg.get_id() == "retention").unwrap();
+        assert_eq!(argument.get_long(), Some("retention"));
+        assert_eq!(argument.get_env().unwrap(), "RAFTMQ_RETENTION");
+        assert!(argument.get_help().unwrap().to_string().ends_with(" [default: 72h]"));
     }
 
     #[test]
@@ -423,7 +402,7 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
         assert!(resolve(None, [None, None, file()]).is_err());
         assert!(resolve(Some(TlsMode::Off), [None, file(), None]).is_err());
 
-        let tls_only = Some(PlaintextMode::Nobody);
+        let tls_only = Some(PlaintextMode::None);
         assert!(tls(None, [file(), file(), None], tls_only).is_err());
         assert!(tls(None, [file(), file(), file()], tls_only).is_ok());
     }

@@ -75,7 +75,7 @@ async fn user_stores(admin: &Admin) -> Result<Vec<Admin>, Failure> {
         let has = |key: &str, value: &str| {
             settings.iter().any(|setting| setting.key == key && setting.value == value)
         };
-        return Ok(if has("tls_ca", "none") || has("plaintext", "everybody") {
+        return Ok(if has("tls_ca", "none") || has("allow_plaintext", "all") {
             broker_groups.iter().map(|name| admin.for_broker_group(name)).collect()
         } else {
             vec![admin.clone()]

@@ -1,4 +1,4 @@
-//! Cluster diagnosis for `raftmq doctor` and `raftmq why`.
+//! Cluster diagnosis for `raftmq doctor`.
 //!
 //! A diagnosis has two steps. The [`Collector`] performs all I/O and returns observations. Pure
 //! functions then derive a [`Finding`] from the observations, so they are tested without a cluster.
@@ -22,7 +22,7 @@ use serde::Serialize;
 
 pub use self::collector::Collector;
 
-/// A diagnosed problem and its remedy. It serializes to the JSON output of `raftmq why`.
+/// A diagnosed problem and its remedy. It serializes to the JSON output of `raftmq doctor lag`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     #[serde(rename = "cause")]
@@ -31,7 +31,6 @@ pub struct Finding {
     #[serde(rename = "next")]
     pub fix: String,
     /// The measurements that support the finding, one per line.
-    #[serde(rename = "figures")]
     pub evidence: Vec<String>,
 }
 

@@ -131,7 +131,7 @@ impl Failure {
         let failure = Self::new(Exit::Unavailable, "the result does not cover the whole cluster");
         Err(failure.details(missing.iter().map(line)).hint(
             "check `raftmq cluster status`; if a broker group is gone for good, run \
-             `raftmq cluster drain-group NAME --forget`",
+             `raftmq cluster drain-broker-group NAME --forget`",
         ))
     }
 

@@ -65,9 +65,8 @@ static FILTER_STATE: OnceLock<FilterState> = OnceLock::new();
 
 struct FilterState {
     filter: reload::Handle<EnvFilter, Registry>,
-    /// The filter at startup.
-    initial: String,
-    source: Source,
+    /// The filter at startup, and the source of its value.
+    initial: Mutex<(String, Source)>,
 }
 
 /// The log queues of a server. Unset in other commands, which write synchronously.
@@ -171,7 +170,7 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
         None => (parse_filter(filter).unwrap_or_default(), Source::Default),
     };
     let filter = if is_server { with_audit(filter) } else { filter };
-    let initial = filter.to_string();
+    let initial = Mutex::new((filter.to_string(), source));
     let (filter, handle) = reload::Layer::new(filter);
     let logs = tracing_subscriber::registry().with(filter);
     let lines = fmt::layer().with_writer(stderr);
@@ -181,7 +180,7 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
         LogFormat::Text => logs.with(lines.with_ansi(has_colors)).try_init(),
         LogFormat::Json => logs.with(lines.json().flatten_event(true)).try_init(),
     };
-    let _already_set = FILTER_STATE.set(FilterState { filter: handle, initial, source });
+    let _already_set = FILTER_STATE.set(FilterState { filter: handle, initial });
 }
 
 fn parse_filter(text: &str) -> Result<EnvFilter, String> {
@@ -196,12 +195,22 @@ fn with_audit(filter: EnvFilter) -> EnvFilter {
 
 /// Returns the current log filter as the `log_level` setting, or `None` before `init`.
 pub fn level() -> Option<Setting> {
-    let FilterState { filter, initial: first, source } = FILTER_STATE.get()?;
+    let FilterState { filter, initial } = FILTER_STATE.get()?;
+    let (first, source) = initial.lock().clone();
     let value = filter.with_current(EnvFilter::to_string).ok()?;
-    let changed_from = Some(first.clone()).filter(|initial| *initial != value);
-    let source = changed_from.as_ref().map_or(*source, |_| Source::RunTime);
+    let changed_from = Some(first).filter(|initial| *initial != value);
+    let source = changed_from.as_ref().map_or(source, |_| Source::RunTime);
     let key = LOG_LEVEL.to_owned();
     Some(Setting { key, value, source: source.into(), after_restart: changed_from })
+}
+
+/// Like [`set_level`], for the configured value that a restart would apply again.
+pub fn set_initial_level(text: &str, source: Source) -> Result<(), String> {
+    set_level(text)?;
+    if let Some((state, level)) = FILTER_STATE.get().zip(level()) {
+        *state.initial.lock() = (level.value, source);
+    }
+    Ok(())
 }
 
 /// Replaces the log filter. `text` has exactly one default level and any number of `target=level`

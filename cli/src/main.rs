@@ -6,7 +6,7 @@
 //!
 //! - `commands` and `bench` implement the subcommands.
 //! - `backup` has the logic of the `backup` command, `copy` that of `migrate` and `mirror`, and
-//!   `diagnose` that of `doctor` and `why`.
+//!   `diagnose` that of `doctor`.
 //! - `definitions` has the file format and the diff of `export` and `apply`.
 //! - `config` merges flags, environment variables and the TOML file into a server configuration.
 //! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
@@ -99,7 +99,7 @@ enum Command {
     Dlq(AdminCommand<commands::dlq::DlqCommand>),
     /// List lite topics, the named queues within a topic of type lite.
     #[command(after_help = commands::lite::AFTER_HELP)]
-    Lite(AdminCommand<commands::lite::LiteCommand>),
+    LiteTopic(AdminCommand<commands::lite::LiteCommand>),
     /// List, commit or roll back transactions that no producer has ended yet.
     #[command(after_help = commands::transaction::AFTER_HELP)]
     Transaction(AdminCommand<commands::transaction::TransactionCommand>),
@@ -121,7 +121,6 @@ enum Command {
     Config(AdminCommand<commands::config::ConfigCommand>),
     Backup(Box<commands::backup::BackupArgs>),
     Doctor(commands::doctor::DoctorArgs),
-    Why(commands::why::WhyArgs),
     Debug(commands::debug::DebugArgs),
     Log(commands::log::LogArgs),
     Migrate(commands::migrate::MigrateArgs),
@@ -197,7 +196,7 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::Group(args) => Box::pin(commands::group::run(args)).await,
         Command::Message(args) => Box::pin(commands::message::run(*args)).await,
         Command::Dlq(args) => Box::pin(commands::dlq::run(args)).await,
-        Command::Lite(args) => Box::pin(commands::lite::run(args)).await,
+        Command::LiteTopic(args) => Box::pin(commands::lite::run(args)).await,
         Command::Transaction(args) => Box::pin(commands::transaction::run(args)).await,
         Command::User(args) => Box::pin(commands::user::run(args)).await,
         Command::Policy(args) => Box::pin(commands::policy::run(args)).await,
@@ -207,7 +206,6 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::Config(args) => Box::pin(commands::config::run(args)).await,
         Command::Backup(args) => Box::pin(commands::backup::run(*args)).await,
         Command::Doctor(args) => Box::pin(commands::doctor::run(args)).await,
-        Command::Why(args) => Box::pin(commands::why::run(args)).await,
         Command::Debug(args) => Box::pin(commands::debug::run(args)).await,
         Command::Log(args) => commands::log::run(args),
         Command::Migrate(args) => Box::pin(commands::migrate::run(args)).await,

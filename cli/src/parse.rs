@@ -10,12 +10,14 @@ use raftmq_proto::raftmq::start::Kind;
 
 use crate::{logging, output};
 
-/// Parses an integer with a unit: `500ms`, `10s`, `5m`, `2h` or `3d`.
+/// Parses an integer with a unit: `500ms`, `10s`, `5m`, `2h` or `3d`. Only 0 needs no unit. The
+/// result is at most `i64::MAX` milliseconds, so that adding it to a timestamp cannot overflow.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let invalid =
         || format!("invalid duration {text:?}: expected a value such as 500ms, 10s, 5m, 2h or 3d");
     let digits = text.trim_end_matches(|character: char| !character.is_ascii_digit());
     let unit_ms = match &text[digits.len()..] {
+        "" if digits == "0" => 1,
         "ms" => 1,
         "s" => 1_000,
         "m" => 60_000,
@@ -24,7 +26,18 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         _ => return Err(invalid()),
     };
     let count: u64 = digits.parse().map_err(|_| invalid())?;
-    count.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)
+    let ms = count.checked_mul(unit_ms).filter(|ms| i64::try_from(*ms).is_ok());
+    ms.map(Duration::from_millis).ok_or_else(invalid)
+}
+
+/// Parses a size with a unit, such as `64MiB`, `1.5GB` or Kubernetes' `10Gi`, into bytes. Only 0
+/// needs no unit. `64M` is rejected, because programs disagree on whether it is a power of two.
+pub fn size(text: &str) -> Result<u64, String> {
+    let has_unit = text == "0" || text.ends_with(['B', 'i']);
+    let size = text.parse::<bytesize::ByteSize>().ok().filter(|_| has_unit);
+    size.map(|size| size.0).filter(|bytes| i64::try_from(*bytes).is_ok()).ok_or_else(|| {
+        format!("invalid size {text:?}: expected a value with a unit, such as 64MiB, 10GB or 512B")
+    })
 }
 
 /// Parses a non-zero duration. An interval of 0 would turn a polling loop into a busy loop.
@@ -83,7 +96,7 @@ fn time(
     relative: impl Fn(Duration) -> Option<SystemTime>,
 ) -> Result<SystemTime, String> {
     let invalid = || format!("invalid time {text:?}: expected {TIME_FORMS}");
-    let time = if let Ok(duration) = duration(text) {
+    let time = if let Some(duration) = duration(text).ok().filter(|_| text != "0") {
         relative(duration).and_then(|time| Timestamp::try_from(time).ok())
     } else if let Ok(number) = text.parse::<i64>() {
         Timestamp::from_millisecond(number).ok().filter(|_| text.len() == 13)
@@ -100,16 +113,20 @@ fn time(
     time.and_then(|time| SystemTime::try_from(time).ok()).ok_or_else(invalid)
 }
 
-/// Parses a queue position: `first`, `last`, or a time in the past, which selects the first message
+/// Parses a queue position: `earliest`, `latest`, or a time in the past, which selects the first message
 /// stored at or after that time.
 pub fn position(text: &str) -> Result<Start, String> {
     let (kind, timestamp_ms) = match text {
-        "first" => (Kind::First, 0),
-        "last" => (Kind::Last, 0),
+        "earliest" => (Kind::First, 0),
+        "latest" => (Kind::Last, 0),
         _ if text.starts_with(|first: char| first.is_ascii_digit()) => {
             (Kind::Timestamp, unix_time_ms(past_time(text)?)?)
         }
-        _ => return Err(format!("invalid position {text:?}: expected first, last, {TIME_FORMS}")),
+        _ => {
+            return Err(format!(
+                "invalid position {text:?}: expected earliest, latest, {TIME_FORMS}"
+            ));
+        }
     };
     Ok(Start { kind: kind.into(), timestamp_ms })
 }
@@ -159,6 +176,15 @@ mod tests {
     }
 
     #[test]
+    fn sizes_have_a_unit() {
+        let sizes = ["64MiB", "10Gi", "1.5 GB", "7B", "0"].map(|text| size(text).unwrap());
+        assert_eq!(sizes, [64 << 20, 10 << 30, 1_500_000_000, 7, 0]);
+        for invalid in ["", "64", "64M", "64Mb", "-1MiB", "MiB", "99999999999PiB"] {
+            assert!(size(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
     fn time_without_a_zone_is_local() {
         let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_609_459_800);
@@ -176,7 +202,8 @@ mod tests {
         assert_eq!(ms("2021-01-01"), Ok(1_609_455_600_000));
         let (skipped, repeated) = ("2021-03-28 02:30", "2021-10-31 02:30");
         let named = "2021-01-01T00:00[Asia/Tokyo]";
-        for invalid in ["", "10", "1609459200", "20210101", "18:10", skipped, repeated, named] {
+        for invalid in ["", "0", "10", "1609459200", "20210101", "18:10", skipped, repeated, named]
+        {
             assert!(ms(invalid).is_err(), "{invalid}");
         }
     }
@@ -191,13 +218,15 @@ mod tests {
     #[test]
     fn position_is_first_last_or_a_timestamp() {
         let parse_position = |text| position(text).map(|start| (start.kind(), start.timestamp_ms));
-        assert_eq!(parse_position("first"), Ok((Kind::First, 0)));
-        assert_eq!(parse_position("last"), Ok((Kind::Last, 0)));
+        assert_eq!(parse_position("earliest"), Ok((Kind::First, 0)));
+        assert_eq!(parse_position("latest"), Ok((Kind::Last, 0)));
         assert_eq!(
             parse_position("2021-01-01T00:00:00Z"),
             Ok((Kind::Timestamp, 1_609_459_200_000))
         );
-        assert!(parse_position("middle").unwrap_err().contains("expected first, last, a local"));
+        assert!(
+            parse_position("middle").unwrap_err().contains("expected earliest, latest, a local")
+        );
         assert!(parse_position("1960-01-01T00:00:00Z").is_err());
     }
 

@@ -56,7 +56,7 @@ pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStat
     };
     let mut broker_groups: BTreeMap<(String, String, u64), ClusterStatusResponse> = BTreeMap::new();
     for status in responses {
-        let key = (status.cluster.clone(), status.group.clone(), status.group_id);
+        let key = (status.cluster.clone(), status.broker_group.clone(), status.broker_group_id);
         if broker_groups.get(&key).is_none_or(|known| rank(known) < rank(&status)) {
             broker_groups.insert(key, status);
         }
@@ -65,8 +65,8 @@ pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStat
     // A node that has not joined yet reports broker group id 0 and sorts first. Prefer the more
     // complete status of the group that it is about to join.
     broker_groups.dedup_by(|next, known| {
-        let joins =
-            known.group_id == 0 && (&known.cluster, &known.group) == (&next.cluster, &next.group);
+        let joins = known.broker_group_id == 0
+            && (&known.cluster, &known.broker_group) == (&next.cluster, &next.broker_group);
         if joins {
             std::mem::swap(next, known);
         }
@@ -100,9 +100,9 @@ pub async fn overview(admin: &Admin) -> Result<Overview, AdminError> {
         warn!(reason = incomplete, "the list of broker groups may be incomplete");
     }
     let is_selected = |name: &str| admin.broker_group().is_none_or(|selected| selected == name);
-    broker_groups.retain(|status| is_selected(&status.group));
+    broker_groups.retain(|status| is_selected(&status.broker_group));
     names.retain(|name| {
-        is_selected(name) && !broker_groups.iter().any(|known| known.group == *name)
+        is_selected(name) && !broker_groups.iter().any(|known| known.broker_group == *name)
     });
     let others = names.into_iter().map(async |name| {
         let broker_group = admin.for_broker_group(name.as_str());
@@ -116,7 +116,7 @@ pub async fn overview(admin: &Admin) -> Result<Overview, AdminError> {
             Err(broker_group) => missing.push(broker_group),
         }
     }
-    Ok(Overview { broker_groups, missing, listed: listed.unwrap_or_default().groups })
+    Ok(Overview { broker_groups, missing, listed: listed.unwrap_or_default().broker_groups })
 }
 
 /// Returns the failure for a selected broker group that the cluster does not have.
@@ -164,7 +164,7 @@ pub fn has_formed(broker_group: &ClusterStatusResponse) -> bool {
 
 /// Returns a problem and its remedy for each configured node that should be a member but is not.
 pub fn absent_node_warnings(broker_group: &ClusterStatusResponse) -> Vec<(String, String)> {
-    let ClusterStatusResponse { group: name, voter_count, absent_nodes, .. } = broker_group;
+    let ClusterStatusResponse { broker_group: name, voter_count, absent_nodes, .. } = broker_group;
     // A stopped node matters only if the broker group tolerates no failure without it.
     let absent = absent_nodes.iter().filter(|node| node.is_waiting || *voter_count < 3);
     let warning = |AbsentNode { node_id, peer_address, is_waiting }: &AbsentNode| {
@@ -213,9 +213,9 @@ pub fn statuses(broker_group: &ClusterStatusResponse) -> impl Iterator<Item = &N
 pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
     let missing = broker_group.members.iter().filter(|member| !member.unreachable.is_empty());
     let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
-    let name = &broker_group.group;
+    let name = &broker_group.broker_group;
     if let Some(own) = statuses(broker_group).next().filter(|_| !has_formed(broker_group)) {
-        let reason = if own.trouble.is_empty() { "it is starting" } else { &own.trouble };
+        let reason = if own.warnings.is_empty() { "it is starting" } else { &own.warnings };
         return format!("node {} has not joined broker group {name}: {reason}", own.node_id);
     }
     if missing.is_empty() {

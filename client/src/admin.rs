@@ -240,8 +240,9 @@ impl Admin {
         let mut names: BTreeSet<_> = formed.map(|node| node.broker_group).collect();
         match listed {
             Ok(listed) => {
-                names.extend(listed.groups.into_iter().map(|broker_group| broker_group.name));
-                names.extend(listed.silent_groups);
+                names
+                    .extend(listed.broker_groups.into_iter().map(|broker_group| broker_group.name));
+                names.extend(listed.silent_broker_groups);
                 Ok((names, listed.incomplete))
             }
             Err(

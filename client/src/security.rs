@@ -38,10 +38,10 @@ pub struct Security {
 }
 
 impl Security {
-    /// Reads `RAFTMQ_TLS_CA`, `RAFTMQ_TLS_CERTIFICATE`, `RAFTMQ_TLS_KEY` and `RAFTMQ_PLAINTEXT`.
+    /// Reads `RAFTMQ_TLS_CA`, `RAFTMQ_TLS_CERTIFICATE`, `RAFTMQ_TLS_KEY` and `RAFTMQ_ALLOW_PLAINTEXT`.
     ///
     /// The credentials are `RAFTMQ_ACCESS_KEY` and `RAFTMQ_SECRET_KEY` if both are set, or else
-    /// `RAFTMQ_FIRST_USER`, the variable from which a broker creates its first user. That variable
+    /// `RAFTMQ_BOOTSTRAP_USER`, the variable from which a broker creates its first user. That variable
     /// holds the credentials, or `@` and a file path.
     pub fn from_env() -> Self {
         let file = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -49,7 +49,7 @@ impl Security {
             credentials: credentials_from_env(),
             tls_ca: file("RAFTMQ_TLS_CA"),
             tls_identity: file("RAFTMQ_TLS_CERTIFICATE").zip(file("RAFTMQ_TLS_KEY")),
-            plaintext_fallback: env::var("RAFTMQ_PLAINTEXT").is_ok_and(|who| who == "everybody"),
+            plaintext_fallback: env::var("RAFTMQ_ALLOW_PLAINTEXT").is_ok_and(|who| who == "all"),
         }
     }
 
@@ -62,7 +62,7 @@ impl Security {
     pub fn install(self) -> Result<(), TlsError> {
         let Self { tls_ca, tls_identity, plaintext_fallback, .. } = INSTALLED.get_or_init(|| self);
         let Some(ca) = tls_ca.clone() else { return Ok(()) };
-        let plaintext = plaintext_fallback.then_some(Plaintext::Everybody);
+        let plaintext = plaintext_fallback.then_some(Plaintext::All);
         init_operator_tls(ca, tls_identity.clone(), plaintext)
     }
 }
@@ -77,12 +77,12 @@ fn credentials_from_env() -> Option<Credentials> {
     if let Some((access_key, secret_key)) = keys {
         return Some(Credentials { access_key, secret_key });
     }
-    let first_user = env::var("RAFTMQ_FIRST_USER").ok()?;
-    let first_user = match first_user.strip_prefix('@') {
+    let bootstrap_user = env::var("RAFTMQ_BOOTSTRAP_USER").ok()?;
+    let bootstrap_user = match bootstrap_user.strip_prefix('@') {
         Some(file) => fs::read_to_string(file).ok()?,
-        None => first_user,
+        None => bootstrap_user,
     };
-    first_user.trim_end().parse().ok()
+    bootstrap_user.trim_end().parse().ok()
 }
 
 /// Explains why a gRPC connection to `address` failed with `cause`, if the port accepts connections

@@ -32,7 +32,7 @@ pub(crate) fn permit_factory()
 pub(crate) fn admission_status(error: AdmissionError) -> Status {
     let (code, message) = match error {
         AdmissionError::TooManyBytes => {
-            metrics::counter!("raftmq_requests_refused_total", "cause" => "request_bytes")
+            metrics::counter!("raftmq_requests_rejected_total", "cause" => "request_bytes")
                 .increment(1);
             let text = "name server memory limit for requests reached; retry with backoff";
             (Code::TooManyRequests, text.to_owned())

@@ -31,7 +31,7 @@ impl Config {
     /// Returns whether a remote peer can register as a broker without authenticating.
     pub fn is_open(&self) -> bool {
         let has_ca = matches!(&self.tls, Tls::Files { ca: Some(_), .. });
-        let authenticates_brokers = has_ca && self.plaintext != Some(Plaintext::Everybody);
+        let authenticates_brokers = has_ca && self.plaintext != Some(Plaintext::All);
         !authenticates_brokers && !is_loopback(&self.listen)
     }
 }

@@ -5,7 +5,7 @@ use raftmq_proto::v2::Code;
 
 use crate::route_table::{Accepted, RegisterError};
 
-const GROUPS: &str = "raftmq_namesrv_groups";
+const GROUPS: &str = "raftmq_namesrv_broker_groups";
 const TOPICS: &str = "raftmq_namesrv_topics";
 const QUERIES: &str = "raftmq_namesrv_queries_total";
 const REGISTRATIONS: &str = "raftmq_namesrv_registrations_total";

@@ -156,7 +156,7 @@ fn order_config(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
     };
     let item = |index| {
         let count = queue_count_for_broker(placement.queue_count, index).max(1);
-        format!("{}:{count}", route::broker_name(&placement.route.group, index))
+        format!("{}:{count}", route::broker_name(&placement.route.broker_group, index))
     };
     let items: Vec<String> = (0..BROKER_NAME_COUNT).map(item).collect();
     let value = items.join(";");
@@ -233,7 +233,7 @@ mod tests {
         let client_address = "127.0.0.1:8081".to_owned();
         let route = GroupRoute {
             cluster: "c".to_owned(),
-            group: "a".to_owned(),
+            broker_group: "a".to_owned(),
             leader_id: 1,
             members: vec![RouteMember { node_id: 1, client_address, ..Default::default() }],
             topics,

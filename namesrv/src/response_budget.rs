@@ -95,7 +95,7 @@ fn add(permit: &ResponsePermit, bytes: usize) -> bool {
     let has_capacity = permit.add(bytes);
     if !has_capacity {
         permit.clear();
-        metrics::counter!("raftmq_requests_refused_total", "cause" => "answers").increment(1);
+        metrics::counter!("raftmq_requests_rejected_total", "cause" => "answers").increment(1);
     }
     has_capacity
 }

@@ -244,7 +244,7 @@ pub enum RegisterError {
     /// The name belongs to another group. The broker names of the two groups would collide too.
     #[error(
         "the name {group} belongs to another group, led by {leader}; to keep both, \
-         recreate one of them under a different name (`group`); to replace the other \
+         recreate one of them under a different name (`broker_group`); to replace the other \
          group, stop all its nodes and wait {ttl_s} s for the name to be released",
         ttl_s = NAME_TTL.as_secs()
     )]
@@ -349,14 +349,14 @@ impl RouteTable {
         let mut accepted = Accepted::Changed;
         let mut has_topics = !route.without_topics;
         let displaced = self.check_cluster(route, now)?;
-        let takes_name = displaced.contains(&route.group);
+        let takes_name = displaced.contains(&route.broker_group);
         if !takes_name {
             self.check_ownership(route, now)?;
         }
-        if let Some(existing) = self.groups.get(&route.group)
+        if let Some(existing) = self.groups.get(&route.broker_group)
             && !takes_name
             && existing.expires > now
-            && existing.route.group_id == route.group_id
+            && existing.route.broker_group_id == route.broker_group_id
         {
             let existing = &existing.route;
             check_supersedes(route, existing)?;
@@ -383,7 +383,7 @@ impl RouteTable {
             self.groups.remove(name);
         }
         self.record_owner(route, now);
-        let existing = self.groups.remove(&route.group);
+        let existing = self.groups.remove(&route.broker_group);
         let (mut route, mut topics) =
             (mem::take(&mut registration.route), mem::take(&mut registration.topics));
         match existing {
@@ -392,15 +392,15 @@ impl RouteTable {
             None => (),
         }
         route.without_topics = false;
-        self.groups.insert(route.group.clone(), RouteEntry { route, topics, expires });
+        self.groups.insert(route.broker_group.clone(), RouteEntry { route, topics, expires });
         Ok(accepted)
     }
 
     /// Extends a leaderless group's ownership of its name, if the reporting member has the owner's
     /// group id.
     pub fn keep_name(&mut self, route: &GroupRoute, now: Instant) {
-        let owner = self.owners.get_mut(&route.group);
-        if let Some(owner) = owner.filter(|owner| owner.group_id == route.group_id) {
+        let owner = self.owners.get_mut(&route.broker_group);
+        if let Some(owner) = owner.filter(|owner| owner.group_id == route.broker_group_id) {
             owner.last_seen = now;
         }
     }
@@ -444,10 +444,10 @@ impl RouteTable {
         route: &GroupRoute,
         now: Instant,
     ) -> Result<BTreeSet<String>, RegisterError> {
-        let is_live = self.is_live(&route.group, now);
+        let is_live = self.is_live(&route.broker_group, now);
         let other = self
             .joined_groups(&route.cluster, now)
-            .find(|(name, _)| is_live || **name != route.group);
+            .find(|(name, _)| is_live || **name != route.broker_group);
         let cluster_id = route.cluster_id;
         let registered = other.map_or(cluster_id, |(_, owner)| owner.cluster_id);
         if cluster_id == 0 || cluster_id == registered {
@@ -471,18 +471,18 @@ impl RouteTable {
     /// Rejects a group whose name is owned by another group, or that is a copy of a live group.
     fn check_ownership(&mut self, route: &GroupRoute, now: Instant) -> Result<(), RegisterError> {
         let grace_period_end = *self.grace_period_end.get_or_insert(now + STARTUP_GRACE_PERIOD);
-        let is_live = self.is_live(&route.group, now);
-        let Some(owner) = self.owners.get_mut(&route.group) else {
+        let is_live = self.is_live(&route.broker_group, now);
+        let Some(owner) = self.owners.get_mut(&route.broker_group) else {
             if !route.was_refused || now >= grace_period_end {
                 return Ok(());
             }
             let leader = "a node that has not registered since this name server started".to_owned();
-            return Err(RegisterError::NameTaken { group: route.group.clone(), leader });
+            return Err(RegisterError::NameTaken { group: route.broker_group.clone(), leader });
         };
         let is_owner_address =
             |member: &RouteMember| owner.addresses.contains(&member.client_address);
-        let is_same = owner.group_id == route.group_id;
-        let is_older = route.group_id < owner.group_id;
+        let is_same = owner.group_id == route.broker_group_id;
+        let is_older = route.broker_group_id < owner.group_id;
         let shares_address = route.members.iter().any(is_owner_address);
         let has_moved = is_same && is_live && !shares_address;
         // A group that was recreated or restored at an address of the old one need not wait for
@@ -496,20 +496,20 @@ impl RouteTable {
         Err(if is_same {
             RegisterError::DuplicateGroup { leader }
         } else {
-            RegisterError::NameTaken { group: route.group.clone(), leader }
+            RegisterError::NameTaken { group: route.broker_group.clone(), leader }
         })
     }
 
     fn record_owner(&mut self, route: &GroupRoute, now: Instant) {
-        if self.owners.len() >= GROUPS_MAX && !self.owners.contains_key(&route.group) {
+        if self.owners.len() >= GROUPS_MAX && !self.owners.contains_key(&route.broker_group) {
             let oldest = self.owners.iter().min_by_key(|(_, owner)| owner.last_seen);
             let oldest = oldest.map(|(name, _)| name.clone());
             oldest.and_then(|name| self.owners.remove(&name));
         }
-        let previous = self.owners.remove(&route.group);
-        let previous = previous.filter(|previous| previous.group_id == route.group_id);
+        let previous = self.owners.remove(&route.broker_group);
+        let previous = previous.filter(|previous| previous.group_id == route.broker_group_id);
         let owner = Owner {
-            group_id: route.group_id,
+            group_id: route.broker_group_id,
             cluster: route.cluster.clone(),
             cluster_id: route.cluster_id,
             leader: describe_leader(route),
@@ -520,7 +520,7 @@ impl RouteTable {
             expired: None,
             last_conflict: previous.and_then(|previous| previous.last_conflict),
         };
-        self.owners.insert(route.group.clone(), owner);
+        self.owners.insert(route.broker_group.clone(), owner);
     }
 
     /// Returns the topic's queues in all groups that have it, sorted by group with the leader's
@@ -612,7 +612,7 @@ impl RouteTable {
         });
         let shared = shared.filter_map(|entry| entry.placement(topic));
         placements.extend(shared.map(|placement| Placement { is_unreachable: true, ..placement }));
-        placements.sort_by(|one, other| one.route.group.cmp(&other.route.group));
+        placements.sort_by(|one, other| one.route.broker_group.cmp(&other.route.broker_group));
         placements
     }
 
@@ -671,8 +671,8 @@ impl RouteTable {
         };
         let count = if request.unlike.is_some() { SYNC_SOURCES_MAX } else { GROUPS_MAX };
         let groups = self.live(now).filter(is_match).take(count).map(|entry| BrokerGroup {
-            name: entry.route.group.clone(),
-            group_id: entry.route.group_id,
+            name: entry.route.broker_group.clone(),
+            broker_group_id: entry.route.broker_group_id,
             leader_peer_address: entry.route.leader_peer_address.clone(),
             definitions: entry.route.definitions,
             is_draining: entry.route.is_draining,
@@ -684,7 +684,7 @@ impl RouteTable {
             let unreachable = unreachable.filter(|(_, owner)| owner.cluster == request.cluster);
             groups.extend(unreachable.map(|(name, owner)| BrokerGroup {
                 name: name.clone(),
-                group_id: owner.group_id,
+                broker_group_id: owner.group_id,
                 cluster_id: owner.cluster_id,
                 ..BrokerGroup::default()
             }));
@@ -703,7 +703,7 @@ impl RouteTable {
                 route: entry.route.clone(),
                 topics: entry.topics.clone(),
                 expires_in_ms: entry.expires.duration_since(now).as_millis() as u64,
-                refused: conflict(&entry.route.group).unwrap_or_default(),
+                refused: conflict(&entry.route.broker_group).unwrap_or_default(),
             })
             .collect()
     }
@@ -837,7 +837,7 @@ impl RouteTable {
         loop {
             let others = self.groups.iter();
             let others =
-                others.filter(|(name, _)| **name != route.group && !evicted.contains(*name));
+                others.filter(|(name, _)| **name != route.broker_group && !evicted.contains(*name));
             let topics = others.clone().map(|(_, entry)| excess(entry.topics.all.len()));
             let (groups, topics) = (others.clone().count(), topics.sum::<usize>());
             let is_full = groups >= GROUPS_MAX;
@@ -851,7 +851,9 @@ impl RouteTable {
                 .map(|(name, _)| (first_seen(name), name.clone()))
                 .max();
             match last {
-                Some((last, name)) if last > first_seen(&route.group) => evicted.insert(name),
+                Some((last, name)) if last > first_seen(&route.broker_group) => {
+                    evicted.insert(name)
+                }
                 _ if is_full => {
                     let text = format!("group limit reached ({GROUPS_MAX} groups)");
                     return Err(RegisterError::TooMany(text));
@@ -914,7 +916,7 @@ fn check_supersedes(new: &GroupRoute, existing: &GroupRoute) -> Result<(), Regis
 }
 
 fn check_members(route: &GroupRoute) -> Result<(), RegisterError> {
-    if route.group.is_empty() || route.cluster.is_empty() {
+    if route.broker_group.is_empty() || route.cluster.is_empty() {
         return Err(RegisterError::Malformed("the group or cluster name is empty".to_owned()));
     }
     if route.members.len() > MEMBERS_MAX {

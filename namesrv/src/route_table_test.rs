@@ -21,7 +21,7 @@ fn group(name: &str, term: u64, leader_id: u64, revision: u64) -> GroupRoute {
     };
     GroupRoute {
         cluster: "DefaultCluster".to_owned(),
-        group: name.to_owned(),
+        broker_group: name.to_owned(),
         term,
         leader_id,
         members: (1..=3).map(member).collect(),
@@ -130,7 +130,7 @@ fn heartbeat_keeps_topics_of_same_term_and_revision() {
 
     assert_eq!(table.register(heartbeat(3, 1, 8), TTL, later), needs_topics);
     assert_eq!(table.register(heartbeat(4, 2, 7), TTL, later), needs_topics);
-    let same_name = GroupRoute { group_id: 9, ..heartbeat(3, 1, 7) };
+    let same_name = GroupRoute { broker_group_id: 9, ..heartbeat(3, 1, 7) };
     let error = table.register(same_name, TTL, later).unwrap_err();
     assert!(matches!(error, RegisterError::NameTaken { .. }), "{error}");
     let error = table.register(heartbeat(2, 2, 7), TTL, later).unwrap_err();
@@ -298,7 +298,7 @@ fn cluster_listing_returns_groups_with_newer_metadata() {
 /// Returns a group that is also named `a` but runs at other addresses. Its group id is higher,
 /// which means that it was created later.
 fn conflicting_group(term: u64) -> GroupRoute {
-    let mut route = GroupRoute { group_id: 9, ..group("a", term, 1, 1) };
+    let mut route = GroupRoute { broker_group_id: 9, ..group("a", term, 1, 1) };
     for member in &mut route.members {
         member.client_address = format!("other-{}:8081", member.node_id);
     }
@@ -326,7 +326,7 @@ fn group_name_belongs_to_the_first_group_that_registers_it() {
 fn copy_of_a_group_is_rejected_while_the_original_is_alive() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
-    let copy = GroupRoute { group_id: 0, ..conflicting_group(5) };
+    let copy = GroupRoute { broker_group_id: 0, ..conflicting_group(5) };
     let error = table.register(copy.clone(), TTL, now).unwrap_err().to_string();
     assert!(error.contains("led by node 1 at 127.0.0.1:8181"), "{error}");
     let mut moved = group("a", 2, 1, 1);
@@ -361,7 +361,7 @@ fn group_name_is_released_after_its_owner_expires() {
 fn group_restored_at_old_address_gets_name_after_route_expires() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 5, 1, 1), TTL, now).unwrap();
-    let mut restored = GroupRoute { group_id: 9, ..group("a", 1, 1, 1) };
+    let mut restored = GroupRoute { broker_group_id: 9, ..group("a", 1, 1, 1) };
     restored.members.truncate(1);
     assert!(table.register(restored.clone(), TTL, now).is_err());
     assert_eq!(table.register(restored, TTL, now + TTL), Ok(Accepted::Changed));
@@ -441,7 +441,7 @@ fn invalid_routes_are_rejected() {
         change(&mut route);
         table.register(route, TTL, now).unwrap_err().to_string()
     };
-    assert_eq!(reject(|route| route.group.clear()), "the group or cluster name is empty");
+    assert_eq!(reject(|route| route.broker_group.clear()), "the group or cluster name is empty");
     assert_eq!(reject(|route| route.leader_id = 9), "the leader, node 9, is not among the members");
     assert_eq!(
         reject(|route| route.members[1].client_address = "nowhere".to_owned()),
@@ -525,7 +525,9 @@ fn route_response_includes_every_group_and_fits_client_limit() {
 /// Returns the name of each group in a remoting route, and whether the group is unreachable.
 fn placed(table: &RouteTable, topic: &str, now: Instant) -> Result<Vec<(String, bool)>, NoRoute> {
     let placements = table.placements(topic, now)?.into_iter();
-    Ok(placements.map(|placed| (placed.route.group.clone(), placed.is_unreachable)).collect())
+    Ok(placements
+        .map(|placed| (placed.route.broker_group.clone(), placed.is_unreachable))
+        .collect())
 }
 
 #[test]

@@ -176,7 +176,7 @@ async fn queue_request_is_forwarded_to_its_broker_group() {
     // Port 1 refuses connections.
     let addresses = ["127.0.0.1:1".to_owned(), leader.client_address().to_string()];
     for (name, address) in ["broker-a", "broker-b"].into_iter().zip(addresses) {
-        let mut route = GroupRoute { group: name.to_owned(), ..route() };
+        let mut route = GroupRoute { broker_group: name.to_owned(), ..route() };
         route.members[0].broker_name = format!("{name}-1");
         route.members[0].client_address = address;
         let register = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
@@ -202,7 +202,7 @@ async fn request_that_crashes_brokers_is_tried_only_twice() {
     let mut dying = JoinSet::new();
     for number in 0..4 {
         let broker = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut route = GroupRoute { group: format!("broker-{number}"), ..route() };
+        let mut route = GroupRoute { broker_group: format!("broker-{number}"), ..route() };
         route.members[0].broker_name = format!("broker-{number}-1");
         route.members[0].client_address = broker.local_addr().unwrap().to_string();
         let register = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
@@ -233,7 +233,7 @@ async fn client_termination_reaches_all_groups_when_one_is_down() {
     // Port 1 refuses connections.
     let addresses = ["127.0.0.1:1".to_owned(), live_broker.local_addr().unwrap().to_string()];
     for (name, address) in ["broker-a", "broker-b"].into_iter().zip(addresses) {
-        let mut route = GroupRoute { group: name.to_owned(), ..route() };
+        let mut route = GroupRoute { broker_group: name.to_owned(), ..route() };
         route.members[0].broker_name = format!("{name}-1");
         route.members[0].client_address = address;
         let register = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
@@ -255,7 +255,7 @@ async fn hung_groups_do_not_block_a_broadcast() {
     let mut brokers = Vec::new();
     for number in 0..12 {
         let broker = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut route = GroupRoute { group: format!("broker-{number}"), ..route() };
+        let mut route = GroupRoute { broker_group: format!("broker-{number}"), ..route() };
         route.members[0].broker_name = format!("broker-{number}-1");
         route.members[0].client_address = broker.local_addr().unwrap().to_string();
         let register = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
@@ -402,7 +402,7 @@ fn route() -> GroupRoute {
     };
     GroupRoute {
         cluster: "DefaultCluster".to_owned(),
-        group: "broker-a".to_owned(),
+        broker_group: "broker-a".to_owned(),
         term: 2,
         leader_id: 1,
         members: vec![member],

@@ -55,7 +55,7 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
         RouteMember { node_id: 1, client_address: "a:1".to_owned(), ..RouteMember::default() };
     let route = GroupRoute {
         cluster: "c".to_owned(),
-        group: "a".to_owned(),
+        broker_group: "a".to_owned(),
         leader_id: 1,
         members: vec![member],
         topics: vec![RouteTopic { queue_count: 512, ..auto_created_topic("demo") }],
@@ -84,7 +84,7 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     let topics = vec![auto_created_topic("demo"); TOPICS_MAX + TOPICS_GUARANTEED + 1];
     for (route, expected) in [
         (GroupRoute { term: u64::MAX, ..route.clone() }, "implausibly far ahead"),
-        (GroupRoute { group: "greedy".to_owned(), topics, ..route.clone() }, "topic limit"),
+        (GroupRoute { broker_group: "greedy".to_owned(), topics, ..route.clone() }, "topic limit"),
     ] {
         let request = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
         let refusal = broker.register(request).await.unwrap().into_inner().refusal;
@@ -104,7 +104,7 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
         unread.spawn(async move { client.query_route(query).await.is_ok() });
     }
     let full = async {
-        while !metrics.render().contains(r#"raftmq_requests_refused_total{cause="answers"}"#) {
+        while !metrics.render().contains(r#"raftmq_requests_rejected_total{cause="answers"}"#) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

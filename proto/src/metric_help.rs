@@ -22,7 +22,7 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     ("raftmq_build_info", "Always 1. The label has the version of the broker."),
     (
-        "raftmq_carried_records_total",
+        "raftmq_relocated_records_total",
         "Records that retention copied to the end of the log because they are still needed.",
     ),
     ("raftmq_certificate_expiry_seconds", "Expiry time of a certificate, as Unix time."),
@@ -30,7 +30,7 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_checkpoint_seconds",
         "Time to write the write-back cache of the state store to RocksDB.",
     ),
-    ("raftmq_clock_seconds", "The clock of this node, as Unix time."),
+    ("raftmq_time_seconds", "The clock of this node, as Unix time."),
     ("raftmq_commands_per_entry", "Commands batched per log entry."),
     ("raftmq_connections", "Open connections, by port and transport."),
     (
@@ -82,7 +82,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_log_appends_per_flush", "Appends to the commit log batched per flush."),
     ("raftmq_log_bytes", "Size of the commit log on the local disk."),
     (
-        "raftmq_log_damaged_segments_total",
+        "raftmq_log_corrupt_segments_total",
         "Segments of the commit log that were found corrupt or incomplete.",
     ),
     ("raftmq_log_flush_seconds", "Duration of one fdatasync call on the commit log."),
@@ -90,10 +90,7 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_log_lost_total",
         "Times that this node found that it may have lost acknowledged log entries.",
     ),
-    (
-        "raftmq_log_message_first_index",
-        "Index of the oldest log entry that is kept for its messages.",
-    ),
+    ("raftmq_log_start_index", "Index of the oldest log entry that is kept for its messages."),
     ("raftmq_log_oldest_unflushed_seconds", "Age of the oldest append that is not flushed yet."),
     (
         "raftmq_log_repaired_segments_total",
@@ -106,8 +103,11 @@ pub const ALL: &[(&str, &str)] = &[
         "Messages removed because an operator accepted the loss of their log entries.",
     ),
     ("raftmq_memory_bytes", "Memory that a component of the broker uses."),
-    ("raftmq_metrics_cut", "Whether the named metric is incomplete because it reached a limit."),
-    ("raftmq_namesrv_groups", "Broker groups whose leader has registered."),
+    (
+        "raftmq_metrics_truncated",
+        "Whether the named metric is incomplete because it reached a limit.",
+    ),
+    ("raftmq_namesrv_broker_groups", "Broker groups whose leader has registered."),
     ("raftmq_namesrv_queries_total", "Client requests, by RPC and status code."),
     ("raftmq_namesrv_registrations_total", "Leader registrations (heartbeats), by result."),
     (
@@ -120,7 +120,7 @@ pub const ALL: &[(&str, &str)] = &[
         "Index of the last log entry that this node knows to be committed.",
     ),
     (
-        "raftmq_raft_failures_survivable",
+        "raftmq_raft_failure_tolerance",
         "Further voters that can fail before the broker group loses its quorum.",
     ),
     (
@@ -134,13 +134,13 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_raft_term", "Current Raft term of this node."),
     ("raftmq_raft_voters", "Voting members of the broker group."),
     ("raftmq_recalled_total", "Delayed messages recalled before their due time."),
-    ("raftmq_repeated_sends_total", "Messages that were sent again and deduplicated."),
+    ("raftmq_deduplicated_messages_total", "Messages that were sent again and deduplicated."),
     (
         "raftmq_replicate_seconds",
         "Time from proposing a log entry until the leader has committed and applied it.",
     ),
     (
-        "raftmq_requests_refused_total",
+        "raftmq_requests_rejected_total",
         "Requests rejected by a limit, a full disk or access control, by cause.",
     ),
     (
@@ -165,10 +165,10 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_tier_failures_total", "Failed operations on the object store of tiered storage."),
     ("raftmq_tier_read_bytes_total", "Bytes read from the object store of tiered storage."),
     ("raftmq_tier_written_bytes_total", "Bytes written to the object store of tiered storage."),
-    ("raftmq_timer_late_seconds", "Time by which the earliest pending timer is overdue."),
+    ("raftmq_timer_lag_seconds", "Time by which the earliest pending timer is overdue."),
     ("raftmq_transaction_checks_total", "Checks of undecided transactions, by outcome."),
     (
-        "raftmq_transactions_given_up_total",
+        "raftmq_transactions_expired_total",
         "Transactions that stayed undecided after their last check.",
     ),
     ("raftmq_unreadable_messages_total", "Failures to read a stored message for a consumer."),

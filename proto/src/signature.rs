@@ -127,7 +127,7 @@ impl<'a> SignedRequest<'a> {
         }
         Err(format!(
             "the signature's date {text} is {distance} s in the {direction}, but at most {limit} s \
-             are allowed; check the clocks of the client and the broker, or signature_age_max_ms"
+             are allowed; check the clocks of the client and the broker, or signature_age_max"
         ))
     }
 

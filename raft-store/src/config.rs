@@ -38,11 +38,11 @@ pub struct RaftConfig {
     pub election: (Duration, Duration),
     /// The combined rate limit for transfers of snapshots, segments, backups and tiered data, or 0
     /// for no limit. Changes take effect immediately.
-    pub transfer_bytes_per_second: Arc<AtomicU64>,
+    pub recovery_bytes_per_second: Arc<AtomicU64>,
     /// The period of the background scan that reads all completed log segments to find corruption.
     pub scrub_interval: Duration,
     /// The directory or bucket URL for tiered storage.
-    pub tier_to: Option<String>,
+    pub tiered_storage_url: Option<String>,
     /// The capacity of the memory cache for entries read from tiered storage.
     pub tier_cache_bytes: u64,
     /// The settings that should be equal on all nodes, reported so that operators can compare them.

@@ -361,7 +361,7 @@ impl Checks {
         };
         // A node that rebuilds its state goes back to a peer's snapshot and reapplies the later
         // entries, so its indexes may decrease.
-        let is_rebuilding = status.trouble.contains("rebuilding its state");
+        let is_rebuilding = status.warnings.contains("rebuilding its state");
         let has_regressed = now.committed < last.committed || now.applied < last.applied;
         if now.term < last.term || has_regressed && !is_rebuilding {
             trace::violation(format_args!(

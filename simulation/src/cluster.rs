@@ -154,8 +154,8 @@ impl Cluster {
         votes::forget(node_id);
     }
 
-    /// Returns the `tier_to` setting: the object store location, if tiered storage is enabled.
-    pub fn tier_to(&self) -> Option<String> {
+    /// Returns the `tiered_storage_url` setting: the object store location, if tiered storage is enabled.
+    pub fn tiered_storage_url(&self) -> Option<String> {
         let location = self.storage.directory().join("tier");
         self.plan.has(Feature::Tiering).then(|| location.display().to_string())
     }
@@ -451,7 +451,7 @@ pub fn config(cluster: &Cluster, process: &Process, node_id: u64) -> Config {
         segment_bytes: plan.segment_bytes,
         retention: plan.retention,
         retention_bytes: plan.retention_bytes,
-        tier_to: cluster.tier_to(),
+        tiered_storage_url: cluster.tiered_storage_url(),
         tier_after: plan.tier_after,
         retention_interval: plan.retention_interval,
         timing: plan.timing.clone(),
@@ -507,7 +507,7 @@ pub async fn wait_for_rejoin(cluster: &Cluster) {
     if !wait_for_healthy(cluster, REJOIN_TIMEOUT).await {
         let state = |node_id| {
             let status = cluster.node(node_id)?.1.raft().status();
-            Some((status.membership, status.applied_index, status.trouble))
+            Some((status.membership, status.applied_index, status.warnings))
         };
         let states: Vec<_> = cluster.ids().map(state).collect();
         trace::violation(format_args!(

@@ -270,13 +270,13 @@ impl Operator {
     async fn run_recover_command(&self, survivors: &[u64], commits: bool) -> io::Result<Report> {
         let tools: Vec<_> = survivors.iter().map(|id| self.tool(*id)).collect();
         let (tool, machine) = (tools[0].clone(), self.cluster.checks.watch_recovery());
-        let tier_to = self.cluster.tier_to();
+        let tiered_storage_url = self.cluster.tiered_storage_url();
         let merge = async move {
             let read = tools.iter().map(|tool| Survivor::read(&tool.directory(), |_| ()));
             let (survivors, mut recovery) =
                 (read.collect::<io::Result<Vec<_>>>()?, Recovery::default());
             survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
-            if let Some(location) = tier_to {
+            if let Some(location) = tiered_storage_url {
                 recovery
                     .add_object_store(ObjectStore::open(&location)?.into(), survivors[0].group_id);
             }
@@ -309,7 +309,7 @@ impl Operator {
         // The simulation can make a node's state diverge from the other replicas. A backup that was
         // requested before the divergence was repaired may contain that state, so it is not used.
         let is_usable = |backup: &Backup| {
-            backup.source.group_id == old_group
+            backup.source.broker_group_id == old_group
                 && backup.requested_at > cluster.checks.diverged_until()
         };
         let Some(backup) = self.backup.lock().take().filter(is_usable) else { return };
@@ -398,11 +398,11 @@ impl Operator {
         }
         wait_for_rejoin(cluster).await;
         cluster.checks.set_quorum(cluster.ids().len() / 2 + 1);
-        if cluster.tier_to().is_some() {
+        if cluster.tiered_storage_url().is_some() {
             tokio::time::sleep(2 * cluster.plan.retention_interval).await;
             let is_copied = || {
                 cluster.leader_node().is_some_and(|(_, broker)| {
-                    !broker.raft().status().trouble.contains("older group")
+                    !broker.raft().status().warnings.contains("older group")
                 })
             };
             if !eventually(REJOIN_TIMEOUT, is_copied).await {

@@ -4,7 +4,7 @@
 //! Name servers tell others where the brokers are, so such an address proves nothing. The functions
 //! whose names start with `broker_` therefore accept only a server with a broker's certificate.
 //!
-//! During a rolling migration to TLS ([`crate::Plaintext::Everybody`]), a connection falls back to
+//! During a rolling migration to TLS ([`crate::Plaintext::All`]), a connection falls back to
 //! plaintext if TLS fails.
 
 use std::io;

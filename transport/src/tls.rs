@@ -65,11 +65,11 @@ pub enum Tls {
 pub enum Plaintext {
     /// Clients, servers and operators may use plaintext. This is the default without a CA, and also
     /// allows a rolling migration to TLS.
-    Everybody,
+    All,
     /// Only clients may use plaintext.
     Clients,
     /// All connections must use TLS.
-    Nobody,
+    None,
 }
 
 /// The DNS name that marks the certificate of a broker.
@@ -89,7 +89,7 @@ pub enum Role {
     /// The certificate was issued by the CA and contains the name of no server role.
     Operator,
     /// The certificate was issued by the CA and contains [`BROKER_NAME`]. Under
-    /// [`Plaintext::Everybody`], every connection has this role.
+    /// [`Plaintext::All`], every connection has this role.
     Broker,
 }
 
@@ -174,8 +174,7 @@ impl Tls {
                 TlsConfigs::new(role, certificate, key, ca, read_files(certificate, key, ca)?)?
             }
         };
-        let default =
-            if configs.mutual.is_some() { Plaintext::Clients } else { Plaintext::Everybody };
+        let default = if configs.mutual.is_some() { Plaintext::Clients } else { Plaintext::All };
         let certificates = Certificates(Arc::new(Inner {
             tls: self.clone(),
             role,
@@ -296,15 +295,15 @@ impl Certificates {
     pub(crate) fn allow_plaintext(&self, role: Option<Role>) -> bool {
         let is_for_clients = role.is_none_or(|role| role == Role::Anonymous);
         match self.0.plaintext {
-            Plaintext::Everybody => true,
+            Plaintext::All => true,
             Plaintext::Clients => is_for_clients,
-            Plaintext::Nobody => false,
+            Plaintext::None => false,
         }
     }
 
     /// Returns whether every connection is trusted, with or without a certificate.
     pub(crate) fn trusts_all(&self) -> bool {
-        self.0.plaintext == Plaintext::Everybody
+        self.0.plaintext == Plaintext::All
     }
 }
 
@@ -529,7 +528,7 @@ pub fn init_operator_tls(
     identity: Option<(PathBuf, PathBuf)>,
     plaintext: Option<Plaintext>,
 ) -> Result<(), TlsError> {
-    let plaintext_fallback = plaintext == Some(Plaintext::Everybody);
+    let plaintext_fallback = plaintext == Some(Plaintext::All);
     OPERATOR.get_or_init(|| OperatorTls { ca, identity, plaintext_fallback }).activate()?;
     tokio::spawn(reload_operator_tls_periodically());
     Ok(())

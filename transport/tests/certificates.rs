@@ -162,9 +162,9 @@ fn host_name_cannot_add_a_second_role() {
 async fn plaintext_policy_is_enforced_per_port() {
     let files = Files::new();
     for (plaintext, expected) in [
-        (Plaintext::Everybody, [Some(Role::Broker as u8); 2]),
+        (Plaintext::All, [Some(Role::Broker as u8); 2]),
         (Plaintext::Clients, [Some(Role::Anonymous as u8), None]),
-        (Plaintext::Nobody, [None; 2]),
+        (Plaintext::None, [None; 2]),
     ] {
         let certificates = files.load(Some(plaintext));
         for (port, expected) in [None, Some(Role::Broker)].into_iter().zip(expected) {

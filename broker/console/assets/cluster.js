@@ -1,7 +1,7 @@
 // The Nodes page, and the Users page with access policies.
 
 import { change, get, path, within } from './api.js';
-import { brokerGroups, health, leader, troubles } from './overview.js';
+import { brokerGroups, health, leader, nodeWarnings } from './overview.js';
 import { action, ask, askToDelete, bytes, command, commandIn, danger, h, live, number, option, table } from './view.js';
 import { t } from './words.js';
 
@@ -63,7 +63,7 @@ export function nodes() {
     const [leads, { group }] = [leader(cluster), cluster];
     const row = (node) => {
       const { status } = node;
-      const wrong = troubles(node, cluster).map(([text, advice]) => h('div', { class: 'bad' }, text, h('small', {}, advice)));
+      const wrong = nodeWarnings(node, cluster).map(([text, advice]) => h('div', { class: 'bad' }, text, h('small', {}, advice)));
       return [
         [node.broker_name, h('small', {}, node.peer_address)], role(node), wrong.length ? wrong : t('none'), node === leads ? '–' : number(node.lag_entries),
         status ? `${bytes(status.disk_free_bytes)} / ${bytes(status.disk_total_bytes)}` : '–', status ? bytes(status.log_bytes) : '–', status?.version,
@@ -75,7 +75,7 @@ export function nodes() {
     return [
       h('h2', {}, t('Broker group {0}', group)),
       h('p', { class: 'row' }, h('span', { class: isWhole ? 'good' : 'bad' }, text), action(t('Add a node'), () => add(group))),
-      table(t('Nodes'), [t('Node'), t('Role'), t('Trouble'), `>${t('Entries behind')}`, `>${t('Disk free')}`, `>${t('Log')}`, t('Version'), ''], cluster.members.map(row), t('None.')),
+      table(t('Nodes'), [t('Node'), t('Role'), t('Warnings'), `>${t('Entries behind')}`, `>${t('Disk free')}`, `>${t('Log')}`, t('Version'), ''], cluster.members.map(row), t('None.')),
     ];
   };
   const down = ({ name, reason }) => [h('h2', {}, t('Broker group {0}', name)), h('p', { class: 'bad' }, t('Broker group {0} is down: {1}', name, reason))];

@@ -27,7 +27,7 @@ function limits(group) {
       rate: { label: t('Receive rate limit in messages per second (0: unlimited)'), type: 'number', min: 0, value: group.receive_rate_max },
       attempts: { label: t('Maximum delivery attempts before dead-lettering'), type: 'number', min: 1, max: 1000, value: group.max_attempts },
     },
-    typed: (values) => command('group', 'update', group.name, '--receive-rate', values.rate, '--max-attempts', values.attempts),
+    typed: (values) => command('group', 'update', group.name, '--max-receive-rate', values.rate, '--max-attempts', values.attempts),
     run: async (values) => void await change('PATCH', path`v1/groups/${group.name}`, { receive_rate_max: Number(values.rate), max_attempts: Number(values.attempts) }),
   });
 }
@@ -41,7 +41,7 @@ function setPaused(name, paused) {
 }
 
 function reset(group, topics) {
-  const place = ({ to, at, offset }) => ({ first: 'first', last: 'last', time: at && new Date(at).toISOString(), offset: `offset:${offset}` })[to];
+  const place = ({ to, at, offset }) => ({ first: 'earliest', last: 'latest', time: at && new Date(at).toISOString(), offset: `offset:${offset}` })[to];
   const fields = ({ topic, lite_topic, queue, to, at, offset }) => ({
     topic,
     lite_topic,

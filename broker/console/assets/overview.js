@@ -33,15 +33,15 @@ export function health(cluster) {
 }
 
 /** Returns the problems of a node as `[description, remedy]` pairs. */
-export function troubles({ unreachable, status, disk_reserve_bytes: reserve }, cluster) {
+export function nodeWarnings({ unreachable, status, disk_reserve_bytes: reserve }, cluster) {
   if (!status) return [[t('unreachable'), [t('Restart the node, or replace it if its disk is lost.'), ' ', unreachable]]];
-  const { trouble, not_ready, certificate, certificate_ends_ms: ends_ms, clock_ms } = status;
+  const { warnings, not_ready, certificate, certificate_ends_ms: ends_ms, clock_ms } = status;
   const clocks = statuses(cluster).map((it) => it.clock_ms).filter(Boolean).sort((one, other) => one - other);
   const off_ms = Math.abs(clock_ms - clocks[Math.floor(clocks.length / 2)]);
   const left_ms = ends_ms - clock_ms;
   return [
-    trouble && [trouble, t('Check the node log, and run raftmq doctor.')],
-    not_ready && not_ready !== trouble && [t('not ready: {0}', not_ready), t('Do not stop another node until this node is ready.')],
+    warnings && [warnings, t('Check the node log, and run raftmq doctor.')],
+    not_ready && not_ready !== warnings && [t('not ready: {0}', not_ready), t('Do not stop another node until this node is ready.')],
     status.disk_total_bytes > 0 && status.disk_free_bytes < 1.25 * reserve
       && [t('disk is nearly full'), t('Expand the disk or reduce the retention time.')],
     ends_ms > 0 && left_ms < RENEWAL_MS && [left_ms > 0 ? t('certificate expires in {0}', duration(left_ms)) : t('certificate has expired'),
@@ -56,8 +56,8 @@ function problems({ cluster, lagging, dead_letter_count: dead, disk_full_after_m
   return [
     ...missing.map(({ name, reason }) => link(t('Broker group {0} is down: {1}', name, reason), 'nodes')),
     ...all.flatMap((it) => [
-      !leader(it) && link(`${it.group}: ${t('There is no leader. Messages cannot be sent or received until a quorum of nodes is running.')}`, 'nodes'),
-      ...it.members.flatMap((member) => troubles(member, it).map(([text]) => link(`${member.broker_name}: ${text}`, 'nodes'))),
+      !leader(it) && link(`${it.broker_group}: ${t('There is no leader. Messages cannot be sent or received until a quorum of nodes is running.')}`, 'nodes'),
+      ...it.members.flatMap((member) => nodeWarnings(member, it).map(([text]) => link(`${member.broker_name}: ${text}`, 'nodes'))),
     ]),
     full < 7 * DAY_MS && h('a', { href: '#/topics?order=COUNT' },
       t('At the current rate, the disk of node {0} will be full in {1}. Reduce the retention of large topics.', fullNode, duration(full))),
@@ -70,7 +70,7 @@ function problems({ cluster, lagging, dead_letter_count: dead, disk_full_after_m
 function draw(now) {
   const [all, wrong] = [brokerGroups(now.cluster), problems(now)];
   const states = [
-    ...all.map((it) => ({ name: it.group, ...health(it) })),
+    ...all.map((it) => ({ name: it.broker_group, ...health(it) })),
     ...now.missing_broker_groups.map(({ name }) => ({ name, isDown: true, text: t('unreachable') })),
   ];
   const [isWell, isDown] = [states.every((it) => it.isWhole) && wrong.length === 0, states.every((it) => it.isDown)];

@@ -115,7 +115,7 @@ function update(topic) {
     typed: (values) => {
       const { send_rate_max: most, queue_count: queues, retention_ms: kept_ms, permission } = changed(values);
       const kept = kept_ms === undefined ? undefined : `${kept_ms}ms`;
-      return command('topic', 'update', topic.name, '--send-rate', most, ...option('--queues', queues), ...option('--retention', kept),
+      return command('topic', 'update', topic.name, '--max-send-rate', most, ...option('--queues', queues), ...option('--retention', kept),
         ...option('--permission', PERMISSIONS[permission]?.[0]));
     },
     needsPreview: (values) => changed(values).retention_ms > 0,

@@ -247,7 +247,7 @@ const CHINESE = {
   'Transaction': '事务',
   'Transactions': '事务',
   'Transfer leadership': '移交 Leader',
-  'Trouble': '异常',
+  'Warnings': '警告',
   'Type': '类型',
   'Type {0} to confirm': '输入 {0} 以确认',
   'Unconsumed': '未消费',

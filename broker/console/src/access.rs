@@ -214,7 +214,7 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         "user": access.user.as_deref(),
         "may_change": may_change,
         "cluster": node.config.cluster,
-        "group": node.config.broker_group,
+        "broker_group": node.config.broker_group,
         "node_id": node.config.node_id,
         // The pages use the addresses in example commands.
         "admin": node.config.advertised_admin_address(),

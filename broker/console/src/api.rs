@@ -526,8 +526,8 @@ mod tests {
             (&send["tag"], &send["keys"], &send["properties"], &send["delay_ms"]),
             (&json!("a b"), &json!(["1", "2"]), &json!({ "color": "red", "a.b": "[" }), &json!(5))
         );
-        let find = fields("Admin/FindMessages", "stored.from_ms=7&this_node=true").unwrap();
-        assert_eq!((&find["stored"]["from_ms"], &find["this_node"]), (&json!(7), &json!(true)));
+        let find = fields("Admin/FindMessages", "stored.from_ms=7&local=true").unwrap();
+        assert_eq!((&find["stored"]["from_ms"], &find["local"]), (&json!(7), &json!(true)));
         assert_eq!(fields("Console/Send", "delayMs=5").unwrap()["delay_ms"], 5);
         let error = fields("Admin/ListUsers", "nonsense=1").unwrap_err();
         assert!(error.contains("nonsense"), "{error}");

@@ -119,7 +119,7 @@ impl Console {
     /// neither TLS nor authentication.
     pub fn router(self, public: Router) -> Router {
         let config = &self.service.node.config;
-        let needs_tls = config.plaintext == Some(Plaintext::Nobody);
+        let needs_tls = config.plaintext == Some(Plaintext::None);
         let trusts_local_users = !config.require_auth && is_loopback(&config.http_listen);
         let mut router = HttpRoute::router(Self::routes())
             .fallback(api::unknown_path)

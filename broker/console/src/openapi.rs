@@ -26,7 +26,7 @@ fn build_document() -> Value {
     let error = json!({ "type": "object", "properties": { "code": text, "message": text } });
     let error_schema = json!({ "type": "object", "properties": { "error": error } });
     let (mut paths, mut schemas) =
-        (Map::new(), BTreeMap::from([("Refusal".to_owned(), error_schema)]));
+        (Map::new(), BTreeMap::from([("Error".to_owned(), error_schema)]));
     for (verb, path, name, permission) in ROUTES {
         let method = method(name);
         let (input, output) = (method.input(), method.output());
@@ -52,7 +52,7 @@ fn build_document() -> Value {
                 "200": { "description": "Success.", "content": content(reference(&output, &mut schemas)) },
                 "default": {
                     "description": "Error. `error.message` gives the cause and the remedy.",
-                    "content": content(json!({ "$ref": "#/components/schemas/Refusal" })),
+                    "content": content(json!({ "$ref": "#/components/schemas/Error" })),
                 },
             },
         });

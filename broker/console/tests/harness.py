@@ -132,7 +132,7 @@ class Cluster:
         return self.processes[-1]
 
     def add(self, number):
-        node = Node(self, number, sorted({1, 2, 3, number}), "--require-auth=true", "--first-user", f"{USER}:{SECRET}")
+        node = Node(self, number, sorted({1, 2, 3, number}), "--require-auth=true", "--bootstrap-user", f"{USER}:{SECRET}")
         self.nodes[number] = node
         return node
 

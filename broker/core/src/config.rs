@@ -39,7 +39,7 @@ macro_rules! broker_settings {
             "Name of the cluster, which is the same for all its broker groups"
             => cluster: String = "DefaultCluster".to_owned();
 
-        group("NAME"): String,
+        broker_group("NAME"): String,
             "Name of this node's broker group (the nodes that replicate one log)"
             => broker_group: String = "broker-a".to_owned();
 
@@ -114,9 +114,9 @@ macro_rules! broker_settings {
             "PEM file with the CA certificate that the certificates of other servers and admins \
              are verified against";
 
-        plaintext("MODE"): PlaintextMode,
+        allow_plaintext("MODE"): PlaintextMode,
             "Callers that may connect without TLS [default: clients if tls_ca is set, otherwise \
-             everybody]"
+             all]"
             => plaintext: Option<Plaintext> = None;
 
         flush("MODE"): Flush,
@@ -124,61 +124,61 @@ macro_rules! broker_settings {
              (async)"
             => flush: FlushMode = FlushMode::Sync;
 
-        segment_bytes("BYTES"): u64,
+        segment_size("SIZE"): SizeSetting,
             "Size at which a commit log segment is closed, capped at 1/64 of the disk size"
             => segment_bytes: u64 = 64 << 20;
 
-        retention_ms("MS"): u64,
+        retention("DURATION"): DurationSetting,
             "Retention time of messages, whether consumed or not; 0 means unlimited"
             => retention: Duration = Duration::from_secs(72 * 3600);
 
-        retention_bytes("BYTES"): u64,
+        retention_size("SIZE"): SizeSetting,
             "Maximum size of the commit log, above which the oldest messages are deleted; 0 means \
              unlimited"
             => retention_bytes: u64 = 0;
 
-        retention_interval_ms("MS"): u64,
+        retention_check_interval("DURATION"): DurationSetting,
             "Interval between retention runs, which delete old messages"
             => retention_interval: Duration = Duration::from_secs(30);
 
         // Applies to snapshots and old log entries. `raftmq config set` changes it at run time.
-        transfer_bytes_per_second("BYTES"): u64,
+        recovery_bytes_per_second("SIZE"): RateSetting,
             "Maximum rate at which this node sends data to a node that is joining or far behind; 0 \
              means unlimited"
-            => transfer_bytes_per_second: Arc<AtomicU64> = Arc::new(AtomicU64::new(100 << 20));
+            => recovery_bytes_per_second: Arc<AtomicU64> = Arc::new(AtomicU64::new(100 << 20));
 
-        scrub_interval_ms("MS"): u64,
+        scrub_interval("DURATION"): DurationSetting,
             "Time over which the scrubber reads the whole commit log once to detect corruption"
             => scrub_interval: Duration = Duration::from_secs(7 * 86_400);
 
-        tier_to("LOCATION"): String,
+        tiered_storage_url("LOCATION"): String,
             "Location of tiered storage for old messages: a directory, or a URL such as \
              s3://bucket/folder"
-            => tier_to: Option<String> = None;
+            => tiered_storage_url: Option<String> = None;
 
-        tier_after_ms("MS"): u64,
+        local_retention("DURATION"): DurationSetting,
             "Age at which messages move to tiered storage; 0 moves them as soon as their segment \
              is closed"
-            => tier_after: Duration = Duration::from_secs(86_400);
+            => local_retention: Duration = Duration::from_secs(86_400);
 
-        tier_cache_bytes("BYTES"): u64,
+        tiered_storage_cache_size("SIZE"): SizeSetting,
             "Size of the memory cache for messages read from tiered storage; 0 keeps only the last \
-             object and disables prefetching [default: 256 MiB, or less if memory_limit_bytes is \
+             object and disables prefetching [default: 256 MiB, or less if memory_limit is \
              below 4 GiB]"
             => tier_cache_bytes: Option<u64> = None;
 
         // The binary detects the limit. Without one, as in tests, all budgets have their full size.
-        memory_limit_bytes("BYTES"): u64,
+        memory_limit("SIZE"): SizeSetting,
             "Memory that this node may use; below 4 GiB, the node shrinks its budgets, caches and \
              connection limits to fit [default: the cgroup limit, or else the physical memory]"
             => memory_limit_bytes: Option<u64> = None;
 
-        transaction_timeout_ms("MS"): u64,
+        transaction_timeout("DURATION"): DurationSetting,
             "Delay before the first transaction check is sent to the producer, unless the message \
              sets its own"
             => transaction_timeout: Duration = Duration::from_secs(6);
 
-        transaction_check_interval_ms("MS"): u64,
+        transaction_check_interval("DURATION"): DurationSetting,
             "Interval between checks of an undecided transaction"
             => transaction_check_interval: Duration = Duration::from_secs(30);
 
@@ -187,7 +187,7 @@ macro_rules! broker_settings {
              0 means unlimited"
             => transaction_check_max: u32 = 15;
 
-        delay_max_ms("MS"): u64,
+        delay_max("DURATION"): DurationSetting,
             "Maximum delay of a delayed message"
             => delay_max: Duration = Duration::from_secs(10 * 365 * 86_400);
 
@@ -206,15 +206,21 @@ macro_rules! broker_settings {
             "Require clients and admins to authenticate, and enforce their access policies"
             => require_auth: bool = false;
 
-        signature_age_max_ms("MS"): u64,
+        signature_age_max("DURATION"): DurationSetting,
             "Maximum age of a gRPC signature; it must cover the UTC offset of clients in time zones \
              west of UTC; 0 means unlimited"
             => signature_age_max: Duration = Duration::from_secs(13 * 3600);
 
         #[arg(hide_env_values = true)]
         #[serde(skip_serializing)]
-        first_user("NAME:SECRET_KEY"): SecretString,
+        bootstrap_user("NAME:SECRET_KEY"): SecretString,
             "Super user to create if none exists; @FILE reads the value from a file";
+
+        // The binary applies it to its logger, which also reports the current value.
+        #[serde(skip_serializing)]
+        log_level("LEVEL"): String,
+            "Log level, optionally followed by levels per target, such as \
+             info,raftmq_raft_store=debug [default: RUST_LOG, or else info]";
 
         // Debug builds also accept the next level, which tests use to simulate a later release.
         feature_level("LEVEL"): u32,
@@ -222,16 +228,16 @@ macro_rules! broker_settings {
              keep a downgrade to that version possible"
             => feature_level: u32 = FEATURE_LEVEL;
 
-        heartbeat_ms("MS"): u64,
+        heartbeat_interval("DURATION"): DurationSetting,
             "Interval between the leader's Raft heartbeats"
             => timing.heartbeat;
 
-        election_min_ms("MS"): u64,
+        election_timeout_min("DURATION"): DurationSetting,
             "Minimum election timeout, counted from the expiry of the leader lease until a \
              follower starts an election"
             => timing.election_min;
 
-        election_max_ms("MS"): u64,
+        election_timeout_max("DURATION"): DurationSetting,
             "Maximum election timeout, which is also the leader lease duration"
             => timing.election_max;
     } };
@@ -253,7 +259,7 @@ macro_rules! declare_config {
             /// The TLS identity of this node and the CA that verifies other certificates.
             pub tls: Tls,
             /// The super user to create if the broker group has none.
-            pub first_user: Option<Credentials>,
+            pub bootstrap_user: Option<Credentials>,
             /// The Raft heartbeat interval and election timeouts.
             pub timing: Timing,
             /// The file descriptor budget of this node. The ports share the descriptors that are
@@ -271,7 +277,7 @@ macro_rules! declare_config {
                     $($($($field: $default,)?)?)+
                     members: vec![Member { node_id: 1, peer_address: "127.0.0.1:8082".to_owned() }],
                     tls: Tls::SelfSigned,
-                    first_user: None,
+                    bootstrap_user: None,
                     timing: Timing::default(),
                     descriptors: 1 << 16,
                     settings: None,
@@ -361,35 +367,35 @@ impl Config {
     /// Returns the settings that should match on all nodes of a broker group, since any node may
     /// become the leader. The keys are the names in the configuration file.
     pub fn group_wide_settings(&self) -> Vec<(&'static str, String)> {
-        let ms = |duration: Duration| duration.as_millis().to_string();
         let mut name_servers = self.name_servers.clone();
         name_servers.sort_unstable();
-        let tier_to = self.tier_to.iter().map(|url| ("tier_to", url.clone()));
+        let tiered_storage_url =
+            self.tiered_storage_url.iter().map(|url| ("tiered_storage_url", url.clone()));
         let settings = [
             ("name_servers", name_servers.join(",")),
             ("flush", self.flush.as_str().to_owned()),
-            ("segment_bytes", self.segment_bytes.to_string()),
-            ("retention_ms", ms(self.retention)),
-            ("retention_bytes", self.retention_bytes.to_string()),
-            ("transaction_timeout_ms", ms(self.transaction_timeout)),
-            ("transaction_check_interval_ms", ms(self.transaction_check_interval)),
+            ("segment_size", size_text(self.segment_bytes)),
+            ("retention", duration_text(self.retention)),
+            ("retention_size", size_text(self.retention_bytes)),
+            ("transaction_timeout", duration_text(self.transaction_timeout)),
+            ("transaction_check_interval", duration_text(self.transaction_check_interval)),
             ("transaction_check_max", self.transaction_check_max.to_string()),
-            ("delay_max_ms", ms(self.delay_max)),
+            ("delay_max", duration_text(self.delay_max)),
             ("auto_create_topics", self.auto_create_topics.to_string()),
             ("auto_create_groups", self.auto_create_groups.to_string()),
             ("require_auth", self.require_auth.to_string()),
-            ("heartbeat_ms", ms(self.timing.heartbeat)),
-            ("election_min_ms", ms(self.timing.election_min)),
-            ("election_max_ms", ms(self.timing.election_max)),
-            ("tier_after_ms", ms(self.tier_after)),
+            ("heartbeat_interval", duration_text(self.timing.heartbeat)),
+            ("election_timeout_min", duration_text(self.timing.election_min)),
+            ("election_timeout_max", duration_text(self.timing.election_max)),
+            ("local_retention", duration_text(self.local_retention)),
         ];
-        settings.into_iter().chain(tier_to).collect()
+        settings.into_iter().chain(tiered_storage_url).collect()
     }
 
     /// Returns whether a peer must present a certificate signed by the configured CA.
     pub(crate) fn authenticates_peers(&self) -> bool {
         let has_ca = matches!(&self.tls, Tls::Files { ca: Some(_), .. });
-        has_ca && self.plaintext != Some(Plaintext::Everybody)
+        has_ca && self.plaintext != Some(Plaintext::All)
     }
 
     /// Returns a warning for each non-loopback port that allows unauthenticated access.
@@ -419,6 +425,23 @@ impl Config {
     }
 }
 
+/// Formats a duration as in a setting: exactly, in the largest unit up to hours, such as `72h`.
+pub fn duration_text(duration: Duration) -> String {
+    let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    exact_text(ms, &[(3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")])
+}
+
+/// Formats a size in bytes as in a setting: exactly, in the largest binary unit, such as `64MiB`.
+pub fn size_text(bytes: u64) -> String {
+    let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")];
+    exact_text(bytes, &units)
+}
+
+fn exact_text(value: u64, units: &[(u64, &str)]) -> String {
+    let unit = units.iter().find(|(size, _)| value > 0 && value.is_multiple_of(*size));
+    unit.map_or_else(|| "0".to_owned(), |(size, name)| format!("{}{name}", value / size))
+}
+
 /// Returns `listen`, with a wildcard host replaced by the host of the address `reachable`.
 fn replace_wildcard(listen: &str, reachable: &str) -> String {
     match (listen.parse::<std::net::SocketAddr>(), reachable.rsplit_once(':')) {
@@ -426,5 +449,22 @@ fn replace_wildcard(listen: &str, reachable: &str) -> String {
             format!("{host}:{}", listen.port())
         }
         _ => listen.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcard_listen_addresses_are_advertised_with_the_client_host() {
+        let config = Config {
+            client_advertise: "broker-1:8081".to_owned(),
+            admin_listen: "[::]:8083".to_owned(),
+            http_listen: "10.0.0.1:8084".to_owned(),
+            ..Config::default()
+        };
+        assert_eq!(config.advertised_admin_address(), "broker-1:8083");
+        assert_eq!(config.advertised_http_address(), "10.0.0.1:8084");
     }
 }

@@ -340,7 +340,7 @@ pub enum Limit {
 }
 
 impl Limit {
-    /// Returns the `cause` label for `raftmq_requests_refused_total`.
+    /// Returns the `cause` label for `raftmq_requests_rejected_total`.
     fn cause(&self) -> &'static str {
         match self {
             Self::SendRate { .. } => "send_rate",
@@ -493,9 +493,9 @@ impl RequestError {
         )
     }
 
-    /// Creates an error for an exceeded limit and increments `raftmq_requests_refused_total`.
+    /// Creates an error for an exceeded limit and increments `raftmq_requests_rejected_total`.
     pub fn over_limit(limit: Limit) -> Self {
-        metrics::counter!("raftmq_requests_refused_total", "cause" => limit.cause()).increment(1);
+        metrics::counter!("raftmq_requests_rejected_total", "cause" => limit.cause()).increment(1);
         Self::OverLimit(limit)
     }
 }

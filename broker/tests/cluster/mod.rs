@@ -174,7 +174,7 @@ impl Cluster {
 
     /// Returns the number of retained messages in `topic`, queried through node `index`.
     pub async fn retained_messages(&self, index: usize, topic: &str) -> u64 {
-        let request = wire::DescribeTopicRequest { name: topic.into(), this_node: false };
+        let request = wire::DescribeTopicRequest { name: topic.into(), local: false };
         let topic = self.admin(index).await.describe_topic(request).await.unwrap().into_inner();
         topic.queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum()
     }

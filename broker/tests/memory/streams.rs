@@ -75,7 +75,7 @@ async fn unread_listings_exhaust_the_response_budget_of_their_client() {
         ..Default::default()
     };
     admin.create_topic(create("wide")).await.unwrap();
-    let describe = wire::DescribeTopicRequest { name: "wide".to_owned(), this_node: true };
+    let describe = wire::DescribeTopicRequest { name: "wide".to_owned(), local: true };
     let bytes = admin.describe_topic(describe.clone()).await.unwrap().get_ref().encoded_len();
     let memory = cluster.nodes[0].as_ref().unwrap().memory();
     let fitting_count = memory.limits.client_response_bytes.div_ceil(bytes);

@@ -56,7 +56,7 @@ async fn start() -> Cluster {
 async fn start_with(count: u64, configure: impl Fn(&mut Config)) -> Cluster {
     let cluster = Cluster::start_with(count, |config| {
         config.require_auth = true;
-        config.first_user = Some(credentials("admin"));
+        config.bootstrap_user = Some(credentials("admin"));
         configure(config);
     })
     .await;
@@ -149,7 +149,7 @@ async fn a_client_cannot_impersonate_a_peer() {
     let cluster = start_with(1, |_| ()).await;
     let query = signed_by("admin", wire::ClusterStatusRequest {});
     let status = cluster.admin(0).await.cluster_status(query).await.unwrap().into_inner();
-    let broker_group_id = status.members[0].status.as_ref().unwrap().group_id;
+    let broker_group_id = status.members[0].status.as_ref().unwrap().broker_group_id;
 
     let mut client = cluster.client(0).await;
     let send = || v2::SendMessageRequest { messages: vec![message("t", "1", "x")] };
@@ -434,7 +434,7 @@ async fn the_last_super_user_cannot_be_disabled_or_deleted() {
 async fn the_configured_super_user_is_created_whenever_there_is_none() {
     let cluster = Cluster::start_with(1, |config| {
         config.require_auth = true;
-        config.first_user = Some(credentials("admin"));
+        config.bootstrap_user = Some(credentials("admin"));
     })
     .await;
     let mut admin = cluster.admin(0).await;

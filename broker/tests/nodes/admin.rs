@@ -250,7 +250,7 @@ async fn consumer_lag_reports_counts_by_state_and_an_age() {
     assert_eq!(received.len(), 32);
     cluster::ack(&mut cluster.client(0).await, "t", "g", &received[..30]).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let describe = wire::DescribeGroupRequest { name: "g".into(), this_node: false };
+    let describe = wire::DescribeGroupRequest { name: "g".into(), local: false };
     let described = cluster.admin(0).await.describe_group(describe).await.unwrap().into_inner();
     let [queue] = &described.progress[..] else { panic!("{described:?}") };
     assert_eq!((queue.ready_count, queue.inflight_count), (8, 2));
@@ -281,7 +281,7 @@ async fn topics_and_groups_keep_their_creation_settings() {
         (created.fifo, created.start, &created.backoff),
         (true, group.start, &group.backoff)
     );
-    let describe = wire::DescribeGroupRequest { name: "g".into(), this_node: false };
+    let describe = wire::DescribeGroupRequest { name: "g".into(), local: false };
     let described = admin.describe_group(describe).await.unwrap().into_inner();
     assert_eq!(described.group, Some(created));
     let none = wire::ListTransactionsRequest::default();

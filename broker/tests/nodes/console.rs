@@ -161,7 +161,7 @@ async fn session_cookies_and_basic_auth_both_authenticate() {
     let keys = Credentials { access_key: "admin".into(), secret_key: "a secret:key".into() };
     let cluster = Cluster::start_with(1, |config| {
         config.require_auth = true;
-        config.first_user = Some(keys.clone());
+        config.bootstrap_user = Some(keys.clone());
     });
     let cluster = cluster.await;
     let basic = format!("Authorization: Basic {}\r\n", STANDARD.encode("admin:a secret:key"));

@@ -454,7 +454,7 @@ async fn a_node_can_join_a_single_node_that_has_a_corrupt_message() {
     })
     .await;
     wait_for("the new node reports the corruption", async || {
-        status_matches(&cluster, 1, |status| status.trouble.contains("corrupt")).await
+        status_matches(&cluster, 1, |status| status.warnings.contains("corrupt")).await
     })
     .await;
     cluster.wait_for_convergence().await;
@@ -547,7 +547,7 @@ async fn a_group_with_one_disk_left_reports_the_recovery_command() {
         for index in lost {
             wait_for("the status names the recovery command", async || {
                 status_matches(&cluster, index, |node| {
-                    node.trouble.contains("raftmq cluster recover")
+                    node.warnings.contains("raftmq cluster recover")
                 })
                 .await
             })

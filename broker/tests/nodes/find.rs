@@ -171,7 +171,7 @@ pub(super) async fn history(
         topic: "t".into(),
         queue_id: found.queue_id.unwrap(),
         offset: found.offset.unwrap(),
-        this_node: false,
+        local: false,
     };
     let response = cluster.admin(0).await.message_history(request).await.unwrap().into_inner();
     assert!(!response.cut);

@@ -225,7 +225,7 @@ async fn memory_bytes(cluster: &Cluster, node: usize, component: &str) -> usize 
 async fn fetching_and_forwarding_peers_are_not_evicted_from_a_full_port() {
     const CONNECTIONS_MAX: usize = 32;
     let cluster = Cluster::start_with(1, |config| config.descriptors = 512).await;
-    let broker_group_id = cluster.status(0).await[0].group_id;
+    let broker_group_id = cluster.status(0).await[0].broker_group_id;
     let address = &cluster.configs[0].peer_listen;
     let connect = async || {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();

@@ -437,7 +437,7 @@ async fn admins_can_list_search_and_reset_lite_topics() {
     };
     assert_eq!(admin.reset_offset(reset).await.unwrap().into_inner().queues.len(), 1);
     assert_eq!(ids(&received(client, "c").await), ["a2"]);
-    let describe = wire::DescribeGroupRequest { name: GROUP.into(), this_node: false };
+    let describe = wire::DescribeGroupRequest { name: GROUP.into(), local: false };
     let progress = admin.describe_group(describe).await.unwrap().into_inner().progress;
     let [all] = &progress[..] else { panic!("{progress:?}") };
     assert_eq!((all.lite_topic_count, all.inflight_count, all.ready_count), (1, 1, 0));

@@ -823,7 +823,7 @@ async fn admin_tools_list_a_broadcast_group_as_a_consumer_of_its_topic() {
     tool.heartbeat("c", "*", 1).await;
     let groups = tool.invoke(codes::QUERY_TOPIC_CONSUME_BY_WHO, &[("topic", "t".into())], "").await;
     assert_eq!(&groups.body[..], br#"{"groupList":["g"]}"#, "{groups:?}");
-    let describe = wire::DescribeTopicRequest { name: "t".into(), this_node: false };
+    let describe = wire::DescribeTopicRequest { name: "t".into(), local: false };
     let topic = cluster.admin(0).await.describe_topic(describe).await.unwrap().into_inner();
     assert_eq!(topic.groups, ["g"]);
     for (topic, expected) in [("t", json!("*")), ("other", json!(null))] {

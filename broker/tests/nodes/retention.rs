@@ -180,7 +180,7 @@ async fn find(cluster: &Cluster, node: usize, id: &str) -> wire::FoundMessage {
         topic: "t".into(),
         by: Some(By::MessageId(id.into())),
         count: 9,
-        this_node: true,
+        local: true,
         ..Default::default()
     };
     let mut found =
@@ -558,7 +558,7 @@ async fn retention_ignores_the_modification_time_of_segment_files() {
 }
 
 async fn offsets(cluster: &Cluster, node: usize, topic: &str) -> (u64, u64) {
-    let request = wire::DescribeTopicRequest { name: topic.into(), this_node: true };
+    let request = wire::DescribeTopicRequest { name: topic.into(), local: true };
     let described = cluster.admin(node).await.describe_topic(request).await.unwrap();
     let queue = described.into_inner().queues.remove(0);
     (queue.min_offset, queue.max_offset)

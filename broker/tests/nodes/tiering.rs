@@ -24,8 +24,8 @@ const BODY_BYTES: usize = 10_000;
 fn enable_tiering(config: &mut Config, store: &Path) {
     config.segment_bytes = 64 << 10;
     config.retention_interval = Duration::from_millis(200);
-    config.tier_to = Some(store.to_str().unwrap().to_owned());
-    config.tier_after = Duration::ZERO;
+    config.tiered_storage_url = Some(store.to_str().unwrap().to_owned());
+    config.local_retention = Duration::ZERO;
     config.tier_cache_bytes = Some(0);
 }
 
@@ -150,7 +150,7 @@ async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     receive_all(&cluster, "new", "g", 10).await;
     wait_for("a node reports that it cannot see the store", async || {
         let statuses = cluster.status(replaced).await;
-        statuses.iter().any(|node| node.trouble.contains("this node does not see"))
+        statuses.iter().any(|node| node.warnings.contains("this node does not see"))
     })
     .await;
 
@@ -216,11 +216,11 @@ async fn size_retention_deletes_no_remote_segments_while_tiering_is_off() {
     wait_for("closed segments are in the store only", async || has_offloaded_all(&cluster, 0))
         .await;
     cluster.stop_node(0).await;
-    let tier_to = cluster.configs[0].tier_to.take();
+    let tiered_storage_url = cluster.configs[0].tiered_storage_url.take();
     cluster.start_node(0).await;
     send(&cluster, "new", 3 * MESSAGES).await;
     cluster.stop_node(0).await;
-    cluster.configs[0].tier_to = tier_to;
+    cluster.configs[0].tiered_storage_url = tiered_storage_url;
     cluster.start_node(0).await;
     receive_all(&cluster, "t", "g", MESSAGES).await;
 }
@@ -238,7 +238,7 @@ async fn nodes_that_do_not_share_a_store_keep_their_local_segments() {
     let leader = cluster.leader().await;
     wait_for("the followers cannot see the offloaded segments", async || {
         let statuses = cluster.status(leader).await;
-        statuses.iter().filter(|node| node.trouble.contains("this node does not see")).count() == 2
+        statuses.iter().filter(|node| node.warnings.contains("this node does not see")).count() == 2
     })
     .await;
     cluster.stop_node(leader).await;
@@ -300,13 +300,13 @@ async fn a_lost_object_that_blocks_retention_is_reported_until_accepted() {
     cluster.configs[0].retention = Duration::from_secs(2);
     cluster.start_node(0).await;
     wait_for("the loss is reported", async || {
-        cluster.status(0).await.iter().any(|node| node.trouble.contains("raftmq cluster losses"))
+        cluster.status(0).await.iter().any(|node| node.warnings.contains("raftmq cluster losses"))
     })
     .await;
     assert!(accept_losses(&cluster).await > 0);
     wait_for("retention resumes", async || {
         let statuses = cluster.status(0).await;
-        objects(&store).is_disjoint(&old) && statuses.iter().all(|node| node.trouble.is_empty())
+        objects(&store).is_disjoint(&old) && statuses.iter().all(|node| node.warnings.is_empty())
     })
     .await;
 }

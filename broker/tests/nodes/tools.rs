@@ -192,7 +192,7 @@ async fn a_read_only_topic_rejects_sends_but_completes_the_messages_that_it_acce
     assert_eq!(route_permissions(&cluster, node).await, (json!(4), v2::Permission::Read));
     let config = tool.json(on_queue(codes::GET_TOPIC_CONFIG)).await;
     assert_eq!(config["perm"], 4, "{config}");
-    let describe = wire::DescribeTopicRequest { name: "t".into(), this_node: false };
+    let describe = wire::DescribeTopicRequest { name: "t".into(), local: false };
     let topic = cluster.admin(node).await.describe_topic(describe).await.unwrap().into_inner();
     assert_eq!(topic.queues.len(), 8, "a permission change must not add queues");
 
@@ -268,7 +268,7 @@ async fn a_pause_ends_long_polls_that_already_wait() {
     let pause_and_send = async {
         // A receive has started once the group has a filter.
         let (mut admin, name) = (cluster.admin(node).await, "g".to_owned());
-        let describe = wire::DescribeGroupRequest { name, this_node: false };
+        let describe = wire::DescribeGroupRequest { name, local: false };
         while admin.describe_group(describe.clone()).await.unwrap().get_ref().filters.is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

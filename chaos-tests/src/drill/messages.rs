@@ -46,7 +46,7 @@ type Adjustment = fn(Drill) -> Drill;
 /// Broker options that retain 8 MiB of log. Pull consumers may lag by several seconds, and
 /// retention deletes every segment that no in-flight message needs once the log reaches this size.
 const LONGER_LOG: &[&str] =
-    &["--segment-bytes=262144", "--retention-bytes=8388608", "--retention-interval-ms=500"];
+    &["--segment-size=256KiB", "--retention-size=8MiB", "--retention-check-interval=500ms"];
 
 fn with_large_messages(drill: Drill) -> Drill {
     let broker_options = [LONGER_LOG, SHORT_TRANSACTIONS].concat().leak();

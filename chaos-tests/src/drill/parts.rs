@@ -11,14 +11,11 @@ use crate::load::{Admin, Queue, Workload};
 /// of downtime. Retention does not trim a message that is in flight, so the downtime must exceed
 /// the invisible duration that consumers request.
 pub(super) const SHORT_LOG: &[&str] =
-    &["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=500"];
+    &["--segment-size=256KiB", "--retention-size=1MiB", "--retention-check-interval=500ms"];
 
 /// Broker options that start transaction checks early and end them within seconds.
-pub(super) const SHORT_TRANSACTIONS: &[&str] = &[
-    "--transaction-timeout-ms=1000",
-    "--transaction-check-interval-ms=1000",
-    "--transaction-check-max=15",
-];
+pub(super) const SHORT_TRANSACTIONS: &[&str] =
+    &["--transaction-timeout=1s", "--transaction-check-interval=1s", "--transaction-check-max=15"];
 
 pub(super) fn step(fault: Fault, duration_s: f64, cooldown_s: f64) -> Step {
     let (duration, cooldown) =

@@ -388,7 +388,7 @@ pub const PLANS: &[Drill] = &[
         description: "The disks hold only seconds of messages: consumed messages are deleted early, and \
                 no send is rejected.",
         needs: &[Requirement::Volumes],
-        broker_options: &["--segment-bytes=1048576"],
+        broker_options: &["--segment-size=1MiB"],
         // In 25 seconds, this writes more than the free space.
         workloads: || {
             vec![Box::new(Queue {
@@ -519,7 +519,7 @@ pub const PLANS: &[Drill] = &[
         name: "starved-log",
         description: "The leader runs out of file descriptors and needs a new segment: it exits with a \
                 storage error.",
-        broker_options: &["--segment-bytes=131072"],
+        broker_options: &["--segment-size=128KiB"],
         plan: |_| vec![step(Fault::StarvedDescriptors, 5.0, 4.0); 3],
         expect: available,
         ..BASELINE

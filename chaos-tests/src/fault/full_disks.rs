@@ -25,7 +25,7 @@ async fn cluster_counter(testbed: &Testbed, name: &str) -> anyhow::Result<f64> {
 /// Fills every disk until only the broker's reserve plus `spare_bytes` is free, waits for
 /// `duration`, and returns the number of requests that were rejected in that time.
 async fn fill(testbed: &mut Testbed, spare_bytes: u64, duration: Duration) -> anyhow::Result<f64> {
-    const REJECTED_METRIC: &str = "raftmq_requests_refused_total";
+    const REJECTED_METRIC: &str = "raftmq_requests_rejected_total";
     testbed.record_start_with(testbed.cluster.names(), json!({ "spare_bytes": spare_bytes }));
     let before = cluster_counter(testbed, REJECTED_METRIC).await?;
     for (broker, volume) in testbed.volumes.iter().enumerate() {

@@ -171,7 +171,7 @@ async fn create(admin: &str, name: &str) -> anyhow::Result<()> {
 
 /// Returns whether the topic exists in the local state of the broker at `admin`.
 async fn has_topic(admin: &str, name: &str) -> anyhow::Result<bool> {
-    let request = wire::DescribeTopicRequest { name: name.to_owned(), this_node: true };
+    let request = wire::DescribeTopicRequest { name: name.to_owned(), local: true };
     match AdminClient::new(channel(admin, REQUEST_TIMEOUT)?).describe_topic(request).await {
         Ok(_) => Ok(true),
         Err(status) if status.code() == tonic::Code::NotFound => Ok(false),

@@ -73,7 +73,7 @@ impl Voter {
         let description = format!("{name} to respond");
         let status =
             eventually(&description, START_TIMEOUT, async || status(&mut client).await).await?;
-        let (group_id, node_id) = (status.group_id, status.node_id);
+        let (group_id, node_id) = (status.broker_group_id, status.node_id);
         let target_identity = format!("{group_id:016x}/{node_id}/{}", status.volume_id).parse()?;
         Ok(Self { name, client, target_identity, term: status.term })
     }

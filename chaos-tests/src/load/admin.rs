@@ -97,7 +97,7 @@ async fn execute(address: &str, kind: &str, verb: &str, name: &str) -> Result<()
             node.delete_topic(wire::DeleteTopicRequest { name, execute: true }).await.map(drop)
         }
         ("topic", _) => {
-            let request = wire::DescribeTopicRequest { name, this_node: false };
+            let request = wire::DescribeTopicRequest { name, local: false };
             node.describe_topic(request).await.map(drop)
         }
         ("group", "create") => {
@@ -108,7 +108,7 @@ async fn execute(address: &str, kind: &str, verb: &str, name: &str) -> Result<()
             node.delete_group(wire::DeleteGroupRequest { name, execute: true }).await.map(drop)
         }
         _ => {
-            let request = wire::DescribeGroupRequest { name, this_node: false };
+            let request = wire::DescribeGroupRequest { name, local: false };
             node.describe_group(request).await.map(drop)
         }
     }

@@ -104,7 +104,7 @@ async fn read_topic(
     topic: &str,
 ) -> anyhow::Result<()> {
     let mut node = AdminClient::new(channel(admin_address, READ_TIMEOUT)?);
-    let request = wire::DescribeTopicRequest { name: topic.to_owned(), this_node: true };
+    let request = wire::DescribeTopicRequest { name: topic.to_owned(), local: true };
     let described = node.describe_topic(request).await?.into_inner();
     let ordinary = described
         .queues
@@ -126,7 +126,7 @@ async fn read_topic(
         let request = wire::PeekMessagesRequest {
             topic: topic.to_owned(),
             queue_id: Some(queue_id),
-            this_node: true,
+            local: true,
             lite_topic,
             ..Default::default()
         };
@@ -150,7 +150,7 @@ async fn lite_topics(admin_address: &str, topic: &str) -> anyhow::Result<Vec<wir
     let mut node = AdminClient::new(channel(admin_address, TIMEOUT)?);
     let (topic, count) = (topic.to_owned(), LITE_TOPIC_PAGE_SIZE);
     let mut request =
-        wire::ListLiteTopicsRequest { topic, count, this_node: true, ..Default::default() };
+        wire::ListLiteTopicsRequest { topic, count, local: true, ..Default::default() };
     let mut all = Vec::new();
     loop {
         let page = node.list_lite_topics(request.clone()).await?.into_inner();

@@ -42,11 +42,8 @@ use tokio::time::timeout;
 
 /// Broker flags that start transaction checks within seconds, and create consumer groups
 /// automatically, as remoting clients expect.
-const BROKER_OPTIONS: [&str; 3] = [
-    "--transaction-timeout-ms=5000",
-    "--transaction-check-interval-ms=1000",
-    "--auto-create-groups=true",
-];
+const BROKER_OPTIONS: [&str; 3] =
+    ["--transaction-timeout=5s", "--transaction-check-interval=1s", "--auto-create-groups=true"];
 
 /// The default number of concurrent scenarios. Most scenarios spend most of their time waiting.
 const CONCURRENT_SCENARIOS: usize = 8;

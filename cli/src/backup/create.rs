@@ -44,7 +44,7 @@ pub async fn create(
     meter.set_total(snapshot_bytes + source.log_bytes + tiered_bytes);
     let mut transfer = Transfer { node, store, meter };
     let snapshot = transfer.snapshot(&source).await?;
-    let broker_group_id = format!("{:016x}", source.group_id);
+    let broker_group_id = format!("{:016x}", source.broker_group_id);
     let earlier = manifest::newest_for_group(store, &broker_group_id).await?;
     let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
     // Drop the parts whose entries retention has deleted.
@@ -68,7 +68,7 @@ pub async fn create(
     drop(guard);
     let manifest = Manifest {
         cluster: source.cluster,
-        broker_group: source.group,
+        broker_group: source.broker_group,
         broker_group_id,
         node_id: source.node_id,
         begun_ms,

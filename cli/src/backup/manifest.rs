@@ -23,10 +23,8 @@ pub struct Manifest {
     /// The MD5 hash of the manifest, computed with [`NO_MD5`] in this field.
     pub manifest_md5: String,
     pub cluster: String,
-    #[serde(rename = "group")]
     pub broker_group: String,
     /// The broker group id in hexadecimal, as `raftmq cluster status` shows it.
-    #[serde(rename = "group_id")]
     pub broker_group_id: String,
     /// The node from which the backup was read.
     pub node_id: u64,

@@ -120,7 +120,7 @@ impl RestorePlan {
         let report = self.merge(store, recovery, &target, meter).await.map_err(unfinished)?;
         if !report.is_complete() && !accept_corruption {
             return Err(self.corruption_error(store, &report).await.hint(format!(
-                "delete {} and start over; add --accept-damage to restore everything else",
+                "delete {} and start over; add --allow-data-loss to restore everything else",
                 directory.display()
             )));
         }

@@ -147,7 +147,7 @@ impl BackupStore {
             self.0.location()
         );
         Err(Failure::failed(text).hint(
-            "a running broker group deletes them after retention_ms: restore them from the \
+            "a running broker group deletes them after the retention: restore them from the \
              bucket's object versions, or make a new backup",
         ))
     }

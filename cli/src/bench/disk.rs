@@ -24,7 +24,7 @@ const BLOCK_BYTES: u32 = 1 << 20;
 /// Enough blocks to exceed the write cache of a small disk.
 const SEQUENTIAL_BLOCKS: u32 = 512;
 const FILE: &str = "raftmq-bench-disk.tmp";
-/// The p99 flush latency up to which a disk is fast. `raftmq why slow` uses the same threshold.
+/// The p99 flush latency up to which a disk is fast. `raftmq doctor latency` uses the same threshold.
 const FAST_P99: Duration = Duration::from_millis(crate::diagnose::slow::SLOW_DISK_WAIT_MS);
 
 #[derive(Args)]

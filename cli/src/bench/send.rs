@@ -24,10 +24,10 @@ pub struct SendArgs {
 
     /// Use the RocketMQ 4 remoting protocol; --endpoint must then be a name server
     #[arg(long, conflicts_with = "due_in_seconds")]
-    classic: bool,
+    remoting: bool,
 
     /// Distribute the requests randomly over this many message groups; for FIFO topics
-    #[arg(long, value_name = "COUNT", conflicts_with_all = ["classic", "due_in_seconds"],
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["remoting", "due_in_seconds"],
           value_parser = clap::value_parser!(u32).range(1..))]
     message_groups: Option<u32>,
 
@@ -75,7 +75,7 @@ pub async fn run(
     let due = due_in
         .transpose()?
         .map(|due_in| DeliveryWindow { from: SystemTime::now() + due_in, spread });
-    let (is_remoting, message_groups, args) = (args.classic, args.message_groups, args.load);
+    let (is_remoting, message_groups, args) = (args.remoting, args.message_groups, args.load);
     let measured = if is_remoting {
         remoting_load(&args, endpoint).await?
     } else {

@@ -89,9 +89,9 @@ enum BackupCommand {
         #[arg(long, value_name = "DIRECTORY")]
         scratch: Option<PathBuf>,
         /// For a backup made with --skip-tiered: check that the old messages exist in this tiered
-        /// storage (tier_to) [default: only count their objects]
+        /// storage (tiered_storage_url) [default: only count their objects]
         #[arg(long, value_name = "LOCATION")]
-        tier_to: Option<String>,
+        tiered_storage_url: Option<String>,
     },
     /// Restore a backup into an empty data directory, for the first node of a new broker group
     Restore {
@@ -106,13 +106,13 @@ enum BackupCommand {
         /// (two hours ago) [default: the end of the backup]
         #[arg(long, value_parser = parse::past_time, value_name = "TIME")]
         until: Option<SystemTime>,
-        /// Tiered storage (tier_to) of the backed-up broker group; data that the backup lacks is
+        /// Tiered storage (tiered_storage_url) of the backed-up broker group; data that the backup lacks is
         /// restored from there, including later messages
         #[arg(long, value_name = "LOCATION")]
-        tier_to: Option<String>,
+        tiered_storage_url: Option<String>,
         /// Restore a corrupt backup, skipping the log entries that cannot be read
         #[arg(long)]
-        accept_damage: bool,
+        allow_data_loss: bool,
     },
 }
 
@@ -138,9 +138,9 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             let backups: Vec<_> = backups.into_iter().map(BackupView::from).collect();
             output.print(&backups[..], text)
         }
-        BackupCommand::Verify { location, selection, scratch, tier_to } => {
+        BackupCommand::Verify { location, selection, scratch, tiered_storage_url } => {
             let store = BackupStore::open(&location.place)?;
-            let tier = tier_to.as_deref().map(BackupStore::open).transpose()?;
+            let tier = tiered_storage_url.as_deref().map(BackupStore::open).transpose()?;
             let (name, all) =
                 (selection.backup.as_deref(), manifest::all_of(&store, broker_group).await?);
             let mut scopes: BTreeSet<_> =
@@ -168,7 +168,14 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             }
             Ok(())
         }
-        BackupCommand::Restore { location, selection, data_dir, until, tier_to, accept_damage } => {
+        BackupCommand::Restore {
+            location,
+            selection,
+            data_dir,
+            until,
+            tiered_storage_url,
+            allow_data_loss,
+        } => {
             let store = BackupStore::open(&location.place)?;
             let backups =
                 manifest::list_for_restore(&store, selection.backup.as_deref(), broker_group)
@@ -177,12 +184,13 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             let until_ms = until_ms.map_err(Failure::usage)?.unwrap_or(u64::MAX);
             let plan = RestorePlan::new(&backups, until_ms)?;
             let mut recovery = Recovery::default();
-            if let (Some(url), Some(backup)) = (tier_to, backups.last()) {
+            if let (Some(url), Some(backup)) = (tiered_storage_url, backups.last()) {
                 let group_id =
                     u64::from_str_radix(&backup.broker_group_id, 16).map_err(Failure::failed)?;
                 recovery.add_object_store(BackupStore::open(&url)?.objects().clone(), group_id);
             }
-            let report = plan.restore(&store, recovery, &data_dir, accept_damage, meter()).await?;
+            let report =
+                plan.restore(&store, recovery, &data_dir, allow_data_loss, meter()).await?;
             output.print(&RestoredView::new(&backups, &report, Some(data_dir)), |view| {
                 let directory = view.data_dir.as_deref().unwrap_or_default();
                 format!(
@@ -242,9 +250,7 @@ async fn create(
 struct BackupView {
     name: String,
     cluster: String,
-    #[serde(rename = "group")]
     broker_group: String,
-    #[serde(rename = "group_id")]
     broker_group_id: String,
     node_id: u64,
     begun: String,
@@ -315,7 +321,7 @@ impl VerifiedView {
             (count, 0) => format!("\nAll {count} objects with its old messages are present."),
             (_, count) => format!(
                 "\nIts old messages are stored in {count} objects of tiered storage, which were \
-                 not checked: add --tier-to LOCATION."
+                 not checked: add --tiered-storage-url LOCATION."
             ),
         };
         let RestoredView { backup, last_index, .. } = &self.restored;

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use clap::Args;
 use raftmq_broker::{Broker, FatalError};
+use raftmq_proto::raftmq::setting::Source;
 
 use crate::config::{BrokerSettings, ConfigArgs, EnvArgIds, RuntimeSettings, broker_to_file};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
-use crate::{memory, output, recorder, stop};
+use crate::{logging, memory, output, recorder, stop};
 
 const AFTER_HELP: &str = "\
 For a three-node broker group, give each machine a different node_id, client_advertise and data_dir:
@@ -36,7 +37,16 @@ pub struct BrokerArgs {
 
 pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
     let BrokerArgs { variables, source: from, settings: keys } = args;
-    let mut config = keys.clone().with_file(&from)?.into_config()?;
+    let settings = keys.clone().with_file(&from)?;
+    if let Some(level) = settings.log_level() {
+        let source = match keys.log_level() {
+            Some(_) if variables.contains(logging::LOG_LEVEL) => Source::Variable,
+            Some(_) => Source::Flag,
+            None => Source::File,
+        };
+        logging::set_initial_level(level, source).map_err(Failure::usage)?;
+    }
+    let mut config = settings.into_config()?;
     if from.print_config {
         return output::print(&broker_to_file(&config)?);
     }

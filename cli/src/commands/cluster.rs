@@ -33,7 +33,7 @@ Examples:
   raftmq cluster add-node broker-4:8082   add a running node that has an empty disk
   raftmq cluster replace-node 2 broker-4:8082
   raftmq cluster remove-node 4
-  raftmq cluster drain-group broker-c     before removing the broker group
+  raftmq cluster drain-broker-group broker-c     before removing the broker group
   raftmq cluster snapshot --node 2
   raftmq cluster recover --data-dir ./data/node-1   after permanent loss of the quorum
 
@@ -116,7 +116,7 @@ pub enum ClusterCommand {
     /// Producers switch to the other broker groups without failed sends, and FIFO topics keep the
     /// order within each message group. If this command is interrupted, the broker group keeps
     /// draining; run the command again to resume.
-    DrainGroup(drain_group::DrainGroupArgs),
+    DrainBrokerGroup(drain_group::DrainGroupArgs),
     /// Build a snapshot on one node
     Snapshot {
         /// Node that builds the snapshot [default: the first that responds]
@@ -145,7 +145,7 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
         args.command,
         ClusterCommand::Status
             | ClusterCommand::Losses
-            | ClusterCommand::DrainGroup(_)
+            | ClusterCommand::DrainBrokerGroup(_)
             | ClusterCommand::Recover(_)
     ) {
         admin = admin.for_one_broker_group().await?;
@@ -188,7 +188,7 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
             let removed = json!({ "added_node_id": null, "removed_node_id": node_id });
             report(removed, format!("node {node_id} is no longer a member: stop its process"))
         }
-        ClusterCommand::DrainGroup(args) => drain_group::run(args, &admin, output).await,
+        ClusterCommand::DrainBrokerGroup(args) => drain_group::run(args, &admin, output).await,
         ClusterCommand::Snapshot { node } => {
             let (node_id, index) = snapshot(&admin, node).await?;
             let text = format!("node {node_id} built a snapshot up to log index {index}");
@@ -262,7 +262,7 @@ async fn drain_node(
             Err(error) => return Err(error.into()),
         };
         if !broker_group.members.iter().any(|member| member.node_id == node_id) {
-            let text = format!("broker group {} has no node {node_id}", broker_group.group);
+            let text = format!("broker group {} has no node {node_id}", broker_group.broker_group);
             return Err(Failure::new(Exit::NotFound, text));
         }
         let mut blockers = stop_blockers(&broker_group, node_id);

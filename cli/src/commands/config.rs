@@ -24,7 +24,7 @@ Examples:
   raftmq config show                            show the settings of a broker group's nodes
   raftmq config set log_level debug --node 2    until node 2 restarts
   raftmq config set log_level info,raftmq_raft_store=debug
-  raftmq config set transfer_bytes_per_second 10000000
+  raftmq config set recovery_bytes_per_second 10MiB
 
 Topics and consumer groups have separate settings: see `raftmq topic update --help` and
 `raftmq group update --help`. Servers reload changed certificates automatically.";
@@ -42,7 +42,7 @@ pub enum ConfigCommand {
     },
     /// Change a setting at run time, until the node restarts
     Set {
-        /// Setting to change: log_level or transfer_bytes_per_second
+        /// Setting to change: log_level or recovery_bytes_per_second
         key: String,
         /// New value; log_level takes error, warn, info, debug or trace, optionally followed by
         /// per-module levels such as ,raftmq_raft_store=debug
@@ -95,7 +95,7 @@ async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, 
     members.retain(|member| only.is_none_or(|node_id| node_id == member.node_id));
     members.sort_by_key(|member| !member.unreachable.is_empty());
     if let (Some(node_id), []) = (only, &members[..]) {
-        let text = format!("broker group {} has no node {node_id}", status.group);
+        let text = format!("broker group {} has no node {node_id}", status.broker_group);
         return Err(Failure::new(Exit::NotFound, text));
     }
     Ok(members)

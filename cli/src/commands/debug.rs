@@ -135,10 +135,10 @@ impl Bundle {
             self.missing.push(format!("broker group {}: {}", missing.name, missing.reason));
         }
         for broker_group in &overview.broker_groups {
-            let admin = admin.for_broker_group(broker_group.group.as_str());
+            let admin = admin.for_broker_group(broker_group.broker_group.as_str());
             for member in &broker_group.members {
                 if let Err(reason) = self.add_node(&admin, member).await {
-                    let (node_id, name) = (member.node_id, &broker_group.group);
+                    let (node_id, name) = (member.node_id, &broker_group.broker_group);
                     self.missing.push(format!("node {node_id} of broker group {name}: {reason}"));
                 }
             }
@@ -210,7 +210,7 @@ fn routes_view(listed: &ListRoutesResponse) -> serde_json::Value {
         let addresses: Vec<_> = route.members.iter().map(|member| &member.client_address).collect();
         json!({
             "cluster": route.cluster,
-            "broker_group": route.group,
+            "broker_group": route.broker_group,
             "term": route.term,
             "leader_id": route.leader_id,
             "is_draining": route.is_draining,
@@ -218,7 +218,7 @@ fn routes_view(listed: &ListRoutesResponse) -> serde_json::Value {
             "topic_count": route.topics.len(),
         })
     });
-    json!({ "routes": routes.collect::<Vec<_>>(), "silent_broker_groups": listed.silent_groups })
+    json!({ "routes": routes.collect::<Vec<_>>(), "silent_broker_groups": listed.silent_broker_groups })
 }
 
 /// Reads `/metrics` in plaintext. With HTTP/1.0, the body ends with the connection.
@@ -267,7 +267,10 @@ mod tests {
     #[test]
     fn credentials_in_urls_are_redacted() {
         for (text, expected) in [
-            ("tier_to = s3://bucket/a  # file", "tier_to = s3://bucket/a  # file"),
+            (
+                "tiered_storage_url = s3://bucket/a  # file",
+                "tiered_storage_url = s3://bucket/a  # file",
+            ),
             ("\"s3://id:se/c@ret@bucket/a\", b@c", "\"s3://REDACTED@bucket/a\", b@c"),
             (
                 "az://c/a?sig=secret and http://u:p@h?t=1",

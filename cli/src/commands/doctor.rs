@@ -1,6 +1,8 @@
 //! `raftmq doctor`: checks a cluster from a client's point of view and reports problems with their
 //! remedies.
 
+mod symptom;
+
 use std::collections::BTreeSet;
 
 use clap::Args;
@@ -18,10 +20,14 @@ Examples:
   raftmq doctor                       on the machine that runs `raftmq dev`
   raftmq doctor --endpoint namesrv-1:8081,namesrv-2:8081
   raftmq doctor --endpoint broker-1:8081 --topic orders      without a name server or admin port
+  raftmq doctor lag readers           a consumer group is lagging
+  raftmq doctor send orders           sends to a topic fail
+  raftmq doctor latency               send latency is high
 
 Run this command on a client's machine. Without an admin port, it checks only addresses,
 certificates and clocks, and lists the checks that it skipped.
-The exit code is 1 if a problem is found.";
+The exit code is 1 if a problem is found. That of a subcommand is 4 if a broker group is unreachable
+or has no leader.";
 
 /// Check a cluster as clients on this machine see it, and suggest a fix for each problem.
 ///
@@ -30,6 +36,8 @@ The exit code is 1 if a problem is found.";
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct DoctorArgs {
+    #[command(subcommand)]
+    symptom: Option<symptom::Symptom>,
     /// Check the addresses in this topic's route; needed only if no name server or admin port is
     /// reachable
     #[arg(long, value_name = "TOPIC")]
@@ -55,13 +63,16 @@ pub(super) struct Report {
 
 #[derive(Serialize)]
 struct FindingView {
-    wrong: String,
+    problem: String,
     fix: String,
 }
 
 pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
     let collector =
         Collector { admin: args.admin.admin(), endpoints: args.admin.endpoint.endpoints() };
+    if let Some(symptom) = args.symptom {
+        return Box::pin(symptom::run(symptom, &collector, args.output)).await;
+    }
     let report = check(&collector, args.topic.as_deref()).await;
     args.output.report(&report, text)?;
     if report.findings.is_empty() { Ok(()) } else { Err(Failure::failed("problems were found")) }
@@ -69,7 +80,7 @@ pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
 
 pub(super) async fn check(collector: &Collector, topic: Option<&str>) -> Report {
     let observations = Box::pin(collector.health(topic)).await;
-    let view = |Finding { problem, fix, .. }| FindingView { wrong: problem, fix };
+    let view = |Finding { problem, fix, .. }| FindingView { problem, fix };
     let topology = &observations.topology;
     Report {
         findings: health::diagnose(&observations).into_iter().map(view).collect(),
@@ -83,8 +94,8 @@ pub(super) async fn check(collector: &Collector, topic: Option<&str>) -> Report 
 
 pub(super) fn text(report: &Report) -> String {
     let mut text = String::new();
-    for FindingView { wrong, fix } in &report.findings {
-        text.push_str(&output::lines([wrong, &format!("  {fix}")]));
+    for FindingView { problem, fix } in &report.findings {
+        text.push_str(&output::lines([problem, &format!("  {fix}")]));
     }
     if text.is_empty() {
         text.push_str("found nothing wrong\n");

@@ -27,8 +27,8 @@ use crate::output::Table;
 pub const AFTER_HELP: &str = "\
 Examples:
   raftmq group create readers --max-attempts 5 --backoff 1s,5s,30s
-  raftmq group create billing --fifo --start last
-  raftmq group update readers --receive-rate 500   messages per second; 0 means no limit
+  raftmq group create billing --fifo --start latest
+  raftmq group update readers --max-receive-rate 500   messages per second; 0 means no limit
   raftmq group update readers --max-attempts 5 --backoff 1s,10s,1m
   raftmq group update readers --paused true        stop delivery until --paused false
   raftmq group describe readers     show its lag per queue and its clients
@@ -43,7 +43,7 @@ pub enum GroupCommand {
     /// Update a consumer group; omitted settings keep their values
     #[command(group(
         ArgGroup::new("change")
-            .args(["receive_rate", "max_attempts", "backoff", "lite_subscriptions", "paused"])
+            .args(["max_receive_rate", "max_attempts", "backoff", "max_lite_subscriptions", "paused"])
             .args(["keep_locks", "broadcasting"])
             .required(true)
             .multiple(true)
@@ -53,7 +53,7 @@ pub enum GroupCommand {
         name: String,
         /// Receive rate limit of the whole group, in messages per second; 0 means no limit
         #[arg(long, value_name = "COUNT")]
-        receive_rate: Option<u32>,
+        max_receive_rate: Option<u32>,
         /// Maximum delivery attempts before a message moves to the dead-letter topic %DLQ%<group>,
         /// 1 to 1000
         #[arg(long, value_name = "COUNT")]
@@ -65,7 +65,7 @@ pub enum GroupCommand {
         backoff: Option<Backoff>,
         /// Maximum lite topic subscriptions per client and topic, up to 100000
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-        lite_subscriptions: Option<u32>,
+        max_lite_subscriptions: Option<u32>,
         /// Whether the queue locks of a disconnected orderly consumer last until they expire (40 s)
         #[arg(long, value_name = "BOOL")]
         keep_locks: Option<bool>,
@@ -105,20 +105,20 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
         GroupCommand::Create(create) => create::run(create, &admin, output).await,
         GroupCommand::Update {
             name,
-            receive_rate,
+            max_receive_rate,
             max_attempts,
             backoff,
-            lite_subscriptions,
+            max_lite_subscriptions,
             keep_locks,
             broadcasting,
             paused,
         } => {
             let request = UpdateGroupRequest {
                 name,
-                receive_rate_max: receive_rate,
+                receive_rate_max: max_receive_rate,
                 max_attempts,
                 backoff,
-                lite_subscriptions_max: lite_subscriptions,
+                lite_subscriptions_max: max_lite_subscriptions,
                 keep_locks,
                 broadcasting_disabled: broadcasting.map(|is_allowed| !is_allowed),
                 paused,
@@ -137,7 +137,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             })
         }
         GroupCommand::List { read } => {
-            let request = ListGroupsRequest { this_node: read.this_node };
+            let request = ListGroupsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, AdminClient::list_groups).await?;
             let lags = listed.lags.into_iter().map(|lag| (lag.group, lag.lag_count));
@@ -182,7 +182,7 @@ struct GroupView {
     max_attempts: u32,
     fifo: bool,
     paused: bool,
-    /// The start position: `first`, `last` or a timestamp.
+    /// The start position: `earliest`, `latest` or a timestamp.
     start: String,
     /// The retry backoff, or `None` if the group uses the default delays.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -228,8 +228,8 @@ impl GroupView {
 /// Formats a start position in the syntax of `--start`.
 fn position_text(start: Start) -> String {
     match start.kind() {
-        Kind::First => "first".to_owned(),
-        Kind::Last => "last".to_owned(),
+        Kind::First => "earliest".to_owned(),
+        Kind::Last => "latest".to_owned(),
         Kind::Timestamp => output::time_ms(start.timestamp_ms),
     }
 }

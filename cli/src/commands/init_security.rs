@@ -97,9 +97,9 @@ pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
         list.push(name);
     }
     write_pair(&written.directory, OPERATOR, &authority.issue_operator(OPERATOR)?)?;
-    let first_user = written.directory.join("first-user");
-    if !is_written(&first_user) {
-        write_secret(&first_user, &format!("admin:{}\n", generate_secret_key()))?;
+    let bootstrap_user = written.directory.join("bootstrap-user");
+    if !is_written(&bootstrap_user) {
+        write_secret(&bootstrap_user, &format!("admin:{}\n", generate_secret_key()))?;
     }
     output.print(&written, text)
 }
@@ -155,8 +155,8 @@ fn text(written: &GeneratedFiles) -> String {
         if written.name_servers.is_empty() { &written.brokers } else { &written.name_servers };
     let endpoint = first.iter().map(|host| format!("{host}:8081")).collect::<Vec<_>>().join(",");
     let path = |file: &str| written.directory.join(file).display().to_string();
-    let [ca, certificate, key, first_user] =
-        ["ca.crt", "operator.crt", "operator.key", "first-user"]
+    let [ca, certificate, key, bootstrap_user] =
+        ["ca.crt", "operator.crt", "operator.key", "bootstrap-user"]
             .map(|file| names::shell_quote(&path(file)).into_owned());
     format!(
         "\
@@ -165,19 +165,19 @@ fn text(written: &GeneratedFiles) -> String {
   name servers: {name_servers}
 Keep ca.key secret: it can issue certificates that all servers accept.
 
-Give each broker its certificate and key, ca.crt and first-user, and add these settings:
+Give each broker its certificate and key, ca.crt and bootstrap-user, and add these settings:
   tls_certificate = \"{name}.crt\"
   tls_key = \"{name}.key\"
   tls_ca = \"ca.crt\"
   require_auth = true
-  first_user = \"@first-user\"
+  bootstrap_user = \"@bootstrap-user\"
 Name servers need only the first three, with their own certificate and key.
 To secure a running cluster, follow docs/security.md.
 
 Operators:
   raftmq profile create production --use --endpoint {endpoint} \
     --tls-ca {ca} --tls-certificate {certificate} \
-    --tls-key {key} --credentials @{first_user}
+    --tls-key {key} --credentials @{bootstrap_user}
   raftmq user create shop
 
 Clients, with the secret key that the last command prints:
@@ -203,14 +203,15 @@ mod tests {
         let (brokers, name_servers) = (vec!["broker-1".to_owned()], Vec::new());
         let written = text(&GeneratedFiles { directory: "my files".into(), brokers, name_servers });
         assert!(written.contains("--tls-ca 'my files/ca.crt' "), "{written}");
-        assert!(written.contains("--credentials @'my files/first-user'\n"), "{written}");
+        assert!(written.contains("--credentials @'my files/bootstrap-user'\n"), "{written}");
     }
 
     #[test]
-    fn rerun_renews_certificates_and_keeps_the_ca_and_first_user() {
+    fn rerun_renews_certificates_and_keeps_the_ca_and_bootstrap_user() {
         let dir = tempfile::tempdir().unwrap();
         let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
-        let all = || ["ca.crt", "ca.key", "first-user", "broker-1.crt", "operator.key"].map(read);
+        let all =
+            || ["ca.crt", "ca.key", "bootstrap-user", "broker-1.crt", "operator.key"].map(read);
         let init = || {
             run(InitSecurityArgs {
                 servers: vec!["broker-1,10.0.0.1".to_owned()],
@@ -224,7 +225,7 @@ mod tests {
         init().unwrap();
         let same = first.iter().zip(&all()).map(|(one, other)| one == other).collect::<Vec<_>>();
         assert_eq!(same, [true, true, true, false, false]);
-        for name in ["ca.key", "broker-1.key", "first-user"] {
+        for name in ["ca.key", "broker-1.key", "bootstrap-user"] {
             let mode = fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{name}");
         }
@@ -289,7 +290,7 @@ mod tests {
     #[test]
     fn empty_files_are_regenerated() {
         let dir = tempfile::tempdir().unwrap();
-        let names = ["ca.key", "ca.crt", "first-user"];
+        let names = ["ca.key", "ca.crt", "bootstrap-user"];
         names.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
         run(InitSecurityArgs {
             servers: vec!["broker-1".to_owned()],

@@ -1,4 +1,4 @@
-//! `raftmq lite`: lists lite topics, the named queues within a topic of type lite.
+//! `raftmq lite-topic`: lists lite topics, the named queues within a topic of type lite.
 
 use clap::Subcommand;
 use raftmq_proto::names;
@@ -16,8 +16,8 @@ use crate::output::Table;
 pub const AFTER_HELP: &str = "\
 Examples:
   raftmq topic create sessions --type lite
-  raftmq lite list sessions                    show lag and subscribers
-  raftmq lite list sessions --from user-42 --limit 1";
+  raftmq lite-topic list sessions                    show lag and subscribers
+  raftmq lite-topic list sessions --from user-42 --limit 1";
 
 #[derive(Subcommand)]
 pub enum LiteCommand {
@@ -43,7 +43,7 @@ pub async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
         topic: topic.clone(),
         from_name: from,
         count: limit,
-        this_node: read.this_node,
+        local: read.local,
     };
     let admin = read.scoped_admin(&admin).await?;
     let mut listed = admin.call(request, AdminClient::list_lite_topics).await?;

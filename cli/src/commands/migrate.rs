@@ -76,11 +76,11 @@ async fn report(mut migration: Migration, once: bool, output: OutputArgs) -> Res
         let (mut copied, mut error_text) = (0, discovered.err().map(|error| error.to_string()));
         for topic in migration.topics() {
             let report = migration.sync(topic).await;
-            is_done &= !topic.is_started() || report.left == Some(0) && report.trouble.is_none();
+            is_done &= !topic.is_started() || report.left == Some(0) && report.warnings.is_none();
             output.report(&report, text)?;
             copied += report.copied;
             error_text = error_text
-                .or(report.trouble.as_ref().map(|text| format!("{}: {text}", report.topic)));
+                .or(report.warnings.as_ref().map(|text| format!("{}: {text}", report.topic)));
         }
         // The count is informational, so errors are ignored.
         if let Ok(Some(pending)) = migration.pending().await {
@@ -98,11 +98,11 @@ async fn report(mut migration: Migration, once: bool, output: OutputArgs) -> Res
 }
 
 fn text(report: &Report<'_>) -> String {
-    let Report { topic, copied, left, groups, trouble } = report;
+    let Report { topic, copied, left, groups, warnings } = report;
     let left = left.map_or("?".to_owned(), |left| left.to_string());
-    let trouble = trouble.as_ref().map_or(String::new(), |text| format!("; {text}"));
+    let warnings = warnings.as_ref().map_or(String::new(), |text| format!("; {text}"));
     let line = format!(
-        "{topic}: {copied} copied, {left} left, offsets of {}{trouble}",
+        "{topic}: {copied} copied, {left} left, offsets of {}{warnings}",
         output::plural(groups, "group")
     );
     output::lines([line])

@@ -102,7 +102,7 @@ async fn report(mirror: &Mirror, output: OutputArgs) -> Result<(), Failure> {
         output.report(&report, text)?;
     }
     let groups = mirror.group_count();
-    output.report(&json!({ "groups": groups, "trouble": error_text }), |_| {
+    output.report(&json!({ "groups": groups, "warnings": error_text }), |_| {
         output::lines([format!(
             "offsets of {}{}",
             output::plural(groups, "group"),
@@ -112,7 +112,7 @@ async fn report(mirror: &Mirror, output: OutputArgs) -> Result<(), Failure> {
 }
 
 fn text(report: &Report<'_>) -> String {
-    let Report { topic, there, back, trouble } = report;
+    let Report { topic, there, back, warnings } = report;
     let [there, back] = [there, back].map(|lag| {
         let left = lag.lag_messages.map_or("?".to_owned(), |left| left.to_string());
         let mut text = format!("{} copied, {left} left", lag.copied);
@@ -124,7 +124,7 @@ fn text(report: &Report<'_>) -> String {
         }
         text
     });
-    output::lines([format!("{topic}: {there}; back: {back}{}", error_suffix(trouble))])
+    output::lines([format!("{topic}: {there}; back: {back}{}", error_suffix(warnings))])
 }
 
 fn error_suffix(error: &Option<String>) -> String {

@@ -85,7 +85,7 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     let request = match args.command {
         PolicyCommand::List { user, read } => {
-            let request = ListUsersRequest { this_node: read.this_node };
+            let request = ListUsersRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let mut users = admin.call(request, AdminClient::list_users).await?.users;
             let all = users.iter().map(|candidate| candidate.name.as_str());

@@ -29,7 +29,7 @@ Examples:
   raftmq topic create sensors --retention 1h   override the broker's retention time
   raftmq topic create sessions --type lite     one queue per name, created on first use
   raftmq topic create prices --type compacted  keeps the newest message of each key forever
-  raftmq topic update orders --send-rate 500   messages per second; 0 means no limit
+  raftmq topic update orders --max-send-rate 500   messages per second; 0 means no limit
   raftmq topic update orders --queues 32 --retention 12h
   raftmq topic update orders --permission read-only
   raftmq topic describe orders
@@ -44,7 +44,7 @@ pub enum TopicCommand {
     /// confirmation
     #[command(group(
         ArgGroup::new("change")
-            .args(["send_rate", "queues", "retention", "lite_topics", "lite_expiration", "permission"])
+            .args(["max_send_rate", "queues", "retention", "max_lite_topics", "lite_expiration", "permission"])
             .required(true)
             .multiple(true)
     ))]
@@ -94,13 +94,13 @@ pub struct CreateArgs {
     kind: TopicType,
     /// Send rate limit, in messages per second; 0 means no limit
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
-    send_rate: u32,
+    max_send_rate: u32,
     /// Retention time of the topic's messages, such as 30m [default: the broker's retention]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     retention: Option<Duration>,
     /// Maximum number of lite topics, for type lite [default: 200000]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    lite_topics: Option<u32>,
+    max_lite_topics: Option<u32>,
     /// For type lite: delete a lite topic without subscribers this long after its last send,
     /// such as 24h [default: as soon as it is empty]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
@@ -113,7 +113,7 @@ pub struct UpdateArgs {
     name: String,
     /// Send rate limit, in messages per second; 0 means no limit
     #[arg(long, value_name = "COUNT")]
-    send_rate: Option<u32>,
+    max_send_rate: Option<u32>,
     /// Number of queues in each broker group, up to 1024; it can only be increased
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     queues: Option<u32>,
@@ -122,7 +122,7 @@ pub struct UpdateArgs {
     retention: Option<Duration>,
     /// Maximum number of lite topics, for type lite
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    lite_topics: Option<u32>,
+    max_lite_topics: Option<u32>,
     /// For type lite: delete a lite topic without subscribers this long after its last send,
     /// such as 24h; 0s deletes it as soon as it is empty
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
@@ -193,9 +193,9 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 queue_count: create.queues,
                 message_types: create.kind.message_types().iter().copied().map(i32::from).collect(),
                 retention_ms: create.retention.map_or(0, ms),
-                send_rate_max: create.send_rate,
+                send_rate_max: create.max_send_rate,
                 compacted: create.kind == TopicType::Compacted,
-                lite_topics_max: create.lite_topics.unwrap_or_default(),
+                lite_topics_max: create.max_lite_topics.unwrap_or_default(),
                 lite_expiration_ms: create.lite_expiration.map_or(0, ms),
                 permission: TopicPermission::ReadWrite.into(),
                 validate_only: false,
@@ -207,10 +207,10 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
             let request = UpdateTopicRequest {
                 execute: true,
                 name: update.name,
-                send_rate_max: update.send_rate,
+                send_rate_max: update.max_send_rate,
                 queue_count: update.queues,
                 retention_ms: update.retention.map(ms),
-                lite_topics_max: update.lite_topics,
+                lite_topics_max: update.max_lite_topics,
                 lite_expiration_ms: update.lite_expiration.map(ms),
                 permission: update.permission.map(i32::from),
             };
@@ -223,7 +223,7 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
             output.print(&TopicView::from(topic), updated_text)
         }
         TopicCommand::List { read } => {
-            let request = ListTopicsRequest { this_node: read.this_node };
+            let request = ListTopicsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, AdminClient::list_topics).await?;
             let topics: Vec<_> = listed.topics.into_iter().map(TopicView::from).collect();
@@ -231,7 +231,7 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
             Failure::check_complete(&listed.missing_broker_groups)
         }
         TopicCommand::Describe { name, read } => {
-            let request = DescribeTopicRequest { name, this_node: read.this_node };
+            let request = DescribeTopicRequest { name, local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let mut described = admin.call(request, AdminClient::describe_topic).await?;
             let missing = std::mem::take(&mut described.missing_broker_groups);
@@ -484,7 +484,7 @@ fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
     format!(
         "topic {name}\n  type LITE{}, accepts {}, created {}\n  lite topics: {}, at most {}; a lite \
          topic without subscribers is deleted {expiration}\n  consumer groups: {}\n  list them: \
-         raftmq lite list {}",
+         raftmq lite-topic list {}",
         topic.restriction(),
         messages_per_second(topic.send_rate_max),
         topic.created,

@@ -110,7 +110,7 @@ pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
             output.print(&UserView::from(user), |user| format!("user {} is updated", user.name))
         }
         UserCommand::List { read } => {
-            let request = ListUsersRequest { this_node: read.this_node };
+            let request = ListUsersRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, AdminClient::list_users).await?;
             let users: Vec<_> = listed.users.into_iter().map(UserView::from).collect();

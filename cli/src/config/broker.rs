@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use raftmq_broker::{Config, FlushMode, Member, Timing, broker_settings};
+use raftmq_broker::{Config, FlushMode, Member, Timing, broker_settings, duration_text};
 use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
 use raftmq_state::command::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
 use serde::{Deserialize, Serialize};
 
+use super::units::{DurationSetting, RateSetting, SizeSetting};
 use super::{
     PlaintextMode, SecretString, SettingValue, TlsMode, bind_address, declare_settings, host,
     is_wildcard, tls, to_toml, without_blanks,
@@ -67,15 +68,21 @@ impl BrokerSettings {
             }
         };
         config.name_servers = without_blanks(config.name_servers);
-        config.tier_to = config.tier_to.filter(|location| !location.is_empty());
+        config.tiered_storage_url =
+            config.tiered_storage_url.filter(|location| !location.is_empty());
         let files = [self.tls_certificate, self.tls_key, self.tls_ca];
-        config.tls = tls(self.tls, files, self.plaintext)?;
-        config.first_user = self.first_user.as_ref().map(first_user).transpose()?;
+        config.tls = tls(self.tls, files, self.allow_plaintext)?;
+        config.bootstrap_user = self.bootstrap_user.as_ref().map(bootstrap_user).transpose()?;
         validate(&config)?;
         Ok(config)
     }
 
-    /// Converts `config` back to settings. Omits `first_user`, which contains a secret key.
+    /// Returns the configured log level, if any.
+    pub fn log_level(&self) -> Option<&str> {
+        self.log_level.as_deref()
+    }
+
+    /// Converts `config` back to settings. Omits `bootstrap_user`, which contains a secret key.
     pub fn from_config(config: &Config) -> Self {
         let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_settings(&config.tls);
         let member = |member: &Member| format!("{}={}", member.node_id, member.peer_address);
@@ -95,8 +102,8 @@ pub fn to_file(config: &Config) -> Result<String, Failure> {
     to_toml(&BrokerSettings::from_config(config))
 }
 
-fn first_user(text: &SecretString) -> Result<Credentials, Failure> {
-    let invalid = |problem: String| Failure::usage(format!("invalid first_user: {problem}"));
+fn bootstrap_user(text: &SecretString) -> Result<Credentials, Failure> {
+    let invalid = |problem: String| Failure::usage(format!("invalid bootstrap_user: {problem}"));
     let user: Credentials =
         text.read()?.parse().map_err(|reason: &str| invalid(reason.to_owned()))?;
     names::validate_user(&user.access_key).map_err(|error| invalid(error.to_string()))?;
@@ -171,7 +178,7 @@ fn validate(config: &Config) -> Result<(), Failure> {
         return Err(Failure::usage("node_id is 0; it must be 1 or greater"));
     }
     // Name servers reject an empty name, and a broker group cannot be renamed later.
-    for (key, name) in [("cluster", &config.cluster), ("group", &config.broker_group)] {
+    for (key, name) in [("cluster", &config.cluster), ("broker_group", &config.broker_group)] {
         if name.trim().is_empty() {
             return Err(Failure::usage(format!("{key} is empty; set it to a name")));
         }
@@ -217,7 +224,7 @@ fn validate(config: &Config) -> Result<(), Failure> {
         let text = format!("require_auth can be bypassed: {}", open_ports.join("; "));
         return Err(Failure::usage(text).hint(
             "set tls_ca (`raftmq init-security` generates the certificates), or set \
-             plaintext = \"everybody\" if the network is protected by other means",
+             allow_plaintext = \"all\" if the network is protected by other means",
         ));
     }
     if config.feature_level == 0 {
@@ -233,25 +240,25 @@ fn validate(config: &Config) -> Result<(), Failure> {
     }
     // For some other settings 0 means unlimited. For these it can only be a mistake.
     for (key, is_zero) in [
-        ("segment_bytes", config.segment_bytes == 0),
-        ("retention_interval_ms", config.retention_interval.is_zero()),
-        ("scrub_interval_ms", config.scrub_interval.is_zero()),
-        ("transaction_timeout_ms", config.transaction_timeout.is_zero()),
-        ("transaction_check_interval_ms", config.transaction_check_interval.is_zero()),
-        ("delay_max_ms", config.delay_max.is_zero()),
+        ("segment_size", config.segment_bytes == 0),
+        ("retention_check_interval", config.retention_interval.is_zero()),
+        ("scrub_interval", config.scrub_interval.is_zero()),
+        ("transaction_timeout", config.transaction_timeout.is_zero()),
+        ("transaction_check_interval", config.transaction_check_interval.is_zero()),
+        ("delay_max", config.delay_max.is_zero()),
     ] {
         if is_zero {
-            return Err(Failure::usage(format!("{key} is 0; it must be 1 or greater")));
+            return Err(Failure::usage(format!("{key} is 0; it must be greater than 0")));
         }
     }
     let Timing { heartbeat, election_min, election_max } = config.timing;
     if !(Duration::ZERO < heartbeat && heartbeat < election_min && election_min < election_max) {
         return Err(Failure::usage(format!(
-            "heartbeat_ms ({}), election_min_ms ({}) and election_max_ms ({}) must be positive and \
+            "heartbeat_interval ({}), election_timeout_min ({}) and election_timeout_max ({}) must be positive and \
              strictly increasing",
-            heartbeat.as_millis(),
-            election_min.as_millis(),
-            election_max.as_millis()
+            duration_text(heartbeat),
+            duration_text(election_min),
+            duration_text(election_max)
         )));
     }
     Ok(())
@@ -301,10 +308,10 @@ mod tests {
     #[test]
     fn flag_overrides_file_and_file_overrides_default() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        writeln!(file, "node_id = 2\nsegment_bytes = 1024\nname_servers = [\"a:1\"]").unwrap();
+        writeln!(file, "node_id = 2\nsegment_size = '1KiB'\nname_servers = [\"a:1\"]").unwrap();
         writeln!(file, "members = [\"2=b:8082\"]").unwrap();
         let path = file.path().to_str().unwrap().to_owned();
-        let flags = parse(&["--config", &path, "--segment-bytes", "2048"]);
+        let flags = parse(&["--config", &path, "--segment-size", "2KiB"]);
         let config = flags.settings.with_file(&flags.config_args).unwrap().into_config().unwrap();
         assert_eq!(config.node_id, 2);
         assert_eq!(config.segment_bytes, 2048);
@@ -319,7 +326,20 @@ mod tests {
         let config_args = ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
         let error = BrokerSettings::default().with_file(&config_args).unwrap_err().to_string();
         assert!(error.contains("unknown setting `segment_byte`"), "{error}");
-        assert!(error.contains("segment_bytes"), "{error}");
+        assert!(error.contains("segment_size"), "{error}");
+    }
+
+    #[test]
+    fn bare_number_is_rejected_unless_the_name_has_the_unit() {
+        let read = |line: &str| toml::from_str::<BrokerSettings>(line).map_err(|it| it.to_string());
+        assert!(read("retention = 72").unwrap_err().contains("such as 500ms"));
+        assert!(read("segment_size = 64").unwrap_err().contains("such as 64MiB"));
+        assert!(Flags::try_parse_from(["broker", "--retention=72"]).is_err());
+        let file = "retention = '3d'\nretention_size = 0\nrecovery_bytes_per_second = 1024";
+        let printed = to_file(&read(file).unwrap().into_config().unwrap()).unwrap();
+        for line in ["retention = \"72h\"", "recovery_bytes_per_second = \"1KiB\""] {
+            assert!(printed.contains(line), "{printed}");
+        }
     }
 
     #[test]
@@ -331,9 +351,9 @@ mod tests {
             "--name-servers=n1:1,n2:2",
             "--flush=async",
             "--tls=off",
-            "--heartbeat-ms=10",
-            "--election-min-ms=20",
-            "--election-max-ms=30",
+            "--heartbeat-interval=10ms",
+            "--election-timeout-min=20ms",
+            "--election-timeout-max=30ms",
         ];
         let printed = to_file(&config(&flags).unwrap()).unwrap();
         let reparsed: BrokerSettings = toml::from_str(&printed).unwrap();
@@ -345,7 +365,7 @@ mod tests {
     /// again would be checked and rolled back immediately.
     #[test]
     fn maximum_interval_does_not_overflow_timestamps() {
-        let config = config(&["--transaction-check-interval-ms=18446744073709551615"]).unwrap();
+        let config = config(&["--transaction-check-interval=9223372036854775807ms"]).unwrap();
         let interval_ms = config.transaction_check_interval.as_millis() as u64;
         assert!(interval_ms.checked_add(raftmq_proto::limits::TIME_MS_MAX).is_some());
         assert!(to_file(&config).is_ok());
@@ -395,9 +415,9 @@ mod tests {
     /// that no client can find.
     #[test]
     fn empty_cluster_or_group_name_is_rejected() {
-        for key in ["cluster", "group"] {
+        for key in ["cluster", "broker-group"] {
             let error = config(&[&format!("--{key}=")]).unwrap_err();
-            assert!(error.contains(&format!("{key} is empty")), "{error}");
+            assert!(error.contains(&format!("{} is empty", key.replace('-', "_"))), "{error}");
         }
     }
 
@@ -416,17 +436,16 @@ mod tests {
     #[test]
     fn transaction_and_delay_limits_are_configurable() {
         let config_of = |flags: &[&str]| config(flags).unwrap();
-        let set = config_of(&["--transaction-check-max=0", "--delay-max-ms=1000"]);
+        let set = config_of(&["--transaction-check-max=0", "--delay-max=1s"]);
         assert_eq!(set.transaction_check_max, 0);
         assert_eq!(set.delay_max, Duration::from_secs(1));
     }
 
     #[test]
     fn zero_means_unlimited_or_is_rejected() {
-        let unbounded =
-            ["--retention-ms=0", "--retention-bytes=0", "--transfer-bytes-per-second=0"];
+        let unbounded = ["--retention=0", "--retention-size=0", "--recovery-bytes-per-second=0"];
         assert!(config(&unbounded).unwrap().retention.is_zero());
-        for key in ["segment-bytes", "retention-interval-ms", "transaction-check-interval-ms"] {
+        for key in ["segment-size", "retention-check-interval", "transaction-check-interval"] {
             let error = config(&[&format!("--{key}=0")]).unwrap_err();
             assert!(error.contains(&format!("{} is 0", key.replace('-', "_"))), "{error}");
         }
@@ -445,25 +464,25 @@ mod tests {
     }
 
     #[test]
-    fn the_first_user_comes_from_a_file_and_is_never_printed() {
+    fn the_bootstrap_user_comes_from_a_file_and_is_never_printed() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "admin:secret:long-key").unwrap();
-        let from_file = format!("--first-user=@{}", file.path().display());
-        for flag in [from_file.as_str(), "--first-user=admin:secret:long-key"] {
+        let from_file = format!("--bootstrap-user=@{}", file.path().display());
+        for flag in [from_file.as_str(), "--bootstrap-user=admin:secret:long-key"] {
             let settings = parse(&[flag]).settings;
             assert!(!format!("{settings:?}").contains("secret:long-key"));
             let config = settings.into_config().unwrap();
-            assert_eq!(config.first_user.as_ref().unwrap().secret_key, "secret:long-key");
+            assert_eq!(config.bootstrap_user.as_ref().unwrap().secret_key, "secret:long-key");
             let printed = to_file(&config).unwrap();
             assert!(!format!("{printed}{config:?}").contains("secret:long-key"), "{printed}");
         }
         for invalid in
             ["admin", "admin:", "admin:11-byte-key", "a b:long-secret-key", "@/no/such/file"]
         {
-            assert!(config(&[&format!("--first-user={invalid}")]).is_err(), "{invalid}");
+            assert!(config(&[&format!("--bootstrap-user={invalid}")]).is_err(), "{invalid}");
         }
         // The first line is invalid TOML (no quotes). The second uses the flag's hyphenated name.
-        for line in ["first_user = x:secret:long-key", "first-user = 'x:secret:long-key'"] {
+        for line in ["bootstrap_user = x:secret:long-key", "bootstrap-user = 'x:secret:long-key'"] {
             std::fs::write(file.path(), format!("node_id = 1\n{line}")).unwrap();
             let config_args =
                 ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
@@ -480,7 +499,7 @@ mod tests {
         let open = "any host that can reach 0.0.0.0:8082 (peer_listen) is trusted as a peer node";
         assert!(error.contains(open), "{error}");
         let with = |more: &[&str]| config(&[&flags[..], more].concat()).unwrap();
-        assert_eq!(with(&["--plaintext=everybody"]).open_port_warnings().len(), 1);
+        assert_eq!(with(&["--allow-plaintext=all"]).open_port_warnings().len(), 1);
         let files = ["--tls-certificate=a", "--tls-key=b", "--tls-ca=c"];
         assert!(with(&files).open_port_warnings().is_empty());
         // Without authentication, an admin port on a non-loopback address also causes a warning.
@@ -503,7 +522,7 @@ mod tests {
 
     #[test]
     fn raft_timeouts_must_be_increasing() {
-        let error = config(&["--heartbeat-ms=450"]).unwrap_err();
+        let error = config(&["--heartbeat-interval=450ms"]).unwrap_err();
         assert!(error.contains("strictly increasing"), "{error}");
         assert!(config(&["--node-id=0", "--members=0=a:1"]).is_err());
     }

@@ -38,9 +38,9 @@ declare_settings! {
     tls_ca("FILE"): PathBuf,
         "PEM file with the CA certificate that brokers' certificates are verified against";
 
-    plaintext("MODE"): PlaintextMode,
+    allow_plaintext("MODE"): PlaintextMode,
         "Callers that may connect without TLS [default: clients if tls_ca is set, otherwise \
-         everybody]"
+         all]"
         => plaintext;
 
     #[arg(value_delimiter = ',')]
@@ -66,7 +66,7 @@ impl NamesrvSettings {
         }
         config.tls_names = self.tls_names.map_or(own_names, without_blanks);
         let files = [self.tls_certificate, self.tls_key, self.tls_ca];
-        config.tls = tls(self.tls, files, self.plaintext)?;
+        config.tls = tls(self.tls, files, self.allow_plaintext)?;
         if let Some(address) = &config.remoting_listen {
             host("remoting_listen", address)?;
         }
@@ -103,7 +103,7 @@ mod tests {
             tls_certificate: Some("cert.pem".into()),
             tls_key: Some("key.pem".into()),
             tls_ca: Some("ca.pem".into()),
-            plaintext: Some(PlaintextMode::Nobody),
+            allow_plaintext: Some(PlaintextMode::None),
             ..NamesrvSettings::default()
         };
         let config = settings.into_config().unwrap();
@@ -120,7 +120,7 @@ mod tests {
                 tls_certificate: file("cert.pem"),
                 tls_key: file("key.pem"),
                 tls_ca: ca.map(Into::into),
-                plaintext,
+                allow_plaintext: plaintext,
                 ..NamesrvSettings::default()
             };
             settings.into_config().unwrap().is_open()
@@ -128,6 +128,6 @@ mod tests {
         let (everywhere, ca) = ("0.0.0.0:8081", Some("ca.pem"));
         assert!(is_open(everywhere, None, None) && !is_open("127.0.0.1:8081", None, None));
         assert!(!is_open(everywhere, ca, None));
-        assert!(is_open(everywhere, ca, Some(PlaintextMode::Everybody)));
+        assert!(is_open(everywhere, ca, Some(PlaintextMode::All)));
     }
 }

@@ -3,7 +3,7 @@
 //! To predict the values after a restart, this module assumes the same flags and environment
 //! variables, and reads the configuration file again.
 //!
-//! Invariant: no response contains a secret key. The `first_user` setting, which holds the initial
+//! Invariant: no response contains a secret key. The `bootstrap_user` setting, which holds the initial
 //! super user's credentials, is omitted. So are the parse errors of an invalid configuration file,
 //! which could quote its contents.
 
@@ -20,6 +20,7 @@ use raftmq_proto::raftmq::setting::Source;
 use raftmq_proto::raftmq::{ListSettingsResponse, Setting};
 use serde_json::Value;
 
+use super::units::RateSetting;
 use super::{BrokerSettings, ConfigArgs, Fields, fields, format_value};
 use crate::logging;
 
@@ -27,6 +28,12 @@ use crate::logging;
 /// settings struct, because clap removes values from the matches as it parses them.
 #[derive(Clone, Debug, Default)]
 pub struct EnvArgIds(BTreeSet<String>);
+
+impl EnvArgIds {
+    pub fn contains(&self, id: &str) -> bool {
+        self.0.contains(id)
+    }
+}
 
 impl FromArgMatches for EnvArgIds {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
@@ -52,7 +59,7 @@ impl Args for EnvArgIds {
 }
 
 /// The only setting other than the log level that can be changed at run time.
-const TRANSFER_RATE: &str = "transfer_bytes_per_second";
+const TRANSFER_RATE: &str = "recovery_bytes_per_second";
 
 /// The settings of one broker in this process, with the source of each value.
 #[derive(Debug)]
@@ -77,7 +84,7 @@ impl RuntimeSettings {
         let has =
             |fields: &Fields, key: &str| fields.get(key).is_some_and(|value| !value.is_null());
         let source = |key: &str| match (has(&set, key), has(&in_file, key)) {
-            (true, _) if env_args.0.contains(key) => Source::Variable,
+            (true, _) if env_args.contains(key) => Source::Variable,
             (true, _) => Source::Flag,
             (false, true) => Source::File,
             (false, false) => Source::Default,
@@ -93,7 +100,7 @@ impl RuntimeSettings {
             overrides,
             config_args,
             settings,
-            transfer_rate: config.transfer_bytes_per_second.clone(),
+            transfer_rate: config.recovery_bytes_per_second.clone(),
         }
     }
 
@@ -109,7 +116,7 @@ impl RuntimeSettings {
 
     /// Returns the current state of a setting, given its state at startup.
     fn current(&self, initial: &Setting) -> Setting {
-        let rate = self.transfer_rate.load(Relaxed).to_string();
+        let rate = RateSetting(self.transfer_rate.load(Relaxed)).to_string();
         if initial.key == TRANSFER_RATE && initial.value != rate {
             Setting { value: rate, source: Source::RunTime.into(), ..initial.clone() }
         } else {
@@ -154,10 +161,7 @@ impl Settings for RuntimeSettings {
         match key {
             logging::LOG_LEVEL => logging::set_level(value)?,
             TRANSFER_RATE => {
-                let invalid =
-                    |_| format!("invalid rate {value:?}: expected bytes per second (0: unlimited)");
-                let rate: u64 = value.parse().map_err(invalid)?;
-                self.transfer_rate.store(rate, Relaxed);
+                self.transfer_rate.store(value.parse::<RateSetting>()?.0, Relaxed);
             }
             _ => {
                 return Err(format!(

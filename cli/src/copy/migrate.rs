@@ -31,7 +31,7 @@ pub struct Report<'a> {
     /// use the target cluster.
     pub groups: usize,
     /// The error that blocks the copy, if any.
-    pub trouble: Option<String>,
+    pub warnings: Option<String>,
 }
 
 /// The migration of one topic.
@@ -115,8 +115,8 @@ impl Migration {
         let queues = match queues {
             Ok(queues) => queues,
             Err(error) => {
-                let trouble = Some(error.to_string());
-                return Report { topic, copied: 0, left: None, groups: 0, trouble };
+                let warnings = Some(error.to_string());
+                return Report { topic, copied: 0, left: None, groups: 0, warnings };
             }
         };
         // Read the backlog first, so that `left == 0` means that the offsets were copied after the
@@ -127,14 +127,14 @@ impl Migration {
         } else {
             groups::copy(&self.from, topic, queues).await
         };
-        let trouble = queues.iter().find_map(|queue| queue.last_error());
-        let trouble = trouble.or(check_added_queues(&self.from, topic, queues.len()).await);
+        let warnings = queues.iter().find_map(|queue| queue.last_error());
+        let warnings = warnings.or(check_added_queues(&self.from, topic, queues.len()).await);
         Report {
             topic,
             copied: queues.iter().map(|queue| queue.copied()).sum(),
             left,
             groups: groups.as_ref().map_or(0, |count| *count),
-            trouble: trouble.or_else(|| groups.err().map(|error| error.to_string())),
+            warnings: warnings.or_else(|| groups.err().map(|error| error.to_string())),
         }
     }
 

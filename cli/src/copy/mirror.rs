@@ -26,7 +26,7 @@ pub struct Report<'a> {
     pub there: Lag,
     pub back: Lag,
     /// The error or warning for this topic, if any.
-    pub trouble: Option<String>,
+    pub warnings: Option<String>,
 }
 
 /// A mirrored topic and its copy tasks. Dropping it aborts the tasks.
@@ -185,7 +185,9 @@ impl MirroredTopic {
             topic: name,
             there: self.lag(0),
             back: self.lag(1),
-            trouble: error.or_else(|| self.error.clone()).or_else(|| self.ordering_warning.clone()),
+            warnings: error
+                .or_else(|| self.error.clone())
+                .or_else(|| self.ordering_warning.clone()),
         }
     }
 

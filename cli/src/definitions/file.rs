@@ -44,9 +44,9 @@ pub struct TopicDefinition {
     /// The number of queues in each broker group.
     pub queues: u32,
     pub retention: Text<Millis>,
-    pub send_rate: u32,
+    pub max_send_rate: u32,
     pub permission: Text<TopicPermission>,
-    pub lite_topics: u32,
+    pub max_lite_topics: u32,
     pub lite_expiration: Text<Millis>,
 }
 
@@ -57,8 +57,8 @@ pub struct GroupDefinition {
     pub start: Text<Start>,
     pub max_attempts: u32,
     pub backoff: Text<Backoff>,
-    pub receive_rate: u32,
-    pub lite_subscriptions: u32,
+    pub max_receive_rate: u32,
+    pub max_lite_subscriptions: u32,
     pub lite_exclusive: bool,
     pub keep_locks: bool,
     pub broadcasting: bool,
@@ -179,9 +179,9 @@ impl Default for TopicDefinition {
             types: Text(TopicType::Normal.into()),
             queues: QUEUES_DEFAULT,
             retention: Text::default(),
-            send_rate: 0,
+            max_send_rate: 0,
             permission: Text(TopicPermission::ReadWrite),
-            lite_topics: raftmq_state::lite_topics_max(&TopicRecord::default()),
+            max_lite_topics: raftmq_state::lite_topics_max(&TopicRecord::default()),
             lite_expiration: Text::default(),
         }
     }
@@ -194,10 +194,10 @@ impl From<Topic> for TopicDefinition {
             types: Text(Types { message_types, compacted: topic.compacted }),
             queues: topic.queue_count,
             retention: Text(Millis(topic.retention_ms)),
-            send_rate: topic.send_rate_max,
+            max_send_rate: topic.send_rate_max,
             permission: Text(topic.permission()),
-            lite_topics: match topic.lite_topics_max {
-                0 => Self::default().lite_topics,
+            max_lite_topics: match topic.lite_topics_max {
+                0 => Self::default().max_lite_topics,
                 count => count,
             },
             lite_expiration: Text(Millis(topic.lite_expiration_ms)),
@@ -211,20 +211,20 @@ impl TopicDefinition {
         if names::is_system_topic(name) {
             return Err("the broker manages this topic; remove it from the file".to_owned());
         }
-        check_positive([("queues", self.queues), ("lite_topics", self.lite_topics)])
+        check_positive([("queues", self.queues), ("max_lite_topics", self.max_lite_topics)])
     }
 
     pub fn create_request(&self, name: &str, validate_only: bool) -> CreateTopicRequest {
         let Types { message_types, compacted } = &self.types.0;
         let has_lite_limit = message_types.contains(&MessageType::Lite)
-            || self.lite_topics != Self::default().lite_topics;
+            || self.max_lite_topics != Self::default().max_lite_topics;
         CreateTopicRequest {
             name: name.to_owned(),
             queue_count: self.queues,
             message_types: message_types.iter().copied().map(i32::from).collect(),
             retention_ms: self.retention.0.0,
-            send_rate_max: self.send_rate,
-            lite_topics_max: if has_lite_limit { self.lite_topics } else { 0 },
+            send_rate_max: self.max_send_rate,
+            lite_topics_max: if has_lite_limit { self.max_lite_topics } else { 0 },
             lite_expiration_ms: self.lite_expiration.0.0,
             compacted: *compacted,
             permission: self.permission.0.into(),
@@ -246,8 +246,8 @@ impl From<ConsumerGroup> for GroupDefinition {
             start: Text(group.start.unwrap_or_default()),
             max_attempts: group.max_attempts,
             backoff: Text(group.backoff.unwrap_or_default()),
-            receive_rate: group.receive_rate_max,
-            lite_subscriptions: match group.lite_subscriptions_max {
+            max_receive_rate: group.receive_rate_max,
+            max_lite_subscriptions: match group.lite_subscriptions_max {
                 0 => LITE_SUBSCRIPTIONS_DEFAULT,
                 count => count,
             },
@@ -267,7 +267,7 @@ impl GroupDefinition {
         }
         check_positive([
             ("max_attempts", self.max_attempts),
-            ("lite_subscriptions", self.lite_subscriptions),
+            ("max_lite_subscriptions", self.max_lite_subscriptions),
         ])
     }
 
@@ -278,8 +278,8 @@ impl GroupDefinition {
             fifo: self.fifo,
             start: Some(self.start.0),
             backoff: Some(self.backoff.0.clone()).filter(|backoff| *backoff != Backoff::default()),
-            receive_rate_max: self.receive_rate,
-            lite_subscriptions_max: self.lite_subscriptions,
+            receive_rate_max: self.max_receive_rate,
+            lite_subscriptions_max: self.max_lite_subscriptions,
             lite_exclusive: self.lite_exclusive,
             paused: self.paused,
             keep_locks: self.keep_locks,
@@ -381,7 +381,7 @@ mod tests {
     #[test]
     fn equal_definitions_have_one_spelling() {
         let file = parse(
-            "topics.t = { type = 'Delay, normal', retention = '5400s', send_rate = 0 }\n\
+            "topics.t = { type = 'Delay, normal', retention = '5400s', max_send_rate = 0 }\n\
              groups.g = { start = 2021-01-01T08:00:00+08:00, backoff = 'exponential:max=120m' }\n\
              users.u.policies = [{ resource = 'topic:b', actions = ['pub'] }]",
         );
@@ -395,7 +395,7 @@ mod tests {
         ] {
             assert!(text.contains(&format!("= \"{value}\"\n")), "{value} is not in {text}");
         }
-        assert!(!text.contains("send_rate"), "{text}");
+        assert!(!text.contains("max_send_rate"), "{text}");
         assert_eq!(parse(&text), file);
     }
 

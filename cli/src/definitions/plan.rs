@@ -136,10 +136,10 @@ async fn plan_topic(
     }
     let request = UpdateTopicRequest {
         name: name.to_owned(),
-        send_rate_max: changed(from.send_rate, to.send_rate),
+        send_rate_max: changed(from.max_send_rate, to.max_send_rate),
         queue_count: changed(from.queues, to.queues),
         retention_ms: changed(from.retention.0.0, to.retention.0.0),
-        lite_topics_max: changed(from.lite_topics, to.lite_topics),
+        lite_topics_max: changed(from.max_lite_topics, to.max_lite_topics),
         lite_expiration_ms: changed(from.lite_expiration.0.0, to.lite_expiration.0.0),
         permission: changed(from.permission.0, to.permission.0).map(i32::from),
         execute: false,
@@ -169,10 +169,10 @@ async fn plan_group(
         None => Request::CreateGroup(to.create_request(name, false)),
         Some(from) => Request::UpdateGroup(UpdateGroupRequest {
             name: name.to_owned(),
-            receive_rate_max: changed(from.receive_rate, to.receive_rate),
+            receive_rate_max: changed(from.max_receive_rate, to.max_receive_rate),
             max_attempts: changed(from.max_attempts, to.max_attempts),
             backoff: changed(&from.backoff.0, &to.backoff.0).cloned(),
-            lite_subscriptions_max: changed(from.lite_subscriptions, to.lite_subscriptions),
+            lite_subscriptions_max: changed(from.max_lite_subscriptions, to.max_lite_subscriptions),
             paused: changed(from.paused, to.paused),
             keep_locks: changed(from.keep_locks, to.keep_locks),
             broadcasting_disabled: changed(!from.broadcasting, !to.broadcasting),

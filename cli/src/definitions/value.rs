@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::commands::group::parse_backoff_update;
 use crate::commands::topic::{TopicType, parse_permission};
+use crate::config::units::deserialize_text;
 use crate::parse;
 
 /// A value with a text form.
@@ -31,11 +32,7 @@ impl<T: Spelling> Serialize for Text<T> {
 
 impl<'de, T: Spelling> Deserialize<'de> for Text<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Values of other types also reach the parser, whose error shows the expected form.
-        let text = match toml::Value::deserialize(deserializer)? {
-            toml::Value::String(text) => text,
-            other => other.to_string(),
-        };
+        let text = deserialize_text(deserializer)?;
         T::parse(&text).map(Text).map_err(D::Error::custom)
     }
 }
@@ -50,12 +47,10 @@ impl Spelling for Millis {
     }
 
     fn format(&self) -> String {
-        if self.0 == 0 {
-            return "0s".to_owned();
+        match self.0 {
+            0 => "0s".to_owned(),
+            ms => raftmq_broker::duration_text(std::time::Duration::from_millis(ms)),
         }
-        let mut units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")].into_iter();
-        let (ms, unit) = units.find(|(ms, _)| self.0.is_multiple_of(*ms)).unwrap_or((1, "ms"));
-        format!("{}{unit}", self.0 / ms)
     }
 }
 
@@ -91,14 +86,14 @@ impl Spelling for Start {
     /// Rejects local and relative times, which would mean another time in each run.
     fn parse(text: &str) -> Result<Self, String> {
         let (kind, timestamp_ms) = match (text, text.parse::<Timestamp>()) {
-            ("first", _) => (Kind::First, 0),
-            ("last", _) => (Kind::Last, 0),
+            ("earliest", _) => (Kind::First, 0),
+            ("latest", _) => (Kind::Last, 0),
             (_, Ok(time)) if time.as_millisecond() > 0 => {
                 (Kind::Timestamp, time.as_millisecond().unsigned_abs())
             }
             _ => {
                 return Err(format!(
-                    "invalid start {text:?}: expected first, last, or a time with a zone such as \
+                    "invalid start {text:?}: expected earliest, latest, or a time with a zone such as \
                      2026-01-31T10:00:00Z"
                 ));
             }
@@ -108,8 +103,8 @@ impl Spelling for Start {
 
     fn format(&self) -> String {
         match self.kind() {
-            Kind::First => "first".to_owned(),
-            Kind::Last => "last".to_owned(),
+            Kind::First => "earliest".to_owned(),
+            Kind::Last => "latest".to_owned(),
             Kind::Timestamp => {
                 let ms = i64::try_from(self.timestamp_ms).unwrap_or(i64::MAX);
                 Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX).to_string()

@@ -153,7 +153,7 @@ impl Collector {
         if leaderless.is_some() {
             return Ok(lag::Observations { leaderless, ..lag::Observations::default() });
         }
-        let request = DescribeGroupRequest { name, this_node: false };
+        let request = DescribeGroupRequest { name, local: false };
         let mut lags: BTreeMap<String, u64> = BTreeMap::new();
         for queue in admin.call(request.clone(), AdminClient::describe_group).await?.progress {
             *lags.entry(queue.broker_group.clone()).or_default() += LagView::from(&queue).lag_count;
@@ -182,7 +182,7 @@ impl Collector {
         user: Option<String>,
     ) -> Result<not_writable::Observations, Failure> {
         let admin = &self.admin;
-        let request = DescribeTopicRequest { name: name.clone(), this_node: false };
+        let request = DescribeTopicRequest { name: name.clone(), local: false };
         let (part_name, before) = match describe_one_part(admin, &request).await {
             Ok((part_name, part)) => (part_name, Ok(part)),
             // A permission error concerns the caller and reveals nothing about the topic.
@@ -200,11 +200,12 @@ impl Collector {
         // A leaderless broker group could not respond, so assume that it has the topic too, unless
         // the topic is of a type that exists in only one broker group.
         let may_have_topic = status::leader(&worst).is_none() && !before.is_in_one_broker_group();
-        let broker_group = if may_have_topic || part_name.is_empty() || worst.group == part_name {
-            worst
-        } else {
-            worst_broker_group(&admin).await?
-        };
+        let broker_group =
+            if may_have_topic || part_name.is_empty() || worst.broker_group == part_name {
+                worst
+            } else {
+                worst_broker_group(&admin).await?
+            };
         let routes = join_all(self.endpoints.iter().map(async |endpoint| {
             let route = probe::route(endpoint, &name).await;
             (endpoint.clone(), route.map(drop))
@@ -222,7 +223,7 @@ impl Collector {
             sender: None,
         };
         if let Some(name) = user.filter(|_| observations.requires_auth()) {
-            let request = ListUsersRequest { this_node: false };
+            let request = ListUsersRequest { local: false };
             let users = self.admin.call(request, AdminClient::list_users).await?.users;
             let user = users.into_iter().find(|user| user.name == name);
             observations.sender = Some(Sender { name, user });
@@ -241,7 +242,7 @@ impl Collector {
         let leader_round_trip = probe::round_trip(&leader).await.ok();
         // Time the same read with and without leadership confirmation. The difference is the round
         // trip to a quorum.
-        let admin = self.admin.for_broker_group(broker_group.group.as_str());
+        let admin = self.admin.for_broker_group(broker_group.broker_group.as_str());
         let local = measure_read_latency(&admin, true).await;
         let confirmed = measure_read_latency(&admin, false).await;
         let quorum_round_trip = confirmed.saturating_sub(local);
@@ -252,9 +253,10 @@ impl Collector {
         let probes = self.endpoints.iter().map(async |address| {
             let mut listed = probe::broker_groups(address).await.map_err(cause);
             let (expired_groups, missing_topics) = match &mut listed {
-                Ok(Some(listed)) => {
-                    (mem::take(&mut listed.silent_groups), mem::take(&mut listed.missing_topics))
-                }
+                Ok(Some(listed)) => (
+                    mem::take(&mut listed.silent_broker_groups),
+                    mem::take(&mut listed.missing_topics),
+                ),
                 _ => Default::default(),
             };
             let routes = |listed: ListRoutesResponse| {
@@ -305,12 +307,12 @@ async fn worst_broker_group(admin: &Admin) -> Result<ClusterStatusResponse, Fail
     })
 }
 
-async fn measure_read_latency(admin: &Admin, this_node: bool) -> Duration {
+async fn measure_read_latency(admin: &Admin, local: bool) -> Duration {
     let mut fastest = Duration::MAX;
     for _ in 0..LATENCY_PROBES {
         let sent_at = Instant::now();
         // No consumer group has an empty name, so the request does almost no work.
-        let request = DescribeGroupRequest { name: String::new(), this_node };
+        let request = DescribeGroupRequest { name: String::new(), local };
         let response = admin.call(request, AdminClient::describe_group).await;
         fastest = fastest.min(sent_at.elapsed());
         // A request that gets no response is already evidence of slowness, so stop probing.
@@ -365,7 +367,8 @@ fn reachable_members<'a>(
 ) -> Vec<(Admin, &'a MemberStatus)> {
     let members = broker_groups.iter().flat_map(|broker_group| {
         let reachable = broker_group.members.iter().filter(|member| member.unreachable.is_empty());
-        reachable.map(move |member| (admin.for_broker_group(broker_group.group.as_str()), member))
+        reachable
+            .map(move |member| (admin.for_broker_group(broker_group.broker_group.as_str()), member))
     });
     members.collect()
 }
@@ -409,7 +412,7 @@ async fn oldest_transactions(
 ) -> Vec<Transaction> {
     let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
     let oldest = with_leader.map(async |broker_group| {
-        let admin = admin.for_broker_group(broker_group.group.as_str());
+        let admin = admin.for_broker_group(broker_group.broker_group.as_str());
         let request = ListTransactionsRequest { count: 1, ..Default::default() };
         admin.call(request, AdminClient::list_transactions).await.ok()?.transactions.pop()
     });
@@ -424,7 +427,7 @@ async fn member_conflicts(
 ) -> (Vec<FilterConflict>, Vec<SharedClientId>) {
     let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
     let listed = with_leader.map(async |broker_group| {
-        let admin = admin.for_broker_group(broker_group.group.as_str());
+        let admin = admin.for_broker_group(broker_group.broker_group.as_str());
         let listed = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
         listed.map(|listed| (listed.filter_conflicts, listed.shared_client_ids)).unwrap_or_default()
     });

@@ -18,7 +18,7 @@ use crate::{exit, output, status};
 
 /// The largest acceptable clock skew. Clocks synchronized with NTP differ by far less.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;
-/// Certificates that expire within this time are reported. Matches the `RaftmqCertificateExpires`
+/// Certificates that expire within this time are reported. Matches the `RaftmqCertificateExpiring`
 /// alert.
 const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
 /// Transactions that have been pending for longer are reported. Matches the
@@ -144,7 +144,7 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     }
     for member in &broker_group.members {
         let (node_id, name) = (member.node_id, &member.broker_name);
-        let problem = member.status.as_ref().map_or("", |status| &status.trouble);
+        let problem = member.status.as_ref().map_or("", |status| &status.warnings);
         if !member.unreachable.is_empty() {
             let (peer, cause) = (&member.peer_address, &member.unreachable);
             // Without a quorum, a node can neither rejoin with an empty disk nor be replaced.
@@ -166,7 +166,7 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         } else if let Some(reason) = not_ready_reason(member)
             && status::leader(broker_group).is_some()
         {
-            let fix = "if this persists, the node's disk or CPU is too slow (`raftmq why slow`), \
+            let fix = "if this persists, the node's disk or CPU is too slow (`raftmq doctor latency`), \
                        or a firewall blocks the leader from its peer port";
             findings.push(Finding::new(format!("{name} is falling behind: {reason}"), fix));
         }
@@ -226,7 +226,7 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let versions = status::statuses(broker_group).map(|status| (status.node_id, &*status.version));
     if let Some(versions) = by_value(versions) {
         let problem =
-            format!("nodes of {} have different versions: {versions}", broker_group.group);
+            format!("nodes of {} have different versions: {versions}", broker_group.broker_group);
         let fix = "finish the rolling upgrade, or roll it back";
         findings.push(Finding::new(problem, fix));
     }
@@ -235,7 +235,10 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     // A version mismatch already explains different feature levels.
     if let Some(levels) = by_value(levels).filter(|_| findings.is_empty()) {
         findings.push(Finding::new(
-            format!("feature_level differs between the nodes of {}: {levels}", broker_group.group),
+            format!(
+                "feature_level differs between the nodes of {}: {levels}",
+                broker_group.broker_group
+            ),
             "once you no longer need to roll back, remove feature_level from the node's \
              configuration and restart it (docs/upgrades.md)",
         ));
@@ -248,7 +251,10 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
             .filter_map(|status| Some((status.node_id, status.settings.get(key)?.as_str())));
         if let Some(values) = by_value(values) {
             findings.push(Finding::new(
-                format!("{key} differs between the nodes of {}: {values}", broker_group.group),
+                format!(
+                    "{key} differs between the nodes of {}: {values}",
+                    broker_group.broker_group
+                ),
                 format!("set {key} to the same value on all nodes, and restart them one at a time"),
             ));
         }
@@ -265,7 +271,7 @@ fn check_group_versions(broker_groups: &[ClusterStatusResponse]) -> Option<Findi
             status::statuses(broker_group).map(|status| status.version.as_str()).collect();
         // Mixed versions within one broker group are reported by `check_uniformity`.
         if let (1, Some(&version)) = (versions.len(), versions.first()) {
-            names.entry(version).or_default().push(broker_group.group.as_str());
+            names.entry(version).or_default().push(broker_group.broker_group.as_str());
         }
     }
     let texts: Vec<String> =
@@ -304,7 +310,7 @@ fn clock_readings(observations: &Observations) -> Vec<(String, u64)> {
     let mut readings = Vec::new();
     for broker_group in &observations.topology.broker_groups {
         for status in status::statuses(broker_group) {
-            let name = format!("node {} of {}", status.node_id, broker_group.group);
+            let name = format!("node {} of {}", status.node_id, broker_group.broker_group);
             readings.push((name, status.clock_ms));
         }
     }
@@ -380,7 +386,7 @@ fn check_certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<
                     "the certificate in {} of node {} of {} expires at {}",
                     status.certificate,
                     status.node_id,
-                    broker_group.group,
+                    broker_group.broker_group,
                     output::time_ms(expiry_ms)
                 ),
                 "replace the certificate and its key; the node reloads them within a minute \
@@ -414,8 +420,8 @@ fn check_endpoints(observations: &Observations) -> Vec<Finding> {
     let topology = &observations.topology;
     // A leaderless broker group is expected to be absent from routes.
     let with_leader = topology.broker_groups.iter().filter(|group| status::leader(group).is_some());
-    let mut known: BTreeSet<&str> = with_leader.map(|group| &*group.group).collect();
-    known.extend(topology.routes().map(|route| &*route.group));
+    let mut known: BTreeSet<&str> = with_leader.map(|group| &*group.broker_group).collect();
+    known.extend(topology.routes().map(|route| &*route.broker_group));
     let fix = "start its nodes; for details, run `raftmq cluster status --admin` with the admin \
                port of one of them. If a majority is permanently lost, run `raftmq cluster recover`";
     let down = topology.down_groups();
@@ -436,8 +442,9 @@ fn check_endpoints(observations: &Observations) -> Vec<Finding> {
             Ok(None) => {}
             Ok(Some(_)) if has_other_cause => {}
             Ok(Some(routes)) => {
-                let lacks =
-                    |broker_group: &&str| !routes.iter().any(|route| route.group == **broker_group);
+                let lacks = |broker_group: &&str| {
+                    !routes.iter().any(|route| route.broker_group == **broker_group)
+                };
                 let missing: Vec<&str> = known.iter().copied().filter(lacks).collect();
                 let problem = match (routes.is_empty(), missing.is_empty()) {
                     (true, _) => format!("name server {address} knows no broker group"),
@@ -473,7 +480,10 @@ fn check_ordered_topics(topology: &Topology) -> Vec<Finding> {
                 && names::validate_new_topic(&topic.name).is_ok()
         };
         for topic in route.topics.iter().filter(ordered) {
-            broker_groups.entry((&route.cluster, &topic.name)).or_default().insert(&route.group);
+            broker_groups
+                .entry((&route.cluster, &topic.name))
+                .or_default()
+                .insert(&route.broker_group);
         }
     }
     broker_groups.retain(|_, broker_groups| broker_groups.len() > 1);

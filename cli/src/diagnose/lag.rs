@@ -61,7 +61,7 @@ impl Rates {
 /// committed offsets, but not which messages are in flight.
 pub fn has_offset_consumer(described: &DescribeGroupResponse) -> bool {
     let uses_offsets =
-        |client: &GroupClient| matches!(&*client.client_type, "CLASSIC" | "PULL_CONSUMER");
+        |client: &GroupClient| matches!(&*client.client_type, "REMOTING" | "PULL_CONSUMER");
     described.clients.iter().any(|client| client.alive && uses_offsets(client))
 }
 
@@ -119,7 +119,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
         let QueueProgress { topic, queue_id, commit_offset, lite_topic_count, .. } = queue;
         let topic = shell_quote(topic);
         if *lite_topic_count > 0 {
-            return format!("raftmq lite list {topic}{broker_group_flag}");
+            return format!("raftmq lite-topic list {topic}{broker_group_flag}");
         }
         format!(
             "raftmq message peek {topic} --queue {queue_id} --offset {commit_offset} --count 1{broker_group_flag}"
@@ -177,7 +177,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
         return Finding::new(
             format!("{name} has reached its receive rate limit of {limit} messages/s"),
             format!(
-                "raftmq group update {} --receive-rate {}",
+                "raftmq group update {} --max-receive-rate {}",
                 shell_quote(name),
                 limit.saturating_mul(2)
             ),
@@ -427,7 +427,7 @@ mod tests {
             diagnose(&observations).fix
         };
         assert!(next(0).ends_with("--offset 700 --count 1 --broker-group b"), "{}", next(0));
-        assert_eq!(next(1), "raftmq lite list orders --broker-group b");
+        assert_eq!(next(1), "raftmq lite-topic list orders --broker-group b");
     }
 
     #[test]
@@ -443,7 +443,7 @@ mod tests {
         let found = diagnose(&observations);
         assert_eq!(found.problem, "consumers are running, but none receives from old");
 
-        observations.after.clients[0].client_type = "CLASSIC".to_owned();
+        observations.after.clients[0].client_type = "REMOTING".to_owned();
         let found = diagnose(&observations);
         assert!(found.problem.contains("none makes progress in queue 0 of old"), "{found:?}");
         assert_eq!(found.fix, "raftmq message peek old --queue 0 --offset 700 --count 1");
@@ -481,7 +481,7 @@ mod tests {
     #[test]
     fn rate_limit_and_full_disk_are_diagnosed() {
         let found = diagnose_after(|group| group.group.as_mut().unwrap().receive_rate_max = 21);
-        assert_eq!(found.fix, "raftmq group update readers --receive-rate 42");
+        assert_eq!(found.fix, "raftmq group update readers --max-receive-rate 42");
         let found =
             diagnose_after(|group| group.refused = "the disk of node 1 is nearly full".to_owned());
         assert!(found.problem.ends_with("the disk of node 1 is nearly full"), "{found:?}");

@@ -48,8 +48,8 @@ impl Topology {
     pub fn down_groups(&self) -> Vec<MissingBrokerGroup> {
         let mut down = self.missing.clone();
         for name in self.endpoints.iter().flat_map(|endpoint| &endpoint.expired_groups) {
-            if !self.routes().any(|route| route.group == *name)
-                && !self.broker_groups.iter().any(|status| status.group == *name)
+            if !self.routes().any(|route| route.broker_group == *name)
+                && !self.broker_groups.iter().any(|status| status.broker_group == *name)
             {
                 let reason = "name servers no longer receive its heartbeats".to_owned();
                 down.retain(|known| known.name != *name);
@@ -63,7 +63,7 @@ impl Topology {
     /// that has a leader. Routes list a removed node until the leader's next registration.
     pub fn has_removed(&self, broker: &str) -> bool {
         self.broker_groups.iter().any(|broker_group| {
-            broker_group.group == broker_group_of(broker)
+            broker_group.broker_group == broker_group_of(broker)
                 && status::leader(broker_group).is_some()
                 && !broker_group.members.iter().any(|member| member.broker_name == broker)
         })
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(found.fix, "raftmq doctor --endpoint ns:8081");
         assert!(found.evidence[0].contains("readers is not behind"), "{found:?}");
         // Another name server still receives its heartbeats.
-        let route = GroupRoute { group: "broker-b".to_owned(), ..GroupRoute::default() };
+        let route = GroupRoute { broker_group: "broker-b".to_owned(), ..GroupRoute::default() };
         topology.endpoints.push(name_server(vec![route], Vec::new()));
         assert_eq!(diagnose(&topology, healthy()), healthy());
     }

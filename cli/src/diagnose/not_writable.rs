@@ -95,7 +95,7 @@ pub fn diagnose(observations: &Observations) -> Finding {
     });
     let leader = match status::leader(&observations.broker_group) {
         Some(leader) => {
-            format!("node {} of {} leads", leader.node_id, observations.broker_group.group)
+            format!("node {} of {} leads", leader.node_id, observations.broker_group.broker_group)
         }
         None => "no node leads".to_owned(),
     };
@@ -185,7 +185,10 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
     if is_at_rate_limit(rate, limit) {
         return Finding::new(
             format!("{name} has reached its send rate limit of {limit} messages/s"),
-            format!("raftmq topic update {quoted_name} --send-rate {}", limit.saturating_mul(2)),
+            format!(
+                "raftmq topic update {quoted_name} --max-send-rate {}",
+                limit.saturating_mul(2)
+            ),
         );
     }
     let (count, max) = (topic.lite_topic_count, topic.lite_topics_max);
@@ -195,7 +198,10 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
                 "{name} has reached its limit with {count} lite topics: messages for new lite \
                  topics are rejected"
             ),
-            format!("raftmq topic update {quoted_name} --lite-topics {}", max.saturating_mul(2)),
+            format!(
+                "raftmq topic update {quoted_name} --max-lite-topics {}",
+                max.saturating_mul(2)
+            ),
         );
     }
     if let Some(endpoints) = unreachable_endpoints(observations) {
@@ -317,7 +323,7 @@ mod tests {
         let fast = || TopicSample::Topic(described(700));
         assert_eq!(
             next_command_after(|observed| observed.after = fast()),
-            "raftmq topic update orders --send-rate 200"
+            "raftmq topic update orders --max-send-rate 200"
         );
         let full = || {
             let mut full = described(560);
@@ -327,7 +333,7 @@ mod tests {
         };
         assert_eq!(
             next_command_after(|observed| observed.after = full()),
-            "raftmq topic update orders --lite-topics 18"
+            "raftmq topic update orders --max-lite-topics 18"
         );
         assert_eq!(
             next_command_after(|observed| observed.routes[0].1 = Err(no_route(Code::TopicNotFound))),

@@ -64,7 +64,7 @@ fn find_cause(observations: &Observations) -> Finding {
         format!("raftmq bench disk --dir {}", names::shell_quote(&status.data_dir))
     };
     // Without `--broker-group`, the transfer would happen in whichever group responds first.
-    let broker_group = names::shell_quote(&observations.broker_group.group);
+    let broker_group = names::shell_quote(&observations.broker_group.broker_group);
     let transfer = format!("raftmq cluster transfer-leader --broker-group {broker_group}");
     if leader.disk_wait_ms >= SLOW_DISK_WAIT_MS {
         let ms = leader.disk_wait_ms;
@@ -134,7 +134,7 @@ fn find_cause(observations: &Observations) -> Finding {
             format!(
                 "broker group {} cannot reach {}: sends that clients direct there fail or are \
                  retried until the clients refresh their routes",
-                observations.broker_group.group,
+                observations.broker_group.broker_group,
                 down.join(" and ")
             ),
             "raftmq doctor",
@@ -172,7 +172,7 @@ mod tests {
         };
         Observations {
             broker_group: ClusterStatusResponse {
-                group: "broker-b".to_owned(),
+                broker_group: "broker-b".to_owned(),
                 members: (1..).zip(disk_wait_ms).map(member).collect(),
                 voter_count: 3,
                 ..ClusterStatusResponse::default()

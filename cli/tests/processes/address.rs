@@ -27,7 +27,7 @@ fn name_server_address_reaches_every_broker_group() {
     let [a, mut b] = ["a", "b"].map(|name| {
         let mut broker_group = Cluster::new(1);
         broker_group.name_server = name_servers.nodes[0].client();
-        broker_group.options = vec!["--group".to_owned(), name.to_owned()];
+        broker_group.options = vec!["--broker-group".to_owned(), name.to_owned()];
         broker_group.run(0);
         broker_group.wait_for_voters(&[1]);
         broker_group
@@ -47,7 +47,7 @@ fn name_server_address_reaches_every_broker_group() {
         "cluster add-node 127.0.0.1:1",
         "cluster remove-node 1",
         "config show",
-        "topic list --this-node",
+        "topic list --local",
     ] {
         assert_fails(&run(&format!("{line} {endpoint}")), 2, "several broker groups (a, b)");
     }
@@ -90,7 +90,7 @@ fn client_port_is_an_endpoint_and_wrong_ports_are_named() {
         format!("--endpoint {}", node.client()),
         format!("--admin {},{}", waiting.admin(), node.admin()),
     ] {
-        let listed = run(&format!("topic list --this-node --output json {address}"));
+        let listed = run(&format!("topic list --local --output json {address}"));
         assert_eq!(listed.json()[0]["name"], "t");
     }
     for (line, text) in [
@@ -115,7 +115,7 @@ fn profile_connects_to_a_secured_cluster() {
         format!("--tls-certificate={directory}/{host}.crt"),
         format!("--tls-key={directory}/{host}.key"),
         format!("--tls-ca={directory}/ca.crt"),
-        format!("--first-user=@{directory}/first-user"),
+        format!("--bootstrap-user=@{directory}/bootstrap-user"),
         "--require-auth=true".to_owned(),
     ];
     cluster.run(0);
@@ -129,15 +129,15 @@ fn profile_connects_to_a_secured_cluster() {
         &[],
         &format!(
             "profile create main --use --endpoint {endpoint} --tls-ca ca.crt --tls-certificate \
-         operator.crt --tls-key operator.key --credentials @first-user"
+         operator.crt --tls-key operator.key --credentials @bootstrap-user"
         ),
     );
     assert_eq!(created.code(), 0, "{created:?}");
     eventually("the profile works", || with(&[], "user list").status.success().then_some(()));
     let file = std::fs::metadata(format!("{directory}/raftmq/profiles.toml")).unwrap();
     assert_eq!(file.permissions().mode() & 0o777, 0o600);
-    let first_user = std::fs::read_to_string(format!("{directory}/first-user")).unwrap();
-    let secret_key = first_user.trim().split_once(':').unwrap().1;
+    let bootstrap_user = std::fs::read_to_string(format!("{directory}/bootstrap-user")).unwrap();
+    let secret_key = bootstrap_user.trim().split_once(':').unwrap().1;
     for line in ["profile list --output json", "profile show", "profile show --output json"] {
         let shown = with(&[], line).out();
         assert!(shown.contains(&endpoint) && !shown.contains(secret_key), "{shown}");

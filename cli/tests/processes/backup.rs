@@ -60,7 +60,10 @@ fn backup_under_load_restores_every_message_and_offset() {
     assert_eq!((lag(&restored), lag(&cluster)), (2.into(), 2.into()));
 
     // The restored group has a new id, so it cannot be mistaken for the original.
-    assert_ne!(restored.group_status(0)["group_id"], cluster.group_status(0)["group_id"]);
+    assert_ne!(
+        restored.group_status(0)["broker_group_id"],
+        cluster.group_status(0)["broker_group_id"]
+    );
     let has_backup = |cluster: &Cluster| {
         let metrics = cluster.nodes[0].http_get("/metrics");
         metrics.contains("\nraftmq_backup_age_seconds{")
@@ -164,7 +167,7 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
     let more = format!("message send more {} --count 25", "x".repeat(50_000));
     client(&more, &restored.nodes[0].client());
     eventually("the restored segment is tiered", || (!first_segment.exists()).then_some(()));
-    let group_id = restored.group_status(0)["group_id"].clone();
+    let group_id = restored.group_status(0)["broker_group_id"].clone();
     assert_eq!(paths(&tier), [tier.join(group_id.as_str().unwrap())]);
     assert!(all(&restored) == sent, "messages are missing in the new objects");
     check_recovered(&mut restored, &["t", "prices"]);
@@ -173,8 +176,8 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
 #[test]
 fn verify_checks_tiered_objects_or_reports_them_as_unchecked() {
     let (cluster, tier) = start_tiered();
-    let (backup_dir, tier_to) =
-        (default_backup_dir(&cluster), format!("--tier-to={}", tier.display()));
+    let (backup_dir, tiered_storage_url) =
+        (default_backup_dir(&cluster), format!("--tiered-storage-url={}", tier.display()));
     while !tier.exists() {
         cluster.fill(0);
     }
@@ -183,7 +186,7 @@ fn verify_checks_tiered_objects_or_reports_them_as_unchecked() {
 
     let unchecked = cluster.ok(&format!("backup verify {backup_dir}"))["unchecked_objects"].clone();
     assert!(unchecked.as_u64().unwrap() > 0);
-    let verify = format!("backup verify {backup_dir} {tier_to}");
+    let verify = format!("backup verify {backup_dir} {tiered_storage_url}");
     let checked = cluster.ok(&verify);
     assert_eq!(checked["tiered_objects"], unchecked);
     assert_eq!(checked["unchecked_objects"], 0);
@@ -242,7 +245,7 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
         let (own, leader) = (cluster.status_of(2)?, cluster.status_of(cluster.leader())?);
         (own["applied_index"] == leader["applied_index"]).then_some(())
     });
-    let old_id = cluster.group_status(2)["group_id"].as_str().unwrap().to_owned();
+    let old_id = cluster.group_status(2)["broker_group_id"].as_str().unwrap().to_owned();
     destroy_node(&mut cluster, 0);
     let data = cluster.nodes[2].dir.to_str().unwrap().to_owned();
     let recover = format!("cluster recover --data-dir {data}");
@@ -250,12 +253,12 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
     cluster.nodes[2].kill();
     let dry_run = cluster.ok(&recover);
     assert_eq!(
-        (&dry_run["group_id"], &dry_run["executed"]),
+        (&dry_run["broker_group_id"], &dry_run["executed"]),
         (&old_id.clone().into(), &false.into())
     );
     assert_eq!(dry_run["nodes"][0]["node_id"], 3, "{dry_run}");
 
-    let execute = |id: &str| format!("{recover} --execute --group-id {id}");
+    let execute = |id: &str| format!("{recover} --execute --broker-group-id {id}");
     assert_eq!(cluster.cli(&execute("123")).code(), 2);
     let rejected = cluster.cli(&execute(&old_id));
     assert_eq!(rejected.code(), 4);
@@ -266,7 +269,7 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
     cluster.run(2);
     cluster.wait_for_voters(&[3]);
     assert_eq!(messages(&cluster, "t"), sent);
-    let new_id = cluster.group_status(2)["group_id"].as_str().unwrap().to_owned();
+    let new_id = cluster.group_status(2)["broker_group_id"].as_str().unwrap().to_owned();
     assert_ne!(new_id, old_id);
     let origin = std::fs::read_to_string(Path::new(&data).join(format!("group-{new_id}")));
     assert!(origin.unwrap().contains(&old_id));
@@ -310,9 +313,10 @@ fn default_backup_dir(cluster: &Cluster) -> String {
 fn start_tiered() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::new(1);
     let tier = cluster.dir.path().join("tier");
-    let options = ["--segment-bytes=1048576", "--retention-interval-ms=200", "--tier-after-ms=0"];
+    let options =
+        ["--segment-size=1MiB", "--retention-check-interval=200ms", "--local-retention=0"];
     cluster.options = options.map(str::to_owned).to_vec();
-    cluster.options.push(format!("--tier-to={}", tier.display()));
+    cluster.options.push(format!("--tiered-storage-url={}", tier.display()));
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");

@@ -95,15 +95,15 @@ async fn send_ignores_closed_stdout_and_receive_acks_only_after_printing() {
 #[test]
 fn env_var_overrides_file_and_flag_overrides_both() {
     let mut file = tempfile::NamedTempFile::new().unwrap();
-    writeln!(file, "group = 'file'\ncluster = 'file'\nsegment_bytes = 1").unwrap();
+    writeln!(file, "broker_group = 'file'\ncluster = 'file'\nsegment_size = '1B'").unwrap();
     let path = file.path().to_str().unwrap();
     let printed = command(&["broker", "--print-config", "--config", path, "--cluster", "flag"])
-        .env("RAFTMQ_GROUP", "variable")
+        .env("RAFTMQ_BROKER_GROUP", "variable")
         .env("RAFTMQ_CLUSTER", "variable")
         .output()
         .unwrap();
     assert_eq!(printed.code(), 0, "{}", printed.err());
-    for line in ["cluster = \"flag\"", "group = \"variable\"", "segment_bytes = 1"] {
+    for line in ["cluster = \"flag\"", "broker_group = \"variable\"", "segment_size = \"1B\""] {
         assert!(printed.out().contains(line), "{line} is not in {}", printed.out());
     }
 }
@@ -376,21 +376,21 @@ fn dev_auto_creates_resources_and_limits_can_be_updated() {
     assert_eq!(admin("group describe nobody").json()["max_attempts"], 17);
     assert_eq!(client("message send %DLQ%nobody x").code(), 3, "only the broker creates these");
 
-    let limited = admin("topic create limited --send-rate 7").json();
+    let limited = admin("topic create limited --max-send-rate 7").json();
     assert_eq!(limited["send_rate_max"], 7);
-    assert_eq!(admin("topic update limited --send-rate 9").json()["send_rate_max"], 9);
+    assert_eq!(admin("topic update limited --max-send-rate 9").json()["send_rate_max"], 9);
     assert_eq!(admin("topic describe limited").json()["send_rate_max"], 9);
-    assert_eq!(admin("topic update other --send-rate 9").code(), 3);
+    assert_eq!(admin("topic update other --max-send-rate 9").code(), 3);
     let updated = admin("topic update limited --queues 12 --retention 1h --execute").json();
     assert_eq!(
         (&updated["queue_count"], &updated["retention_ms"], &updated["send_rate_max"]),
         (&12.into(), &3_600_000.into(), &9.into())
     );
     assert_eq!(admin("topic update limited").code(), 2);
-    let limited = admin("group create limited --receive-rate 7").json();
+    let limited = admin("group create limited --max-receive-rate 7").json();
     assert_eq!(limited["receive_rate_max"], 7);
-    assert_eq!(admin("group update limited --receive-rate 0").json()["receive_rate_max"], 0);
-    assert_eq!(admin("group update other --receive-rate 9").code(), 3);
+    assert_eq!(admin("group update limited --max-receive-rate 0").json()["receive_rate_max"], 0);
+    assert_eq!(admin("group update other --max-receive-rate 9").code(), 3);
     let updated = admin("group update limited --backoff 1s,5s").json();
     assert_eq!(updated["backoff"]["delays_ms"], serde_json::json!([1000, 5000]));
     let updated = admin("group update limited --backoff default --max-attempts 3").json();
@@ -411,12 +411,12 @@ fn dev_auto_creates_resources_and_limits_can_be_updated() {
 fn config_show_reports_sources_and_values_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (file, data_dir) = (dir.path().join("broker.toml"), dir.path().join("data"));
-    std::fs::write(&file, "retention_ms = 1000\nfirst_user = 'admin:long-secret-key'").unwrap();
+    std::fs::write(&file, "retention = '1s'\nfirst_user = 'admin:long-secret-key'").unwrap();
     let (file_text, data_dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
     let host = unique_host().to_string();
     let mut broker = command(&["broker", "--config", file_text, "--data-dir", data_dir]);
     broker.args(listen_args(&host, PORT)).arg("--flush=async").env_remove("RUST_LOG");
-    let _broker = Server::start(broker.env("RAFTMQ_DELAY_MAX_MS", "5000"));
+    let _broker = Server::start(broker.env("RAFTMQ_DELAY_MAX", "5s"));
     let config = |line: &str| {
         let line = format!("config {line} --admin {host}:{} --output json", PORT + 2);
         raftmq(&words(&line))
@@ -431,13 +431,13 @@ fn config_show_reports_sources_and_values_after_restart() {
     };
 
     let shown = retry(|| config("show")).json();
-    assert_eq!(setting(&shown, "retention_ms"), expected(["1000", "file"], None));
-    assert_eq!(setting(&shown, "delay_max_ms"), expected(["5000", "variable"], None));
+    assert_eq!(setting(&shown, "retention"), expected(["1s", "file"], None));
+    assert_eq!(setting(&shown, "delay_max"), expected(["5s", "variable"], None));
     assert_eq!(setting(&shown, "flush"), expected(["async", "flag"], None));
-    assert_eq!(setting(&shown, "group"), expected(["broker-a", "default"], None));
-    std::fs::write(&file, "retention_ms = 2000\nfirst_user = 'admin:long-secret-key'").unwrap();
+    assert_eq!(setting(&shown, "broker_group"), expected(["broker-a", "default"], None));
+    std::fs::write(&file, "retention = '2s'\nfirst_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
-    assert_eq!(setting(&shown, "retention_ms"), expected(["1000", "file"], Some("2000")));
+    assert_eq!(setting(&shown, "retention"), expected(["1s", "file"], Some("2s")));
     assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
     std::fs::write(&file, "frist_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
@@ -457,7 +457,7 @@ fn config_show_reports_sources_and_values_after_restart() {
     assert_eq!(setting(&changed, "log_level"), warn);
     assert_eq!(config("set log_level info,audit[{user}]=error").code(), 1);
     assert_eq!(config("set log_level loud").code(), 1);
-    let rejected = config("set retention_ms 5");
+    let rejected = config("set retention 5s");
     assert_eq!(rejected.code(), 1);
     assert!(rejected.err().contains("`raftmq config show` lists the others"), "{}", rejected.err());
     assert_eq!(config("show --node 7").code(), 3);
@@ -469,13 +469,13 @@ fn lite_topic_is_created_by_the_first_send() {
     let (mut dev, port) = start_dev(dir.path(), &[]);
     let (admin, client) = command_runners(port);
 
-    assert!(admin("topic create plain --lite-topics 5").err().contains("of type LITE"));
-    let created = admin("topic create sessions --type lite --lite-topics 2").json();
+    assert!(admin("topic create plain --max-lite-topics 5").err().contains("of type LITE"));
+    let created = admin("topic create sessions --type lite --max-lite-topics 2").json();
     assert_eq!(
         (&created["message_type"], &created["lite"]["topics_max"]),
         (&"LITE".into(), &2.into())
     );
-    admin("group create readers --lite-subscriptions 1").json();
+    admin("group create readers --max-lite-subscriptions 1").json();
     for name in ["s1", "s2"] {
         retry(|| client(&format!("message send sessions to-{name} --lite-topic {name}")));
     }
@@ -486,9 +486,9 @@ fn lite_topic_is_created_by_the_first_send() {
     let two = client(&format!("{receive} --lite-topic s1"));
     assert!(two.err().contains("allows 1 per client"), "{}", two.err());
 
-    let page = admin("lite list sessions --limit 1").json();
+    let page = admin("lite-topic list sessions --limit 1").json();
     assert_eq!((&page["total_count"], &page["next_name"]), (&2.into(), &"s2".into()));
-    let s2 = &admin("lite list sessions --from s2").json()["lite_topics"][0];
+    let s2 = &admin("lite-topic list sessions --from s2").json()["lite_topics"][0];
     assert_eq!((&s2["name"], &s2["groups"][0]["lag_count"]), (&"s2".into(), &0.into()));
     let peeked = admin("message peek sessions --lite-topic s1").json();
     assert_eq!(peeked[0]["body"], "to-s1");
@@ -506,7 +506,10 @@ fn admin_commands_manage_groups_and_dead_letters() {
     let created = admin("topic create orders --queues 1 --type mixed").json();
     assert_eq!(created["message_type"], "MIXED");
     let created = admin("group create readers --fifo --max-attempts 1 --backoff 1s,5s").json();
-    assert_eq!((&created["fifo"], &created["start"]), (&Value::from(true), &Value::from("first")));
+    assert_eq!(
+        (&created["fifo"], &created["start"]),
+        (&Value::from(true), &Value::from("earliest"))
+    );
     assert_eq!(created["backoff"]["delays_ms"], serde_json::json!([1000, 5000]));
     assert_eq!(admin("topic create other --type round").code(), 2);
     assert_eq!(admin("group create other --backoff soon").code(), 2);
@@ -518,7 +521,7 @@ fn admin_commands_manage_groups_and_dead_letters() {
         retry(|| client(&line));
     }
     let receive = "message receive orders --group readers";
-    let one = client(&format!("{receive} --no-ack --invisible 10s")).json();
+    let one = client(&format!("{receive} --no-ack --invisible-duration 10s")).json();
     assert_eq!(one["body"], "one");
     let described = admin("group describe readers").json();
     assert_eq!(described["total"]["inflight_count"], 1, "{described}");
@@ -543,7 +546,7 @@ fn admin_commands_manage_groups_and_dead_letters() {
     assert_eq!(client(receive).json()["body"], "one");
 
     let reset = |rest: &str| admin(&format!("group reset-offset readers --topic orders {rest}"));
-    let dry = reset("--to first").preview();
+    let dry = reset("--to earliest").preview();
     assert_eq!((&dry["queues"][0]["to_offset"], &dry["executed"]), (&0.into(), &false.into()));
     assert_eq!(client(&format!("{receive} --wait 1s")).code(), 3, "a preview changes nothing");
     assert_eq!(reset("--to offset:1 --execute").json()["queues"][0]["from_offset"], 3);
@@ -790,7 +793,7 @@ fn connections_leave_descriptors_for_the_log() {
     let host = unique_host().to_string();
     let mut limited = Command::new("prlimit");
     limited.args(["--nofile=100:150", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
-    limited.args(["--segment-bytes=65536", "--auto-create-topics", "--data-dir", data_dir]);
+    limited.args(["--segment-size=64KiB", "--auto-create-topics", "--data-dir", data_dir]);
     limited.args(listen_args(&host, PORT)).arg(format!("--remoting-listen={host}:{}", PORT + 6));
     let mut server = Server::start(&mut limited);
     let send = format!("message send t x --endpoint {host}:{PORT}");

@@ -31,7 +31,8 @@ fn follow_survives_a_node_failure_and_stops_cleanly() {
         eventually("a message is sent", || send.output().unwrap().status.success().then_some(()));
     };
     let follow = |group: &str| {
-        let mut follow = command(&["message", "receive", "t", "--follow", "--invisible", "10s"]);
+        let mut follow =
+            command(&["message", "receive", "t", "--follow", "--invisible-duration", "10s"]);
         follow.args(["--group", group, "--endpoint", &endpoints]).stdout(Stdio::piped());
         let mut process = Process::spawn("follow", &mut follow).unwrap();
         let lines = BufReader::new(process.take_stdout().unwrap()).lines();

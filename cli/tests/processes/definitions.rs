@@ -31,11 +31,11 @@ fn assert_prints(output: &Output, code: i32, part: &str) -> String {
 }
 
 const FILE: &str = r#"
-topics.orders = { queues = 3, retention = "720m", send_rate = 9, permission = "read-only" }
+topics.orders = { queues = 3, retention = "720m", max_send_rate = 9, permission = "read-only" }
 topics.payments = { type = "fifo", queues = 2 }
-topics.sessions = { type = "lite", lite_topics = 7, lite_expiration = "1d" }
+topics.sessions = { type = "lite", max_lite_topics = 7, lite_expiration = "1d" }
 topics."staging%prices" = { type = "compacted" }
-groups.billing = { fifo = true, start = "last", backoff = "1s,5s", broadcasting = false }
+groups.billing = { fifo = true, start = "latest", backoff = "1s,5s", broadcasting = false }
 groups.readers = { start = "2021-01-01T08:00:00+08:00", backoff = "exponential", paused = true }
 
 [users.root]
@@ -125,7 +125,8 @@ fn invalid_or_unconfirmed_file_changes_nothing() {
 #[test]
 fn apply_replaces_policies_and_the_secret_key_of_its_own_user() {
     let mut cluster = Cluster::new(1);
-    cluster.options = vec!["--require-auth".into(), "--first-user=admin:the-first-secret".into()];
+    cluster.options =
+        vec!["--require-auth".into(), "--bootstrap-user=admin:the-first-secret".into()];
     let credentials = |user: &str, key: &str| {
         vec![("RAFTMQ_ACCESS_KEY", user.to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())]
     };

@@ -59,7 +59,7 @@ fn nothing_is_lost_without_a_confirmation() {
     let expiry = cluster.cli("topic update orders --retention 1ms").preview();
     assert_eq!((&expiry["message_count"], &expiry["consumers"]), (&json!(5), &billing(0)));
     for line in [
-        "group reset-offset billing --topic orders --to last",
+        "group reset-offset billing --topic orders --to latest",
         "dlq purge billing",
         "dlq redrive billing",
         "cluster remove-node 1",
@@ -150,7 +150,7 @@ fn preview_sums_all_broker_groups_and_names_a_missing_one() {
     assert_eq!(groups.a.cli("topic delete orders --broker-group b").preview()["message_count"], 10);
     assert_eq!(http(&groups.b, "DELETE /v1/topics/orders", "").1["impact"]["message_count"], 10);
     groups.b.nodes[0].kill();
-    for line in lines.into_iter().chain(["group reset-offset billing --topic orders --to last"]) {
+    for line in lines.into_iter().chain(["group reset-offset billing --topic orders --to latest"]) {
         let preview = groups.a.cli(line).preview();
         assert_eq!(preview["missing_broker_groups"][0]["name"], "b", "{line}: {preview}");
     }
@@ -164,7 +164,7 @@ fn suggestions_include_only_names_that_the_user_may_see() {
     };
     let mut cluster = Cluster::new(1);
     cluster.options =
-        vec!["--require-auth=true".to_owned(), format!("--first-user=admin:{secret}")];
+        vec!["--require-auth=true".to_owned(), format!("--bootstrap-user=admin:{secret}")];
     cluster.cli_env = credentials("admin");
     cluster.run(0);
     eventually("the user exists", || {
@@ -179,7 +179,7 @@ fn suggestions_include_only_names_that_the_user_may_see() {
         ("topic delete odrers --execute", "orders"),
         ("topic describe odrers", "orders"),
         ("group update biling --paused true", "billing"),
-        ("group reset-offset biling --topic orders --to first", "billing"),
+        ("group reset-offset biling --topic orders --to earliest", "billing"),
         ("dlq redrive biling", "billing"),
         ("user delete shpo", "shop"),
         ("policy list shpo", "shop"),

@@ -1,4 +1,4 @@
-//! Checks that `raftmq doctor`, `raftmq why` and the metrics report faults injected into real
+//! Checks that `raftmq doctor` and the metrics report faults injected into real
 //! processes.
 //!
 //! A full disk needs a dedicated file system, and is tested in `chaos-tests/tests/disk.rs`.
@@ -37,7 +37,7 @@ fn the_doctor_finds_a_follower_that_is_down() {
     let leader = cluster.leader();
     let other = (0..3).find(|node| ![victim, leader].contains(node)).unwrap();
     cluster.nodes[other].kill();
-    for line in ["why slow", "cluster status"] {
+    for line in ["doctor latency", "cluster status"] {
         let output = cluster.cli(line);
         assert_eq!(output.code(), 4, "{line}: {}", output.err());
         assert!(output.out().contains("has no leader"), "{line}: {}", output.out());
@@ -48,7 +48,8 @@ fn the_doctor_finds_a_follower_that_is_down() {
 fn commands_name_the_node_that_a_secured_broker_group_waits_for() {
     let mut cluster = Cluster::new(2);
     let key = "a-long-enough-secret-key";
-    cluster.options = vec!["--require-auth=true".to_owned(), format!("--first-user=admin:{key}")];
+    cluster.options =
+        vec!["--require-auth=true".to_owned(), format!("--bootstrap-user=admin:{key}")];
     cluster.run(0);
     let keys = |key: &str| {
         vec![("RAFTMQ_ACCESS_KEY", "admin".to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())]
@@ -60,7 +61,7 @@ fn commands_name_the_node_that_a_secured_broker_group_waits_for() {
     };
     cluster.cli_env = keys(key);
     eventually("the node is named", || names_it(&cluster, "cluster status").then_some(()));
-    for line in ["config show", "doctor", "why slow", "why lag g", "why not-writable t"] {
+    for line in ["config show", "doctor", "doctor latency", "doctor lag g", "doctor send t"] {
         assert!(names_it(&cluster, line), "{line}");
     }
     cluster.cli_env = keys("a-wrong-secret-key");
@@ -108,8 +109,8 @@ fn why_lag_counts_a_consumer_of_the_json_api() {
     cluster.send(0);
     let received = cluster.nodes[0].http_request("POST /v1/groups/readers/topics/t/receive", "{}");
     assert!(received.contains("receipt_handle"), "{received}");
-    let diagnosis = cluster.ok("why lag readers");
-    assert!(diagnosis["figures"].to_string().contains("1 of 1 known clients"), "{diagnosis}");
+    let diagnosis = cluster.ok("doctor lag readers");
+    assert!(diagnosis["evidence"].to_string().contains("1 of 1 known clients"), "{diagnosis}");
 }
 
 #[test]
@@ -131,7 +132,8 @@ fn debug_bundle_covers_all_servers_names_missing_ones_and_has_no_secrets() {
     let mut cluster = Cluster::new(3);
     cluster.name_server = name_server.nodes[0].client();
     let key = "a-long-enough-secret-key";
-    cluster.options = vec!["--require-auth=true".to_owned(), format!("--first-user=admin:{key}")];
+    cluster.options =
+        vec!["--require-auth=true".to_owned(), format!("--bootstrap-user=admin:{key}")];
     cluster.cli_env =
         vec![("RAFTMQ_ACCESS_KEY", "admin".to_owned()), ("RAFTMQ_SECRET_KEY", key.to_owned())];
     // A path that reads like a URL with credentials, which works without an object store.
@@ -206,7 +208,7 @@ fn doctor_without_admin_access_checks_routes_and_lists_skipped_checks() {
 fn single_node_counts_corrupt_segments() {
     let mut cluster = Cluster::new(1);
     // Each entry gets its own segment.
-    cluster.options = vec!["--segment-bytes=1".to_owned(), "--scrub-interval-ms=1".to_owned()];
+    cluster.options = vec!["--segment-size=1B".to_owned(), "--scrub-interval=1ms".to_owned()];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
@@ -216,7 +218,7 @@ fn single_node_counts_corrupt_segments() {
     bytes[70] ^= 1;
     std::fs::write(segment, bytes).unwrap();
     eventually("the corrupt segment is counted", || {
-        (cluster.nodes[0].counter("raftmq_log_damaged_segments_total") > 0).then_some(())
+        (cluster.nodes[0].counter("raftmq_log_corrupt_segments_total") > 0).then_some(())
     });
 }
 
@@ -224,7 +226,7 @@ fn single_node_counts_corrupt_segments() {
 fn a_node_counts_the_segments_that_it_repairs() {
     let mut cluster = Cluster::new(3);
     // Each entry gets its own segment.
-    cluster.options = vec!["--segment-bytes=1".to_owned(), "--scrub-interval-ms=500".to_owned()];
+    cluster.options = vec!["--segment-size=1B".to_owned(), "--scrub-interval=500ms".to_owned()];
     (0..3).for_each(|node| cluster.run(node));
     cluster.wait_for_voters(&[1, 2, 3]);
     cluster.ok("topic create t");
@@ -260,10 +262,10 @@ fn node_reports_the_loss_of_its_commit_log() {
 #[test]
 fn why_not_writable_reports_a_missing_topic() {
     let cluster = Cluster::start(1);
-    let diagnosis = cluster.ok("why not-writable nowhere");
+    let diagnosis = cluster.ok("doctor send nowhere");
     assert_eq!(diagnosis["next"], "raftmq topic create nowhere");
     let client = cluster.nodes[0].client();
-    let diagnosis = cluster.ok(&format!("why not-writable t --endpoint {client}"));
+    let diagnosis = cluster.ok(&format!("doctor send t --endpoint {client}"));
     assert_eq!(diagnosis["next"], "raftmq topic describe t", "{diagnosis}");
 }
 
@@ -275,7 +277,7 @@ fn why_lag_reports_a_group_without_consumers() {
     client("message receive t --group readers", &cluster.nodes[0].client());
     cluster.send(0);
     let diagnosis = eventually("the consumer is no longer registered", || {
-        let diagnosis = cluster.ok("why lag readers");
+        let diagnosis = cluster.ok("doctor lag readers");
         (diagnosis["cause"] == "no consumer of readers is running: start one").then_some(diagnosis)
     });
     assert_eq!(diagnosis["next"], "raftmq group describe readers");
@@ -304,7 +306,7 @@ async fn why_lag_identifies_the_slow_consumer() {
     // A very recent message does not count as lag yet, so poll until it does.
     let cause = loop {
         send_heartbeats(&mut broker).await;
-        let diagnosis = cluster.ok("why lag readers");
+        let diagnosis = cluster.ok("doctor lag readers");
         let cause = diagnosis["cause"].as_str().unwrap().to_owned();
         if cause != "readers is not behind" {
             break cause;
@@ -327,7 +329,7 @@ fn doctor_findings(cluster: &Cluster) -> Vec<String> {
 /// may be nearly full.
 fn findings(report: &Value) -> Vec<String> {
     let findings = report["findings"].as_array().unwrap();
-    let problems = findings.iter().map(|finding| finding["wrong"].as_str().unwrap().to_owned());
+    let problems = findings.iter().map(|finding| finding["problem"].as_str().unwrap().to_owned());
     problems.filter(|problem| !problem.contains("nearly full")).collect()
 }
 

@@ -36,12 +36,11 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq dev --port 18081", Skipped("it listens on fixed ports")),
     ("raftmq backup create s3:*", Skipped("it needs a bucket and the object-store feature")),
     ("raftmq config set", Skipped("the text names the command without its arguments")),
-    ("raftmq why", Skipped("the text names the command without its arguments")),
     ("raftmq message receive demo --group readers --follow", Runs("hello")),
     ("raftmq migrate --from raftmq:*", Exits(0, "")),
     ("raftmq migrate *", Runs("orders")),
     ("raftmq mirror *", Runs("orders")),
-    ("raftmq cluster drain-group NAME --forget", Exits(1, "broker-a is running")),
+    ("raftmq cluster drain-broker-group NAME --forget", Exits(1, "broker-a is running")),
     // Without a terminal, a destructive command stops after its preview.
     ("raftmq topic update orders --queues 32 --retention 12h", Exits(6, "--execute")),
     ("raftmq cluster remove-node 4", Exits(6, "--execute")),
@@ -58,7 +57,7 @@ const ADDED_OPTIONS: &[(&str, &str)] = &[
     ("raftmq namesrv", "--print-config"),
     // A drain would wait 35 s for clients to refresh their routes.
     ("raftmq cluster drain-node", "--wait-for-clients 0s"),
-    ("raftmq cluster drain-group broker-c", "--no-wait"),
+    ("raftmq cluster drain-broker-group broker-c", "--no-wait"),
     ("raftmq mirror", "--interval 200ms"),
 ];
 
@@ -79,7 +78,7 @@ fn examples_in_help_texts_and_runbooks_work() {
     assert!(runbook_count > 30 && examples.len() > 120, "has the notation changed? {examples:?}");
 
     // Examples that change the nodes or broker groups of the cluster come last, in this order.
-    let last = ["add-node", "replace-node", "remove-node", "drain-group broker-c"];
+    let last = ["add-node", "replace-node", "remove-node", "drain-broker-group broker-c"];
     examples.sort_by_key(|example| last.iter().position(|part| example.contains(part)));
 
     let mut fixture = Fixture::start();
@@ -288,11 +287,11 @@ impl Fixture {
                 self.values.insert("broker-4:8082", self.cluster.nodes[node].peer());
             }
             ["debug", "bundle", "--file", file] => drop(fs::remove_file(self.dir.join(file))),
-            ["cluster", "drain-group", _, "--forget"] => (),
-            ["cluster", "drain-group", name, ..] => {
+            ["cluster", "drain-broker-group", _, "--forget"] => (),
+            ["cluster", "drain-broker-group", name, ..] => {
                 let mut other = Cluster::new(1);
                 other.name_server = self.cluster.name_server.clone();
-                other.options = vec!["--group".to_owned(), name.to_owned()];
+                other.options = vec!["--broker-group".to_owned(), name.to_owned()];
                 other.run(0);
                 self.broker_groups.push(other);
                 self.setup(&format!("raftmq cluster status | grep {name}"));

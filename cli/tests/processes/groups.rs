@@ -25,7 +25,7 @@ impl BrokerGroups {
         let broker_group = |name: &str| {
             let mut broker_group = Cluster::new(1);
             broker_group.name_server = name_servers.nodes[0].client();
-            broker_group.options = vec!["--group".to_owned(), name.to_owned()];
+            broker_group.options = vec!["--broker-group".to_owned(), name.to_owned()];
             broker_group
         };
         let (mut a, b) = (broker_group("a"), broker_group("b"));
@@ -40,7 +40,7 @@ impl BrokerGroups {
         eventually("the group is in the cluster", || {
             let status =
                 Some(self.a.cli("cluster status")).filter(|status| status.status.success())?;
-            let names = field_values(&serde_json::from_slice(&status.stdout).ok()?, "group");
+            let names = field_values(&serde_json::from_slice(&status.stdout).ok()?, "broker_group");
             names.contains("b").then_some(())
         });
     }
@@ -60,7 +60,7 @@ fn change_without_b(cluster: &Cluster, line: &str) {
 }
 
 fn topics(cluster: &Cluster) -> BTreeSet<String> {
-    field_values(&cluster.ok("topic list --this-node"), "name")
+    field_values(&cluster.ok("topic list --local"), "name")
 }
 
 #[test]
@@ -71,13 +71,13 @@ fn metadata_propagates_to_every_broker_group() {
     broker_groups.run_b();
     // A new group synchronizes the metadata before it appears in routes.
     assert!(topics(&broker_groups.b).contains("t"));
-    assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 5);
+    assert_eq!(broker_groups.b.ok("group list --local")[0]["max_attempts"], 5);
 
     // A change has reached the other groups by the time the command returns.
     broker_groups.b.ok("topic create u");
     assert!(topics(&broker_groups.a).contains("u"));
     broker_groups.a.ok("group update readers --max-attempts 6");
-    assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 6);
+    assert_eq!(broker_groups.b.ok("group list --local")[0]["max_attempts"], 6);
 
     // A consumer receives the messages of all groups.
     let name_server = broker_groups.name_servers.nodes[0].client();
@@ -99,7 +99,7 @@ fn metadata_propagates_to_every_broker_group() {
     change_without_b(&broker_groups.a, "topic delete u --execute");
     broker_groups.b.run(0);
     eventually("the deletion has propagated", || {
-        let output = broker_groups.b.cli("topic list --this-node");
+        let output = broker_groups.b.cli("topic list --local");
         let listed: Value = serde_json::from_slice(&output.stdout).ok()?;
         (field_values(&listed, "name") == BTreeSet::from(["t".to_owned()])).then_some(())
     });
@@ -116,12 +116,12 @@ fn fault_in_one_group_is_diagnosed_through_another_group() {
     let follower = broker_groups.b.follower();
     broker_groups.b.nodes[follower].kill();
     // Name servers keep listing a leaderless group for several seconds.
-    let output = broker_groups.a.cli("why slow");
+    let output = broker_groups.a.cli("doctor latency");
     assert_eq!(output.code(), 4);
     assert!(output.out().contains("broker group b has no leader"), "{}", output.out());
 
     broker_groups.b.nodes.iter_mut().filter(|node| node.is_up()).for_each(|node| node.kill());
-    for line in ["cluster status", "doctor", "why slow"] {
+    for line in ["cluster status", "doctor", "doctor latency"] {
         let output = broker_groups.a.cli(line);
         let text = output.out() + &output.err();
         assert!(output.code() != 0 && text.contains("broker group b is "), "{line}: {text}");
@@ -140,7 +140,7 @@ fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     stray.run(0);
     eventually("the name conflict is reported", || {
         let status = stray.status_of(0)?;
-        status["trouble"].as_str()?.contains("belongs to another group").then_some(())
+        status["warnings"].as_str()?.contains("belongs to another group").then_some(())
     });
     // The creation may fail, because the stray broker may already have synchronized the topic.
     stray.cli("topic create t");
@@ -157,19 +157,18 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
     broker_groups.run_b();
     assert!(!topics(&broker_groups.b).contains("orders"), "a FIFO topic stays in one group");
     let name_server = broker_groups.name_servers.nodes[0].client();
-    let diagnosis =
-        broker_groups.b.ok(&format!("why not-writable orders --endpoint {name_server}"));
+    let diagnosis = broker_groups.b.ok(&format!("doctor send orders --endpoint {name_server}"));
     assert_eq!(diagnosis["next"], "raftmq topic describe orders", "{diagnosis}");
     let broker = broker_groups.a.nodes[0].client();
     let send = "message send orders 1 --message-group k";
     client(send, &broker);
-    let remaining = broker_groups.a.ok("cluster drain-group a --no-wait");
+    let remaining = broker_groups.a.ok("cluster drain-broker-group a --no-wait");
     assert_eq!(remaining["can_be_removed"], false);
     client("message receive orders --group readers", &broker);
     // Group `b` has no consumer offsets for the topic, which must not count as lag.
-    assert_eq!(broker_groups.a.ok("why lag readers")["cause"], "readers is not behind");
+    assert_eq!(broker_groups.a.ok("doctor lag readers")["cause"], "readers is not behind");
     eventually("the topic moves", || {
-        let remaining = broker_groups.a.ok("cluster drain-group a --no-wait");
+        let remaining = broker_groups.a.ok("cluster drain-broker-group a --no-wait");
         (remaining["fifo_topic_count"] == 0).then_some(())
     });
 
@@ -184,14 +183,14 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
     assert_eq!(received[0]["broker_name"], "b-1");
 
     // The topic moves back with the settings that were changed in group `b`.
-    broker_groups.b.ok("topic update orders --queues 32 --send-rate 500");
-    broker_groups.a.ok("cluster drain-group a --cancel");
+    broker_groups.b.ok("topic update orders --queues 32 --max-send-rate 500");
+    broker_groups.a.ok("cluster drain-broker-group a --cancel");
     eventually("the topic moves back", || {
-        let output = broker_groups.b.cli("cluster drain-group b --no-wait");
+        let output = broker_groups.b.cli("cluster drain-broker-group b --no-wait");
         let remaining: Value = serde_json::from_slice(&output.stdout).ok()?;
         (remaining["fifo_topic_count"] == 0).then_some(())
     });
-    let listed = broker_groups.a.ok("topic list --this-node");
+    let listed = broker_groups.a.ok("topic list --local");
     let orders = listed.as_array().unwrap().iter().find(|topic| topic["name"] == "orders").unwrap();
     assert!(orders["queue_count"] == 32 && orders["send_rate_max"] == 500, "{orders}");
 }
@@ -277,9 +276,7 @@ fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     eventually("the metadata is merged", || topics(&broker_groups.a).contains("new").then_some(()));
     assert!(topics(&broker_groups.b).contains("orders"));
     assert_eq!(bodies(&broker_groups.a, "orders"), sent);
-    assert!(
-        field_values(&broker_groups.a.ok("group list --this-node"), "name").contains("readers")
-    );
+    assert!(field_values(&broker_groups.a.ok("group list --local"), "name").contains("readers"));
 
     let (mut name_servers, mut foreign) = (Cluster::new(1), Cluster::new(1));
     name_servers.run_name_server(0);
@@ -295,7 +292,7 @@ fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     foreign.run(0);
     eventually("the foreign group is rejected", || {
         let status = foreign.status_of(0)?;
-        status["trouble"].as_str()?.contains("belongs to another cluster").then_some(())
+        status["warnings"].as_str()?.contains("belongs to another cluster").then_some(())
     });
     assert!(!topics(&foreign).contains("orders"));
     assert!(!topics(&broker_groups.a).contains("foreign"));
@@ -371,14 +368,14 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
 
     // A draining group is not empty until all its messages are consumed, even after a crash.
     eventually("the drain has started", || {
-        let output = broker_groups.a.cli("cluster drain-group b --no-wait");
+        let output = broker_groups.a.cli("cluster drain-broker-group b --no-wait");
         serde_json::from_slice::<Value>(&output.stdout).ok()
     });
     broker_groups.b.nodes[0].kill();
     broker_groups.run_b();
     let remaining = || -> Value {
         eventually("the group is being drained", || {
-            let output = broker_groups.a.cli("cluster drain-group b --no-wait");
+            let output = broker_groups.a.cli("cluster drain-broker-group b --no-wait");
             serde_json::from_slice(&output.stdout).ok()
         })
     };
@@ -406,8 +403,8 @@ fn restrictions_and_copied_offsets_reach_every_broker_group() {
     broker_groups.run_b();
     let BrokerGroups { a, b, name_servers } = &broker_groups;
     let settings = |cluster: &Cluster| {
-        let topic = cluster.ok("topic describe t --this-node");
-        let group = cluster.ok("group describe readers --this-node");
+        let topic = cluster.ok("topic describe t --local");
+        let group = cluster.ok("group describe readers --local");
         (topic["permission"].clone(), group["paused"].clone())
     };
     assert_eq!(settings(b), ("read-only".into(), true.into()));
@@ -416,7 +413,7 @@ fn restrictions_and_copied_offsets_reach_every_broker_group() {
     for note in ["topic t has permission read-only", "consumer group readers is paused"] {
         assert!(report.contains(note), "{report}");
     }
-    let finding = a.ok(&format!("why not-writable t --endpoint {endpoint}"));
+    let finding = a.ok(&format!("doctor send t --endpoint {endpoint}"));
     assert_eq!(finding["next"], "raftmq topic update t --permission read-write");
     b.ok("topic update t --permission read-write");
     b.ok("group update readers --paused false");
@@ -425,7 +422,7 @@ fn restrictions_and_copied_offsets_reach_every_broker_group() {
     for broker_group in [a, b] {
         client("message send t hello", &broker_group.nodes[0].client());
     }
-    a.ok("group reset-offset readers --topic t --to last --execute");
+    a.ok("group reset-offset readers --topic t --to latest --execute");
     a.ok("group reset-offset copy --topic t --to group:readers --execute");
     let progress = a.ok("group describe copy")["progress"].clone();
     assert_eq!(
@@ -441,7 +438,7 @@ fn a_reset_fails_if_it_could_miss_a_broker_group() {
     broker_groups.a.ok("topic create t");
     broker_groups.a.ok("group create readers");
     broker_groups.run_b();
-    let reset = "group reset-offset readers --topic t --to last --execute";
+    let reset = "group reset-offset readers --topic t --to latest --execute";
     broker_groups.b.nodes[0].kill();
     eventually("the route of the dead group expires", || {
         let output = broker_groups.a.cli(reset);
@@ -490,7 +487,7 @@ fn remoting_changes_of_a_fifo_topic_reach_the_group_that_has_it() {
     invoke_b(
         Frame::request(codes::UPDATE_AND_CREATE_TOPIC).with("writeQueueNums", 1).with("perm", 4),
     );
-    let topic = broker_groups.a.ok("topic describe ordered --this-node");
+    let topic = broker_groups.a.ok("topic describe ordered --local");
     assert_eq!((&topic["permission"], &topic["queue_count"]), (&"read-only".into(), &3.into()));
     invoke_b(Frame::request(codes::DELETE_TOPIC_IN_BROKER));
     assert!(!topics(&broker_groups.a).contains("ordered"));

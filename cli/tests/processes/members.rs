@@ -121,7 +121,7 @@ fn a_group_grows_and_shrinks_under_load() {
         let status = cluster.status_of(1)?;
         (status["membership"] == "none").then_some(())
     });
-    let problem = cluster.status_of(1).unwrap()["trouble"].as_str().unwrap().to_owned();
+    let problem = cluster.status_of(1).unwrap()["warnings"].as_str().unwrap().to_owned();
     assert!(problem.contains("node 2 was removed from the group"), "{problem}");
     cluster.send(1);
     let term = |cluster: &Cluster| cluster.status_of(0).unwrap()["term"].clone();
@@ -306,10 +306,10 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     let mut cluster = Cluster::new(1);
     // At this transfer rate, sending the retained log would take about 15 s.
     let options = [
-        "--segment-bytes=1048576",
-        "--retention-bytes=4194304",
-        "--retention-interval-ms=200",
-        "--transfer-bytes-per-second=262144",
+        "--segment-size=1MiB",
+        "--retention-size=4MiB",
+        "--retention-check-interval=200ms",
+        "--recovery-bytes-per-second=262144",
     ];
     cluster.options = options.map(str::to_owned).to_vec();
     cluster.run(0);
@@ -335,7 +335,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
         (0 < fetched.as_u64()? && fetched.as_u64() < total.as_u64() && total.as_u64()? > 2 << 20)
             .then_some(status)
     });
-    let problem = status["trouble"].as_str().unwrap();
+    let problem = status["warnings"].as_str().unwrap();
     assert!(problem.contains("fetching missing data: "), "{problem}");
     let response = cluster.nodes[node].http_get("/startupz");
     assert!(response.starts_with("HTTP/1.0 503"), "{response}");
@@ -357,7 +357,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     std::thread::sleep(Duration::from_secs(1));
     cluster.run(node);
     eventually("the node responds again", || cluster.status_of(node));
-    let changed = cluster.ok("config set transfer_bytes_per_second 0 --node 1");
+    let changed = cluster.ok("config set recovery_bytes_per_second 0 --node 1");
     assert_eq!(changed[0]["settings"][0]["after_restart"], "262144", "{changed}");
     let added = add.wait_with_output().unwrap();
     assert_eq!(added.code(), 0, "{}", added.err());
@@ -374,7 +374,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
 
     eventually("the initial member reports that its configuration is out of date", || {
         let status = cluster.status_of(0)?;
-        status["trouble"].as_str()?.contains("`members` names only this node").then_some(())
+        status["warnings"].as_str()?.contains("`members` names only this node").then_some(())
     });
 }
 
@@ -495,7 +495,7 @@ fn bootstrap_with_crashes(delay_ms: u64) {
     cluster.nodes[1].kill();
     cluster.run(1);
     cluster.wait_for_voters(&[1, 2, 3]);
-    let broker_groups = [0, 1, 2].map(|node| cluster.group_status(node)["group_id"].clone());
+    let broker_groups = [0, 1, 2].map(|node| cluster.group_status(node)["broker_group_id"].clone());
     assert!(
         broker_groups.iter().all(|group_id| *group_id == broker_groups[0]),
         "{broker_groups:?}"
@@ -528,7 +528,7 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
     stray.nodes[0].stop();
     stray.run(0);
     let is_rejected = |stray: &Cluster| {
-        let problem = stray.status_of(0)?["trouble"].as_str()?.to_owned();
+        let problem = stray.status_of(0)?["warnings"].as_str()?.to_owned();
         problem.contains("belongs to another group").then_some(())
     };
     eventually("the second group is rejected", || is_rejected(&stray));
@@ -555,7 +555,7 @@ fn learner_copies_the_log_at_the_rate_of_the_leader() {
     let mut cluster = Cluster::start(1);
     cluster.fill(0);
     // At its own rate, the new node would never catch up.
-    cluster.options.push("--transfer-bytes-per-second=1".to_owned());
+    cluster.options.push("--recovery-bytes-per-second=1".to_owned());
     let node = cluster.run_new(2);
     let add = spawn(cluster.command(&format!("cluster add-node {}", cluster.nodes[node].peer())));
     cluster.wait_for_voters(&[1, 2]);

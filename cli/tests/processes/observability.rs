@@ -125,7 +125,7 @@ fn dead_broker_group_is_in_the_log_and_the_metrics() {
     let [a, mut b] = ["broker-a", "broker-b"].map(|name| {
         let mut brokers = Cluster::new(1);
         brokers.name_server = name_server.nodes[0].client();
-        brokers.options.push(format!("--group={name}"));
+        brokers.options.push(format!("--broker-group={name}"));
         brokers.run(0);
         wait_for_line(&brokers.nodes[0], &["broker is ready"]);
         brokers

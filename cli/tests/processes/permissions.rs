@@ -71,10 +71,10 @@ impl Servers {
         };
         let broker = authority.issue_broker(&[]).unwrap();
         let operator = authority.issue_operator("operator").unwrap();
-        let first_user =
-            ("RAFTMQ_FIRST_USER", format!("admin:{}", credentials("admin").secret_key));
+        let bootstrap_user =
+            ("RAFTMQ_BOOTSTRAP_USER", format!("admin:{}", credentials("admin").secret_key));
         let [broker_env, cli_env] = [tls_env("broker", &broker), tls_env("operator", &operator)]
-            .map(|env| [env, vec![first_user.clone()]].concat());
+            .map(|env| [env, vec![bootstrap_user.clone()]].concat());
 
         let mut start = command(&[]);
         start.args(launch::name_server_args(&name_server.nodes[0].host, PORT));
@@ -83,7 +83,7 @@ impl Servers {
         let mut groups = [Cluster::new(3), Cluster::new(1)];
         for (group, name) in groups.iter_mut().zip(BROKER_GROUPS) {
             group.name_server = name_server.nodes[0].client();
-            let options = ["--tls=files", "--require-auth=true", "--group", name];
+            let options = ["--tls=files", "--require-auth=true", "--broker-group", name];
             group.options = options.map(str::to_owned).into();
             (group.node_env, group.cli_env) = (broker_env.clone(), cli_env.clone());
         }
@@ -437,7 +437,8 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
     wait_for_audit_line(other.node, &["synchronizing a user", "\"deleted\"", "\"delete\""]).await;
     let status = as_admin(leader.node, "GET /v1/cluster", Value::Null).await;
     let user = json!({ "name": "back-door", "secret": { "key": "a-forged-secret-key" } });
-    let (create, group_id) = (matrix.generator.admin("CreateUser", &user), &status["group_id"]);
+    let (create, group_id) =
+        (matrix.generator.admin("CreateUser", &user), &status["broker_group_id"]);
     let leader_node = &a.nodes[a.leader()];
     let outcome = create.send_as_peer(leader_node, &broker, group_id.as_u64().unwrap()).await;
     assert_eq!(outcome, Outcome::Succeeded);
@@ -459,7 +460,7 @@ async fn denials_logins_and_browser_sends_share_the_audit_quota_of_their_user() 
     let mut cluster = Cluster::new(1);
     cluster.options = vec!["--require-auth=true".to_owned()];
     cluster.cli_env =
-        vec![("RAFTMQ_FIRST_USER", format!("admin:{}", credentials("admin").secret_key))];
+        vec![("RAFTMQ_BOOTSTRAP_USER", format!("admin:{}", credentials("admin").secret_key))];
     cluster.node_env = cluster.cli_env.clone();
     cluster.run(0);
     cluster.wait_for_voters(&[1]);

@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, OutputExt, client, eventually};
 
 /// Broker options under which a few MiB of messages trigger retention.
 const SMALL_LOG: [&str; 3] =
-    ["--segment-bytes=1048576", "--retention-interval-ms=200", "--retention-bytes=4194304"];
+    ["--segment-size=1MiB", "--retention-check-interval=200ms", "--retention-size=4MiB"];
 
 /// Checks that the recovered broker group works. It adds two nodes, makes each of them and the
 /// first running node lead and serve the messages of `topics`, compares the state hashes, takes a
@@ -128,7 +128,7 @@ fn corrupt(data: &Path, text: &str) -> u64 {
 
 /// Returns the command that executes the recovery of which `report` is the dry run.
 fn execute_command(recover: &str, report: &Value) -> String {
-    format!("{recover} --execute --group-id {}", report["group_id"].as_str().unwrap())
+    format!("{recover} --execute --broker-group-id {}", report["broker_group_id"].as_str().unwrap())
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -150,11 +150,11 @@ fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
     assert_eq!(report["lost_messages"], lost);
     let rejected = cluster.cli(&execute_command(&recover, &report));
     assert!(
-        rejected.code() == 1 && rejected.err().contains("--accept-damage"),
+        rejected.code() == 1 && rejected.err().contains("--allow-data-loss"),
         "{}",
         rejected.err()
     );
-    let done = cluster.ok(&format!("{} --accept-damage", execute_command(&recover, &report)));
+    let done = cluster.ok(&format!("{} --allow-data-loss", execute_command(&recover, &report)));
     for name in ["log", "state"] {
         let kept = Path::new(done["replaced"].as_str().unwrap()).join(name);
         assert!(
@@ -191,7 +191,7 @@ fn recovery_keeps_the_entries_after_a_corrupt_unapplied_entry() {
     let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
     let report = cluster.ok(&recover);
     assert_eq!(report["unknown_entries"], json!([{"first_index": index, "last_index": index}]));
-    cluster.ok(&format!("{} --accept-damage", execute_command(&recover, &report)));
+    cluster.ok(&format!("{} --allow-data-loss", execute_command(&recover, &report)));
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     assert_eq!(
@@ -209,7 +209,7 @@ fn corrupt_first_entry_does_not_prevent_a_recovery_without_a_state_store() {
     assert_eq!(corrupt(&data, &cluster.nodes[0].peer()), 0, "the first entry lists the members");
     std::fs::remove_dir_all(data.join("state")).unwrap();
     let recover = format!("cluster recover --data-dir {}", data.display());
-    cluster.ok(&format!("{} --accept-damage", execute_command(&recover, &cluster.ok(&recover))));
+    cluster.ok(&format!("{} --allow-data-loss", execute_command(&recover, &cluster.ok(&recover))));
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     assert_eq!(messages(&cluster, "orders").len(), 5);
@@ -234,8 +234,9 @@ fn trimmed_log_without_a_state_store_needs_a_backup() {
 #[test]
 fn recovered_group_asks_for_the_old_folder_before_its_first_tiering_round() {
     let tier = tempfile::tempdir().unwrap();
-    let tier_to = format!("--tier-to={}", tier.path().display());
-    let mut cluster = start(1, &[SMALL_LOG[0], SMALL_LOG[1], &tier_to, "--tier-after-ms=0"]);
+    let tiered_storage_url = format!("--tiered-storage-url={}", tier.path().display());
+    let mut cluster =
+        start(1, &[SMALL_LOG[0], SMALL_LOG[1], &tiered_storage_url, "--local-retention=0"]);
     fill(&cluster, "orders");
     fill(&cluster, "orders");
     eventually("a segment is offloaded", || {
@@ -244,10 +245,10 @@ fn recovered_group_asks_for_the_old_folder_before_its_first_tiering_round() {
     cluster.nodes[0].stop();
     let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
     cluster.ok(&execute_command(&recover, &cluster.ok(&recover)));
-    cluster.options = vec![tier_to, "--retention-interval-ms=3600000".to_owned()];
+    cluster.options = vec![tiered_storage_url, "--retention-check-interval=1h".to_owned()];
     cluster.run(0);
     eventually("the status has the reminder", || {
-        cluster.status_of(0)?["trouble"].as_str()?.contains("keep that folder").then_some(())
+        cluster.status_of(0)?["warnings"].as_str()?.contains("keep that folder").then_some(())
     });
 }
 

@@ -41,14 +41,14 @@ fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
         ("RAFTMQ_TLS_CA", file("ca.crt")),
         ("RAFTMQ_TLS_CERTIFICATE", file("operator.crt")),
         ("RAFTMQ_TLS_KEY", file("operator.key")),
-        ("RAFTMQ_PLAINTEXT", "everybody".to_owned()),
+        ("RAFTMQ_ALLOW_PLAINTEXT", "all".to_owned()),
     ];
-    for plaintext in ["everybody", "clients"] {
+    for plaintext in ["all", "clients"] {
         cluster.options = vec![
             format!("--tls-certificate={}", file("node.crt")),
             format!("--tls-key={}", file("node.key")),
             format!("--tls-ca={}", file("ca.crt")),
-            format!("--plaintext={plaintext}"),
+            format!("--allow-plaintext={plaintext}"),
         ];
         for node in 0..3 {
             cluster.nodes[node].stop();
@@ -164,12 +164,15 @@ impl NameServer for FalseGroupLister {
     ) -> Result<Response<wire::ListClusterResponse>, Status> {
         let group = wire::BrokerGroup {
             name: "broker-z".to_owned(),
-            group_id: 1,
+            broker_group_id: 1,
             leader_peer_address: self.0.clone(),
             definitions: Some(wire::DefinitionsVersion { hash: 1, newest_ms: 1 }),
             ..Default::default()
         };
-        Ok(Response::new(wire::ListClusterResponse { groups: vec![group], ..Default::default() }))
+        Ok(Response::new(wire::ListClusterResponse {
+            broker_groups: vec![group],
+            ..Default::default()
+        }))
     }
 }
 
@@ -240,7 +243,7 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
             format!("--tls-ca={directory}/ca.crt"),
             // No port requires TLS, yet the broker must trust a forwarded client address only on a
             // connection that presents the certificate of a server.
-            "--plaintext=everybody".to_owned(),
+            "--allow-plaintext=all".to_owned(),
         ]
     };
     let mut name_servers = Cluster::new(1);
@@ -251,9 +254,9 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
     name_server_node.spawn(start);
     cluster.name_server.clone_from(&name_server);
     cluster.options =
-        ["--require-auth=true", "--first-user=admin:key-of-admin"].map(str::to_owned).into();
+        ["--require-auth=true", "--bootstrap-user=admin:key-of-admin"].map(str::to_owned).into();
     cluster.options.extend(tls("node"));
-    cluster.cli_env = vec![("RAFTMQ_FIRST_USER", "admin:key-of-admin".to_owned())];
+    cluster.cli_env = vec![("RAFTMQ_BOOTSTRAP_USER", "admin:key-of-admin".to_owned())];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     let [allowed, other] = [(); 2].map(|()| IpAddr::V4(launch::unique_host()));
@@ -301,26 +304,26 @@ async fn send(server: &str, from: IpAddr, claimed: IpAddr) -> Option<Code> {
 }
 
 /// Starts one node that requires authentication. Commands authenticate as its first user.
-fn start_with_first_user() -> Cluster {
+fn start_with_bootstrap_user() -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.options =
-        ["--require-auth=true", "--first-user=admin:not-for-logs"].map(str::to_owned).into();
-    cluster.cli_env = vec![("RAFTMQ_FIRST_USER", "admin:not-for-logs".to_owned())];
+        ["--require-auth=true", "--bootstrap-user=admin:not-for-logs"].map(str::to_owned).into();
+    cluster.cli_env = vec![("RAFTMQ_BOOTSTRAP_USER", "admin:not-for-logs".to_owned())];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster
 }
 
 #[test]
-fn commands_authenticate_with_the_first_user_variable() {
-    let mut cluster = start_with_first_user();
+fn commands_authenticate_with_the_bootstrap_user_variable() {
+    let mut cluster = start_with_bootstrap_user();
     cluster.cli_env.clear();
     assert!(!cluster.cli("cluster status").status.success(), "an unsigned request must fail");
 }
 
 #[test]
 fn audit_log_records_changes_and_rejections_but_no_secrets() {
-    let mut cluster = start_with_first_user();
+    let mut cluster = start_with_bootstrap_user();
     cluster.ok("user create shop --secret-key not-for-logs-either");
     let keys = [("RAFTMQ_ACCESS_KEY", "shop"), ("RAFTMQ_SECRET_KEY", "not-for-logs-either")];
     cluster.cli_env = keys.map(|(name, value)| (name, value.to_owned())).into();
@@ -350,7 +353,7 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
     let latency = page.lines().find(|line| line.starts_with("rocketmq_rpc_latency"));
     assert!(latency.is_some_and(|line| line.contains("cluster=")), "{page}");
     let mut print = command(&["broker", "--print-config"]);
-    let printed = print.env("RAFTMQ_FIRST_USER", "admin:not-for-logs").output().unwrap();
+    let printed = print.env("RAFTMQ_BOOTSTRAP_USER", "admin:not-for-logs").output().unwrap();
     let printed = printed.out() + &printed.err();
     for (text, expected) in [(log, "audit"), (page, "raftmq_build_info"), (printed, "node_id = 1")]
     {

@@ -31,7 +31,7 @@ fn start() -> BrokerGroups {
     let BrokerGroups { a, b, .. } = &broker_groups;
     client("message send t x --key in-a", &a.nodes[0].client());
     client("message send t x --key in-b --count 2", &b.nodes[0].client());
-    a.ok("group reset-offset g --topic t --to first --execute");
+    a.ok("group reset-offset g --topic t --to earliest --execute");
     broker_groups
 }
 
@@ -112,7 +112,7 @@ fn dead_letters_of_all_broker_groups_are_listed_and_purged() {
 fn missing_broker_group_is_named_until_it_is_forgotten() {
     let BrokerGroups { a, b, name_servers } = &mut start();
     b.ok("topic create ordered --type fifo");
-    assert_eq!(a.cli("cluster drain-group b --forget").code(), 1, "it is running");
+    assert_eq!(a.cli("cluster drain-broker-group b --forget").code(), 1, "it is running");
     name_servers.nodes[0].kill();
     eventually("broker group b is reached without a name server", || {
         // It may not have been remembered before the name server stopped.
@@ -155,7 +155,7 @@ fn missing_broker_group_is_named_until_it_is_forgotten() {
         "dlq purge g --execute",
         "transaction list",
         "cluster losses",
-        "group reset-offset g --topic t --to last --execute",
+        "group reset-offset g --topic t --to latest --execute",
         "topic create u",
     ] {
         assert_missing(a, line);
@@ -166,9 +166,9 @@ fn missing_broker_group_is_named_until_it_is_forgotten() {
         assert_eq!(column(&get(a, path)["missing_broker_groups"], "name"), json!(["b"]), "{path}");
     }
     assert_eq!(get(a, "topics/ordered")["error"]["code"], "UNAVAILABLE");
-    assert_eq!(get(a, "cluster/broker-groups")["silent_groups"], json!(["b"]));
+    assert_eq!(get(a, "cluster/broker-groups")["silent_broker_groups"], json!(["b"]));
 
-    a.ok("cluster drain-group b --forget");
+    a.ok("cluster drain-broker-group b --forget");
     a.ok("topic create v");
     assert_eq!(a.cli("topic describe ordered").code(), 3);
 }

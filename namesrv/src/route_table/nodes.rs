@@ -64,7 +64,7 @@ mod tests {
         let member = RouteMember { node_id: 1, client_address: "a:1".into(), ..Default::default() };
         let route = GroupRoute {
             cluster: "main".into(),
-            group: "broker-a".into(),
+            broker_group: "broker-a".into(),
             leader_id: 1,
             members: vec![member],
             ..Default::default()

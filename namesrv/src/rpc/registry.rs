@@ -69,7 +69,7 @@ impl NameServer for Registry {
         ConnectionInfo::protect(&request);
         let RegisterRequest { route, ttl_ms } = request.into_inner();
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
-        let (group, term, leader_id) = (route.group.clone(), route.term, route.leader_id);
+        let (group, term, leader_id) = (route.broker_group.clone(), route.term, route.leader_id);
         let ttl = Duration::from_millis(ttl_ms);
         if route.is_leaderless {
             self.table.write(|table, now| table.keep_name(&route, now));
@@ -112,7 +112,7 @@ impl NameServer for Registry {
         let response = ListRoutesResponse {
             http_port: self.http_port.into(),
             routes,
-            silent_groups,
+            silent_broker_groups: silent_groups,
             missing_topics,
         };
         self.table.responses.respond(&request, response)
@@ -129,9 +129,9 @@ impl NameServer for Registry {
             self.table.write(|table, _| table.propose_cluster_id(&query.cluster, proposed));
         }
         let response = self.table.read(|table, now| ListClusterResponse {
-            groups: table.cluster(query, now),
+            broker_groups: table.cluster(query, now),
             cluster_id: table.cluster_id(&query.cluster, now),
-            silent_groups: table.unreachable_groups_of(&query.cluster, now),
+            silent_broker_groups: table.unreachable_groups_of(&query.cluster, now),
             incomplete: String::new(),
         });
         self.table.responses.respond(&request, response)

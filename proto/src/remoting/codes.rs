@@ -250,14 +250,14 @@ pub fn unsupported_request_message(code: i32) -> String {
             "show the topics of type LITE with: raftmq topic list, raftmq topic describe"
         }
         // GET_LITE_TOPIC_INFO, GET_LITE_CLIENT_INFO
-        200_076 | 200_077 => "list lite topics and their subscribers with: raftmq lite list",
+        200_076 | 200_077 => "list lite topics and their subscribers with: raftmq lite-topic list",
         // GET_LITE_GROUP_INFO
         200_078 => {
-            "show a group's lag in lite topics with: raftmq group describe, raftmq lite list"
+            "show a group's lag in lite topics with: raftmq group describe, raftmq lite-topic list"
         }
         // TRIGGER_LITE_DISPATCH
         200_079 => {
-            "brokers dispatch lite topics automatically; diagnose a backlog with: raftmq why lag"
+            "brokers dispatch lite topics automatically; diagnose a backlog with: raftmq doctor lag"
         }
         // SWITCH_TIMER_ENGINE
         5001 => {
@@ -274,7 +274,7 @@ pub fn unsupported_request_message(code: i32) -> String {
         // The replication (HA) and controller requests of RocketMQ
         900..=1100 => "nodes replicate with Raft; show their status with: raftmq cluster status",
         // Flow control for consumers that read cold data
-        2001..=2004 => "limit a group's receive rate with: raftmq group update --receive-rate",
+        2001..=2004 => "limit a group's receive rate with: raftmq group update --max-receive-rate",
         _ => {
             return format!(
                 "request code {code} is not supported; brokers and name servers handle different \

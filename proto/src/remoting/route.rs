@@ -146,7 +146,7 @@ pub fn topic_route_data(placements: &[Placement<'_>], format: RouteFormat) -> Ve
     let (mut queues, mut send_order) = (Vec::new(), Vec::new());
     for broker_index in 0..BROKER_NAME_COUNT {
         for placement in placements {
-            let name = broker_name(&placement.route.group, broker_index);
+            let name = broker_name(&placement.route.broker_group, broker_index);
             let readable = queue_count_for_broker(placement.queue_count, broker_index);
             // A broker name without queues still accepts sends, so that a producer can fail over to
             // it when another broker name is unreachable.
@@ -186,7 +186,7 @@ fn route_brokers(placements: &[Placement<'_>], format: RouteFormat) -> Vec<Strin
             texts.extend(brokers(route, standard_json).map(|(_, text)| text));
         } else if format.has_unreachable_brokers {
             let refusing = address_entry(MASTER_ID, Some(REFUSING_ADDRESS), standard_json);
-            let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.group, index));
+            let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.broker_group, index));
             texts.extend(names.map(|name| broker_data(&route.cluster, &name, &refusing)));
         }
     }
@@ -209,7 +209,7 @@ pub fn cluster_info(groups: &[&GroupRoute], standard_json: bool) -> Vec<u8> {
     let brokers = brokers.map(|(name, text)| format!("{}:{text}", json!(name)));
     let mut clusters = BTreeMap::<&str, Vec<String>>::new();
     for route in groups {
-        let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.group, index));
+        let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.broker_group, index));
         clusters.entry(&route.cluster).or_default().extend(names);
     }
     let (brokers, clusters) = (brokers.collect::<Vec<_>>().join(","), json!(clusters));
@@ -219,7 +219,7 @@ pub fn cluster_info(groups: &[&GroupRoute], standard_json: bool) -> Vec<u8> {
 /// Returns each broker name of a broker group with its JSON description (`BrokerData` in RocketMQ).
 fn brokers(route: &GroupRoute, standard_json: bool) -> impl Iterator<Item = (String, String)> {
     (0..BROKER_NAME_COUNT).map(move |broker_index| {
-        let name = broker_name(&route.group, broker_index);
+        let name = broker_name(&route.broker_group, broker_index);
         let master = address_entry(MASTER_ID, Some(&address(route, broker_index)), standard_json);
         let text = broker_data(&route.cluster, &name, &master);
         (name, text)
@@ -258,7 +258,7 @@ mod tests {
         let members = [1, 2, 3].map(member).to_vec();
         GroupRoute {
             cluster: "c".into(),
-            group: "g".into(),
+            broker_group: "g".into(),
             leader_id,
             members,
             ..Default::default()
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn send_order_alternates_groups_and_survives_an_outage() {
-        let (g, h) = (route(1, &[]), GroupRoute { group: "h".into(), ..route(1, &[]) });
+        let (g, h) = (route(1, &[]), GroupRoute { broker_group: "h".into(), ..route(1, &[]) });
         let healthy = [placement(&g, 8), placement(&h, 8)];
         let outage = [healthy[0], Placement { is_unreachable: true, ..healthy[1] }];
         let go = RouteFormat { is_go: true, has_unreachable_brokers: true, ..Default::default() };

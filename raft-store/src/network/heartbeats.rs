@@ -41,9 +41,9 @@ impl Connection {
         let mut heartbeat = wire::Heartbeat {
             number: self.heartbeats.last_number,
             append: Some(append),
-            transfer_bytes_per_second: self
+            recovery_bytes_per_second: self
                 .network
-                .transfer_bytes_per_second
+                .recovery_bytes_per_second
                 .load(Ordering::Relaxed),
             ..Default::default()
         };

@@ -77,7 +77,7 @@ pub(crate) struct Network {
     pub(crate) log: CommitLog,
     pub(crate) address_book: AddressBook,
     pub(crate) local_address: String,
-    pub(crate) transfer_bytes_per_second: Arc<AtomicU64>,
+    pub(crate) recovery_bytes_per_second: Arc<AtomicU64>,
     /// Reports corruption of the local state store. The value is empty until corruption is found.
     pub(crate) corruption: Arc<watch::Sender<String>>,
     /// The index of an entry that the leader could not read for a follower, or `u64::MAX`.

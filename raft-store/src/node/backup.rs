@@ -25,8 +25,8 @@ impl Member {
         let snapshot = self.fresh_snapshot().await?;
         let mut source = wire::BackupSource {
             cluster: self.config.cluster.clone(),
-            group: self.config.group.clone(),
-            group_id: self.broker_group_id(),
+            broker_group: self.config.group.clone(),
+            broker_group_id: self.broker_group_id(),
             node_id: self.config.node_id,
             snapshot_id: snapshot.id(),
             files: snapshot.list_files().map_err(|error| error.to_string())?,

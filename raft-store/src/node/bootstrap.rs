@@ -130,7 +130,7 @@ async fn join_or_create(member: &Member, clock: &mut StartClock) -> Leadership {
     compare_clocks(member, clock, &statuses);
     let own_group = member.bound_group_id();
     let is_contact = |status: &wire::NodeStatusResponse| {
-        status.is_member && (own_group == 0 || own_group == status.group_id)
+        status.is_member && (own_group == 0 || own_group == status.broker_group_id)
     };
     let mut contacts: Vec<_> = statuses.iter().filter(|(_, status)| is_contact(status)).collect();
     // Contact the leader last, so that its response takes precedence.
@@ -183,7 +183,7 @@ fn has_voter_clock(status: &wire::NodeStatusResponse, group_id: u64) -> bool {
     let is_voter = status.is_member && status.membership == "voter";
     let counts = match group_id {
         0 => is_voter || is_empty_node(status),
-        _ => is_voter && status.group_id == group_id,
+        _ => is_voter && status.broker_group_id == group_id,
     };
     counts && status.clock_ms > 0
 }
@@ -202,7 +202,8 @@ async fn create_if_all_are_empty(
                 if is_empty_node(status)
                     && !status.is_joining
                     && status.node_id == *node_id
-                    && (&status.cluster, &status.group) == (&config.cluster, &config.group) =>
+                    && (&status.cluster, &status.broker_group)
+                        == (&config.cluster, &config.group) =>
             {
                 let node = Node { peer_address: address.clone(), ..node_from_status(status) };
                 nodes.insert(*node_id, node);
@@ -287,13 +288,13 @@ fn join_request(member: &Member) -> wire::JoinRequest {
     let own = member.local_node();
     wire::JoinRequest {
         cluster: member.config.cluster.clone(),
-        group: member.config.group.clone(),
+        broker_group: member.config.group.clone(),
         node_id: member.config.node_id,
         volume_id: own.volume_id,
         peer_address: own.peer_address,
         client_address: own.client_address,
         remoting_port: own.remoting_port,
-        group_id: member.bound_group_id(),
+        broker_group_id: member.bound_group_id(),
         run_id: member.run_id,
         feature_level: own.feature_level,
         version: own.version,
@@ -325,7 +326,7 @@ async fn handle_join_response(member: &Member, response: wire::JoinResponse) {
     if member.is_member() {
         return;
     }
-    let group_id = response.group_id;
+    let group_id = response.broker_group_id;
     if let Some(initial) = response.founding_membership.filter(|_| member.log.last().is_none()) {
         return store_first_entry(member, group_id, types::nodes_from_wire(initial.nodes)).await;
     }
@@ -520,7 +521,7 @@ mod tests {
         let (membership, group_id, term) = ("voter".to_owned(), 7, 1);
         let voter = wire::NodeStatusResponse {
             membership,
-            group_id,
+            broker_group_id: group_id,
             term,
             is_member: true,
             ..initial_member

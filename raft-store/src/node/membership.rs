@@ -91,7 +91,7 @@ impl Member {
             is_voter: refusal.is_empty() && stored.voter_ids().any(|id| id == request.node_id),
             refusal,
             leader_peer_address: leader.peer_address,
-            group_id: self.broker_group_id(),
+            broker_group_id: self.broker_group_id(),
             reason: reason.into(),
             founding_membership: initial,
             leader_id,
@@ -108,16 +108,16 @@ impl Member {
         if request.encoded_len() > JOIN_BYTES_MAX {
             return retry_later(format!("join request exceeds the {JOIN_BYTES_MAX}-byte limit"));
         }
-        if (&request.cluster, &request.group) != (&config.cluster, &config.group) {
+        if (&request.cluster, &request.broker_group) != (&config.cluster, &config.group) {
             return retry_later(format!(
                 "node {} belongs to group {} in cluster {}",
                 config.node_id, config.group, config.cluster
             ));
         }
-        if !self.is_member() || ![0, group_id].contains(&request.group_id) {
+        if !self.is_member() || ![0, group_id].contains(&request.broker_group_id) {
             return retry_later(format!(
                 "node {} is not a member of group {:016x}",
-                config.node_id, request.group_id
+                config.node_id, request.broker_group_id
             ));
         }
         let metrics = self.metrics();
@@ -152,7 +152,7 @@ impl Member {
             _ if !is_committed => retry_later("a membership change is in progress".to_owned()),
             Some(known) => self.replace_volume(known, request).await,
             // The node has the broker group id, so it was a member before.
-            None if request.group_id == group_id => not_a_member(format!(
+            None if request.broker_group_id == group_id => not_a_member(format!(
                 "node {node_id} was removed from the group; its process can be stopped"
             )),
             None => not_a_member(format!(
@@ -339,10 +339,10 @@ impl Member {
         let node_id = status.node_id;
         let unusable =
             |why: String| Err(ChangeError::Rejected(format!("the node at {address} {why}")));
-        if (&status.cluster, &status.group) != (&self.config.cluster, &self.config.group) {
+        if (&status.cluster, &status.broker_group) != (&self.config.cluster, &self.config.group) {
             return unusable(format!(
                 "is configured for group {} of cluster {}",
-                status.group, status.cluster
+                status.broker_group, status.cluster
             ));
         }
         let replaces = replaces.unwrap_or(0);
@@ -363,10 +363,10 @@ impl Member {
                 known.peer_address
             ));
         }
-        if !is_empty_node(&status) && status.group_id != self.broker_group_id() {
+        if !is_empty_node(&status) && status.broker_group_id != self.broker_group_id() {
             return unusable(format!(
                 "has data of another group, with id {:016x}; empty its data directory first",
-                status.group_id
+                status.broker_group_id
             ));
         }
         if status.is_member {

@@ -294,7 +294,7 @@ impl RaftGroup {
             log: log.clone(),
             address_book: address_book.clone(),
             local_address: config.local_peer_address(),
-            transfer_bytes_per_second: config.transfer_bytes_per_second.clone(),
+            recovery_bytes_per_second: config.recovery_bytes_per_second.clone(),
             corruption: Arc::default(),
             unreadable_index: log_store.unreadable_index.clone(),
         };
@@ -310,7 +310,7 @@ impl RaftGroup {
             .map_err(|error| StartError::Raft(error.to_string()))?
             .map_err(|error| StartError::Raft(error.to_string()))?;
 
-        let rate = config.transfer_bytes_per_second.load(Ordering::Relaxed);
+        let rate = config.recovery_bytes_per_second.load(Ordering::Relaxed);
         let member = Arc::new(Member {
             config,
             raft,

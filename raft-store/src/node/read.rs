@@ -123,7 +123,7 @@ impl Member {
     ) -> Result<Frames, ReadError> {
         let (segments, index) = (&self.segments, entries.start);
         let (timeout, timeout_message) =
-            if self.config.tier_to.is_some() && index < segments.log.log_start_index() {
+            if self.config.tiered_storage_url.is_some() && index < segments.log.log_start_index() {
                 (OBJECT_TIMEOUT, segments.objects.timeout_message())
             } else {
                 (PEER_TIMEOUT, format!("timed out reading log entry {index} from peers"))

@@ -121,9 +121,12 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
         Box::pin(restore_group_id(config, &log)).await;
     }
     snapshots.remove_foreign(log.identity().group_id)?;
-    let throttle = Throttle::new(config.transfer_bytes_per_second.clone());
-    let objects =
-        Arc::new(TieredStorage::new(config.tier_to.as_deref(), config.tier_cache_bytes, throttle)?);
+    let throttle = Throttle::new(config.recovery_bytes_per_second.clone());
+    let objects = Arc::new(TieredStorage::new(
+        config.tiered_storage_url.as_deref(),
+        config.tier_cache_bytes,
+        throttle,
+    )?);
     let recovery = StateRecovery {
         config,
         log: &log,
@@ -208,9 +211,9 @@ async fn restore_group_id(config: &RaftConfig, log: &CommitLog) {
     for (_, address) in &config.members {
         if let Ok(status) = fetch_status(address).await
             && status.is_member
-            && (&status.cluster, &status.group) == (&config.cluster, &config.group)
+            && (&status.cluster, &status.broker_group) == (&config.cluster, &config.group)
         {
-            let identity = Identity { group_id: status.group_id, ..log.identity() };
+            let identity = Identity { group_id: status.broker_group_id, ..log.identity() };
             // A failed log write terminates the process.
             let _ = log.store_identity(identity).await;
             return;
@@ -318,7 +321,7 @@ impl StateRecovery<'_> {
                 }
                 tracing::error!(index, reason, "cannot apply an entry; a later snapshot is needed");
                 needed = index;
-            } else if config.tier_to.is_some() {
+            } else if config.tiered_storage_url.is_some() {
                 let last = self.snapshots.newest().and_then(|snapshot| snapshot.last());
                 needed = last.map_or(0, |last| last.index + 1);
             }

@@ -130,7 +130,7 @@ impl Member {
         let progress = &self.segments.peers.progress;
         let fetched_bytes = progress.bytes.load(Ordering::Relaxed);
         let fetch_total_bytes = progress.total_bytes.load(Ordering::Relaxed);
-        let trouble = match &metrics.running_state {
+        let warnings = match &metrics.running_state {
             Err(fatal) => fatal.to_string(),
             Ok(()) if fetch_total_bytes > 0 => format!(
                 "fetching missing data: {} of about {} MiB",
@@ -165,7 +165,7 @@ impl Member {
             client_address: self.config.client_address.clone(),
             remoting_port: self.config.remoting_port,
             peer_address: self.config.local_peer_address(),
-            trouble,
+            warnings,
             fetched_bytes,
             fetch_total_bytes,
             snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
@@ -173,12 +173,12 @@ impl Member {
             membership: if is_listed { listed_as } else { "none" }.to_owned(),
             disk_wait_ms: self.effective_flush_latency(self.log.max_flush_latency()).as_millis()
                 as u64,
-            group_id: self.broker_group_id(),
+            broker_group_id: self.broker_group_id(),
             is_member: self.is_member(),
             run_id: self.run_id,
             is_joining: self.joining.load(Ordering::Acquire),
             cluster: self.config.cluster.clone(),
-            group: self.config.group.clone(),
+            broker_group: self.config.group.clone(),
             disk_free_bytes,
             disk_total_bytes,
             data_dir: self.config.directory.display().to_string(),
@@ -189,7 +189,9 @@ impl Member {
             certificate: certificate.display().to_string(),
             certificate_ends_ms,
             // With no tiered storage and no missing segment, only expired entries are absent.
-            deleted_before: if self.config.tier_to.is_none() && self.segments.is_complete() {
+            deleted_before: if self.config.tiered_storage_url.is_none()
+                && self.segments.is_complete()
+            {
                 self.log.log_start_index()
             } else {
                 0

@@ -13,9 +13,9 @@ use crate::state::manifest::{SegmentRecord, State};
 
 impl Member {
     /// Returns the most recent object store failure, or an error message if remote segments exist
-    /// but `tier_to` is not set.
+    /// but `tiered_storage_url` is not set.
     pub fn tier_failure(&self) -> Option<String> {
-        if self.config.tier_to.is_none() && self.store().manifest().has_remote() {
+        if self.config.tiered_storage_url.is_none() && self.store().manifest().has_remote() {
             Some(NOT_CONFIGURED.to_owned())
         } else {
             self.segments.objects.failure(|_| true)

@@ -112,10 +112,12 @@ impl Survivor {
     /// prevents creating a new group, or `None` if it does not.
     pub async fn find_conflict(&self, address: &str) -> Option<&'static str> {
         let has_same_name = |status: &wire::NodeStatusResponse| {
-            self.group_hash == Some(group_hash(&status.cluster, &status.group))
+            self.group_hash == Some(group_hash(&status.cluster, &status.broker_group))
         };
         match probe::fetch_status(address).await {
-            Ok(status) if status.group_id == self.group_id => Some("is running in this group"),
+            Ok(status) if status.broker_group_id == self.group_id => {
+                Some("is running in this group")
+            }
             Ok(status) if status.is_member && has_same_name(&status) => {
                 Some("belongs to a group that has already replaced this group")
             }

@@ -216,7 +216,7 @@ impl Segments {
             _ => false,
         };
         if is_corrupt && missing.as_ref().is_ok_and(Vec::is_empty) {
-            metrics::counter!("raftmq_log_damaged_segments_total").increment(1);
+            metrics::counter!("raftmq_log_corrupt_segments_total").increment(1);
             metrics::counter!("raftmq_log_repaired_segments_total").increment(1);
         }
         Ok((entries, missing?))
@@ -332,7 +332,7 @@ pub(crate) async fn repair_forever(segments: Arc<Segments>) {
                     "log entries are missing from every reachable source"
                 );
                 if last.missing.is_empty() {
-                    metrics::counter!("raftmq_log_damaged_segments_total").increment(1);
+                    metrics::counter!("raftmq_log_corrupt_segments_total").increment(1);
                 }
                 pending.insert(first, Repair { failed, error: String::new(), missing });
             }

@@ -37,7 +37,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The time for which a failure is reported, unless a request of the same type succeeds first.
 const FAILURE_TTL: Duration = Duration::from_secs(600);
 pub(crate) const NOT_CONFIGURED: &str =
-    "older messages are in an object store, but tier_to is not set";
+    "older messages are in an object store, but tiered_storage_url is not set";
 
 /// A shared download that yields the intact frames of an object.
 type Fetch = futures::future::Shared<BoxFuture<'static, Result<Arc<Frames>, ReadFailure>>>;

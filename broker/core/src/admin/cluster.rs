@@ -59,10 +59,10 @@ pub async fn status(
     fill_replication_lag(&mut members);
     Ok(wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
-        group: node.config.broker_group.clone(),
+        broker_group: node.config.broker_group.clone(),
         members,
         voter_count,
-        group_id: node.raft.broker_group_id(),
+        broker_group_id: node.raft.broker_group_id(),
         feature_level: node.raft.feature_level(),
         responding_node_id: local_id,
         absent_nodes,
@@ -78,8 +78,8 @@ pub async fn broker_groups(
     let route = node.route_without_topics();
     let local = wire::BrokerGroup {
         cluster_id: route.cluster_id,
-        name: route.group,
-        group_id: route.group_id,
+        name: route.broker_group,
+        broker_group_id: route.broker_group_id,
         leader_peer_address: route.leader_peer_address,
         definitions: route.definitions,
         is_draining: route.is_draining,
@@ -96,12 +96,12 @@ pub async fn broker_groups(
     let probes = node.with_remembered(listed.clone()).into_iter().map(|other| async move {
         (other.is_listed || node.connect_to(&other).await.is_ok(), other.route)
     });
-    (listed.groups, listed.silent_groups) = (vec![local], Vec::new());
+    (listed.broker_groups, listed.silent_broker_groups) = (vec![local], Vec::new());
     for (is_running, route) in futures::future::join_all(probes).await {
         if is_running {
-            listed.groups.push(route);
+            listed.broker_groups.push(route);
         } else {
-            listed.silent_groups.push(route.name);
+            listed.silent_broker_groups.push(route.name);
         }
     }
     Ok(wire::ListClusterResponse { cluster_id: route.cluster_id, ..listed })
@@ -121,7 +121,7 @@ async fn absent_nodes(node: &Node, member_ids: Vec<u64>) -> Vec<wire::AbsentNode
     let probes = absent.into_iter().map(async |(node_id, peer_address)| {
         let status = node.peers.peer_status(&peer_address, UNREACHABLE_STATUS_TIMEOUT).await;
         let is_waiting = status.is_ok_and(|status| {
-            status.node_id == node_id && status.group_id == 0 && status.last_log_index == 0
+            status.node_id == node_id && status.broker_group_id == 0 && status.last_log_index == 0
         });
         wire::AbsentNode { node_id, peer_address, is_waiting }
     });

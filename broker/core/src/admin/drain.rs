@@ -7,7 +7,7 @@
 //!
 //! A move has three steps: the source group closes the topic ([`MOVING`]), the target group takes
 //! it over, and the source group records the target. Sends wait until all three are done, even
-//! across a leader change. The next `raftmq cluster drain-group` finishes an interrupted move, even
+//! across a leader change. The next `raftmq cluster drain-broker-group` finishes an interrupted move, even
 //! with `--cancel`.
 
 use std::cell::LazyCell;
@@ -89,7 +89,7 @@ pub async fn drain(
 async fn forget(node: &Node, name: String) -> Result<(), Status> {
     let is_running = || {
         Status::failed_precondition(format!(
-            "broker group {name} is running; drain it with `raftmq cluster drain-group {name}`"
+            "broker group {name} is running; drain it with `raftmq cluster drain-broker-group {name}`"
         ))
     };
     if name == node.config.broker_group {
@@ -206,7 +206,7 @@ async fn move_topic(
         ..Default::default()
     };
     metadata_sync::push(node, &target, definition).await.map_err(Status::unavailable)?;
-    record_topic_owner(node, topic.id(), target.group_id).await
+    record_topic_owner(node, topic.id(), target.broker_group_id).await
 }
 
 /// Records which broker group stores the topic.
@@ -233,7 +233,8 @@ async fn choose_target(
     let request =
         wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
     let owners = node.other_broker_groups(request).await.map_err(Status::failed_precondition)?;
-    let rank = |other: &&wire::BrokerGroup| xxh3_64_with_seed(topic.as_bytes(), other.group_id);
+    let rank =
+        |other: &&wire::BrokerGroup| xxh3_64_with_seed(topic.as_bytes(), other.broker_group_id);
     Ok(owners.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
 }
 
@@ -361,7 +362,7 @@ mod tests {
         node.wait_for_leadership().await;
         propose(&node, &fifo_topic("t")).await.unwrap();
         let unreachable = wire::BrokerGroup {
-            group_id: 7,
+            broker_group_id: 7,
             leader_peer_address: "127.0.0.1:1".to_owned(),
             ..Default::default()
         };
@@ -378,7 +379,7 @@ mod tests {
         target.wait_for_leadership().await;
         let peers = net::Listener::bind("127.0.0.1:0").unwrap();
         let other = wire::BrokerGroup {
-            group_id: target.raft.broker_group_id(),
+            broker_group_id: target.raft.broker_group_id(),
             leader_peer_address: peers.local_addr().unwrap().to_string(),
             ..Default::default()
         };
@@ -386,7 +387,7 @@ mod tests {
         // The move completes even if the drain is cancelled.
         let topics = movable_topics(&node, true);
         move_topics(&node, &topics, std::slice::from_ref(&other), false).await.unwrap();
-        assert_eq!(node.state.read().topic("t").unwrap().moved_to, other.group_id);
+        assert_eq!(node.state.read().topic("t").unwrap().moved_to, other.broker_group_id);
         assert_eq!(
             (drain_status(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
             (0, 0)
@@ -408,7 +409,7 @@ mod tests {
         assert_eq!(error_code().await, tonic::Code::FailedPrecondition);
         let begin = wire::Drain { draining: true, ..Default::default() };
         propose(&node, &Command::Drain(begin)).await.unwrap();
-        // `raftmq cluster drain-group` retries on this code.
+        // `raftmq cluster drain-broker-group` retries on this code.
         assert_eq!(error_code().await, tonic::Code::Unavailable);
         raft.shutdown().await;
     }

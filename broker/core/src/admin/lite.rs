@@ -65,7 +65,7 @@ pub(super) fn select_queues(
             found.map(|queue| vec![queue]).ok_or_else(|| {
                 Status::not_found(format!(
                     "topic {name} has no lite topic {lite_topic}; list its lite topics with: \
-                     raftmq lite list {}",
+                     raftmq lite-topic list {}",
                     shell_quote(name)
                 ))
             })

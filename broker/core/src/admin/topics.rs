@@ -1,5 +1,7 @@
 //! Creates, updates, deletes, restores and describes topics.
 
+use std::time::Duration;
+
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
@@ -10,6 +12,7 @@ use super::{
     find_topic, impact, invalid_argument, or_not_found, propose, propose_metadata_change,
     run_blocking, topic_not_found, validate_limit,
 };
+use crate::config::duration_text;
 use crate::node::Node;
 use crate::node::cluster_view::NAME_SERVER_TIMEOUT;
 use crate::peers::request_with_timeout;
@@ -90,12 +93,12 @@ async fn delete_stale_moved_topic(node: &Node, name: &str) -> Result<(), Status>
         return Ok(());
     }
     let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
-    let other = others.iter().find(|other| other.group_id == moved_to);
+    let other = others.iter().find(|other| other.broker_group_id == moved_to);
     let Some(leader) = other.and_then(|other| node.peers.leader_channel(other)) else {
         return Ok(());
     };
     let name = name.to_owned();
-    let describe = wire::DescribeTopicRequest { name: name.clone(), this_node: false };
+    let describe = wire::DescribeTopicRequest { name: name.clone(), local: false };
     let described = AdminClient::new(leader)
         .describe_topic(request_with_timeout(NAME_SERVER_TIMEOUT, describe))
         .await;
@@ -206,9 +209,9 @@ fn check_retention(
     if !broker_retention.is_zero() && retention_ms > broker_retention.as_millis() as u64 {
         let text = format!(
             "a retention of {} is too long: a topic keeps messages for at most {}, the brokers' \
-             retention; to keep them longer, increase the setting retention_ms on all brokers",
-            duration_text(retention_ms),
-            duration_text(broker_retention.as_millis() as u64)
+             retention; to keep them longer, increase the setting `retention` on all brokers",
+            duration_text(Duration::from_millis(retention_ms)),
+            duration_text(broker_retention)
         );
         return Err(Status::invalid_argument(text));
     }
@@ -222,14 +225,6 @@ fn check_retention(
         return Err(Status::invalid_argument(text));
     }
     Ok(())
-}
-
-/// Formats a duration in the largest unit up to hours that divides it, such as `72h`.
-fn duration_text(ms: u64) -> String {
-    let units = [(3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let (size, unit) =
-        units.into_iter().find(|unit| ms.is_multiple_of(unit.0)).unwrap_or((1, "ms"));
-    format!("{}{unit}", ms / size)
 }
 
 /// Validates a permission. A topic that the broker manages cannot be restricted, because consumers

@@ -52,7 +52,7 @@ pub async fn delete(
 ) -> Result<wire::DeleteUserResponse, Status> {
     // The configured initial user may be deleted, because the leader recreates it immediately if no
     // super user is left.
-    if node.config.first_user.as_ref().is_none_or(|first| first.access_key != request.name) {
+    if node.config.bootstrap_user.as_ref().is_none_or(|first| first.access_key != request.name) {
         check_not_last_super_user(node, &request.name)?;
     }
     propose_metadata_change(node, &Command::DeleteUser(wire::DeleteUser { name: request.name }))

@@ -237,7 +237,7 @@ impl DiskBudget {
 }
 
 fn disk_full_error(reason: String) -> RequestError {
-    metrics::counter!("raftmq_requests_refused_total", "cause" => "disk_full").increment(1);
+    metrics::counter!("raftmq_requests_rejected_total", "cause" => "disk_full").increment(1);
     RequestError::DiskFull(reason)
 }
 

@@ -39,7 +39,7 @@ impl ClientKind {
             Self::PullConsumer => "PULL_CONSUMER",
             Self::LitePushConsumer => "LITE_PUSH_CONSUMER",
             Self::LiteSimpleConsumer => "LITE_SIMPLE_CONSUMER",
-            Self::Classic => "CLASSIC",
+            Self::Classic => "REMOTING",
             Self::JsonApi => "JSON_API",
         }
     }

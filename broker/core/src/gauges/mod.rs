@@ -42,8 +42,8 @@ pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
 fn write_process(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {
     page.add_gauge("raftmq_build_info", &[("version", &status.version)], 1);
     page.add_gauge("raftmq_uptime_seconds", &[], node.clients.uptime().as_secs());
-    page.add_gauge("raftmq_clock_seconds", &[], now_ms() / 1000);
-    page.add_gauge("raftmq_healthy", &[], status.trouble.is_empty().into());
+    page.add_gauge("raftmq_time_seconds", &[], now_ms() / 1000);
+    page.add_gauge("raftmq_healthy", &[], status.warnings.is_empty().into());
     let components = [
         ("requests", node.memory.request_bytes() as u64),
         ("answers", node.memory.response_bytes() as u64),
@@ -78,7 +78,7 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
     page.add_gauge("raftmq_raft_voters", &[], voters as u64);
     if node.leading_term().is_some() {
         let survivable = reachable.saturating_sub(voters / 2 + 1);
-        page.add_gauge("raftmq_raft_failures_survivable", &[], survivable as u64);
+        page.add_gauge("raftmq_raft_failure_tolerance", &[], survivable as u64);
     }
     // A draining broker group sends producers elsewhere before it is decommissioned. This gauge
     // lets alerts distinguish its later shutdown from an outage.
@@ -97,7 +97,7 @@ fn write_broker_groups(node: &Node, page: &mut MetricsPage) {
 }
 
 fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {
-    page.add_gauge("raftmq_log_message_first_index", &[], status.message_first_index);
+    page.add_gauge("raftmq_log_start_index", &[], status.message_first_index);
     page.add_gauge("raftmq_log_bytes", &[], status.log_bytes);
     page.add_gauge("raftmq_disk_free_bytes", &[], status.disk_free_bytes);
     page.add_gauge("raftmq_disk_total_bytes", &[], status.disk_total_bytes);

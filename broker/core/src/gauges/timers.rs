@@ -45,7 +45,7 @@ struct PendingCounts {
 
 pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage) {
     let (now_ms, next_due_ms) = (now_ms(), node.state.read().next_due_ms);
-    page.add_gauge("raftmq_timer_late_seconds", &[], now_ms.saturating_sub(next_due_ms) / 1000);
+    page.add_gauge("raftmq_timer_lag_seconds", &[], now_ms.saturating_sub(next_due_ms) / 1000);
     let cached = timers.0.take().filter(|counts| Instant::now() < counts.valid_until);
     let counts = timers.0.insert(cached.unwrap_or_else(|| scan_timers(node, next_due_ms)));
     for metric in ["rocketmq_timing_messages", "rocketmq_half_messages"] {

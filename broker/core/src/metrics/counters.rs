@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(counters.0.read()["in"].len(), SERIES_MAX + 1);
         let page = page(&counters);
         assert!(page.contains(r#"in{,topic="(others)",is_system="false"} 5"#), "{page}");
-        assert!(page.contains(r#"raftmq_metrics_cut{,metric="in"} 1"#), "{page}");
+        assert!(page.contains(r#"raftmq_metrics_truncated{,metric="in"} 1"#), "{page}");
     }
 
     #[test]

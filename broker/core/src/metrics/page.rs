@@ -35,7 +35,7 @@ impl MetricsPage {
     /// Adds a gauge that tells whether `metric` is incomplete, because a cap on the number of its
     /// series or of the messages scanned for it was reached.
     pub(crate) fn set_truncated(&mut self, metric: &str, is_truncated: bool) {
-        self.add_gauge("raftmq_metrics_cut", &[("metric", metric)], is_truncated.into());
+        self.add_gauge("raftmq_metrics_truncated", &[("metric", metric)], is_truncated.into());
     }
 
     /// Adds a sample to the metric with the given name and type. `suffix`, such as `_sum`, is

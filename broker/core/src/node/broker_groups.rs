@@ -49,13 +49,13 @@ impl Node {
         if self.config.name_servers.is_empty() {
             return Vec::new();
         }
-        let silent = listed.silent_groups.into_iter();
+        let silent = listed.silent_broker_groups.into_iter();
         let mut all: BTreeMap<_, _> =
             silent.map(|name| (name.clone(), OtherBrokerGroup::named(name))).collect();
         let state = self.state.read();
         for (name, known) in &state.known_broker_groups {
             let mut other = OtherBrokerGroup::named(name.clone());
-            other.route.group_id = known.group_id;
+            other.route.broker_group_id = known.group_id;
             other.route.leader_peer_address.clone_from(&known.leader_peer_address);
             if known.is_forgotten {
                 all.remove(name);
@@ -63,7 +63,7 @@ impl Node {
                 all.insert(name.clone(), other);
             }
         }
-        for route in listed.groups {
+        for route in listed.broker_groups {
             all.insert(route.name.clone(), OtherBrokerGroup { route, is_listed: true });
         }
         all.remove(&self.config.broker_group);

@@ -133,11 +133,11 @@ impl Node {
         let mut best: Option<wire::ListClusterResponse> = None;
         while let Some(response) = responses.next().await {
             let Some(listed) = response else { continue };
-            if listed.cluster_id != 0 && !listed.groups.is_empty() {
+            if listed.cluster_id != 0 && !listed.broker_groups.is_empty() {
                 return Some(listed);
             }
             let rank = |cluster: &wire::ListClusterResponse| {
-                (cluster.cluster_id != 0, cluster.groups.len())
+                (cluster.cluster_id != 0, cluster.broker_groups.len())
             };
             if best.as_ref().is_none_or(|best| rank(best) < rank(&listed)) {
                 best = Some(listed);
@@ -170,7 +170,7 @@ impl Node {
     ) -> Option<wire::ListClusterResponse> {
         let mut listed = self.list_cluster_unfiltered(address, request).await?;
         let cluster_id = self.state.read().cluster_id;
-        listed.groups.retain(|group| {
+        listed.broker_groups.retain(|group| {
             cluster_id == 0 || group.cluster_id == 0 || group.cluster_id == cluster_id
         });
         Some(listed)
@@ -221,7 +221,7 @@ impl Node {
             // The broker group ID is not enough, because a group that was started from copied data
             // directories has the same ID.
             let mut members = self.raft.members().into_iter();
-            own.group_id == self.raft.broker_group_id()
+            own.broker_group_id == self.raft.broker_group_id()
                 && members.any(|member| member.peer_address == own.leader_peer_address)
         };
         Ok(if own.is_some_and(is_own) { others } else { Vec::new() })
@@ -242,8 +242,10 @@ impl Node {
         request: wire::ListClusterRequest,
     ) -> Result<(Option<wire::BrokerGroup>, Vec<wire::BrokerGroup>), String> {
         let listed = self.first_usable_listing(request).await?.unwrap_or_default();
-        let (mut own, others): (Vec<_>, Vec<_>) =
-            listed.groups.into_iter().partition(|group| group.name == self.config.broker_group);
+        let (mut own, others): (Vec<_>, Vec<_>) = listed
+            .broker_groups
+            .into_iter()
+            .partition(|group| group.name == self.config.broker_group);
         Ok((own.pop(), others))
     }
 
@@ -259,12 +261,13 @@ impl Node {
         for address in &self.config.name_servers {
             let Some(listed) = self.list_cluster(address, request.clone()).await else { continue };
             let is_own = |group: &wire::BrokerGroup| group.name == self.config.broker_group;
-            let has_others = !listed.groups.iter().all(is_own);
+            let has_others = !listed.broker_groups.iter().all(is_own);
             // Try the next name server if this one lists no other group and may lack some. It has
             // probably just started if it does not list this group either. A query for the owner of
             // a topic (`ordered_topic`) omits all other groups, so it gives no such hint. An empty
             // response to a query for groups with different metadata (`unlike`) is normal.
-            let is_complete = listed.groups.iter().any(is_own) && request.ordered_topic.is_empty();
+            let is_complete =
+                listed.broker_groups.iter().any(is_own) && request.ordered_topic.is_empty();
             if !has_others && !is_complete && request.unlike.is_none() {
                 continue;
             }
@@ -292,7 +295,7 @@ impl Node {
             loop {
                 for address in &self.config.name_servers {
                     let listed = self.list_cluster_unfiltered(address, request.clone()).await;
-                    if listed.is_some_and(|listed| listed.groups.iter().any(is_own)) {
+                    if listed.is_some_and(|listed| listed.broker_groups.iter().any(is_own)) {
                         return;
                     }
                 }
@@ -324,7 +327,8 @@ impl Node {
     /// Returns the peer address of the leader of another broker group.
     pub(crate) async fn broker_group_leader(&self, broker_group_id: u64) -> Result<String, String> {
         let broker_groups = self.cached_broker_groups().await?;
-        let broker_group = broker_groups.iter().find(|group| group.group_id == broker_group_id);
+        let broker_group =
+            broker_groups.iter().find(|group| group.broker_group_id == broker_group_id);
         let address = broker_group.map(|group| group.leader_peer_address.clone());
         address
             .filter(|address| !address.is_empty())
@@ -400,7 +404,7 @@ mod tests {
         ) -> Result<Response<wire::ListClusterResponse>, Status> {
             let broker_groups = self.0.lock().pop_front().unwrap_or_default();
             Ok(Response::new(wire::ListClusterResponse {
-                groups: broker_groups,
+                broker_groups,
                 ..Default::default()
             }))
         }
@@ -518,7 +522,7 @@ mod tests {
         let server = Server::builder().add_service(admin);
         tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
         let other = wire::BrokerGroup {
-            group_id: broker_group_id,
+            broker_group_id,
             leader_peer_address,
             ..Default::default()
         };

@@ -264,13 +264,13 @@ impl Node {
         });
         GroupRoute {
             cluster: self.config.cluster.clone(),
-            group: self.config.broker_group.clone(),
+            broker_group: self.config.broker_group.clone(),
             term,
             leader_id,
             members: members.collect(),
             revision,
             auto_create_topics: self.config.auto_create_topics,
-            group_id: self.raft.broker_group_id(),
+            broker_group_id: self.raft.broker_group_id(),
             without_topics: true,
             definitions: Some(definitions),
             is_draining,

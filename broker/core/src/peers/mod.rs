@@ -137,7 +137,7 @@ impl PeerPool {
         broker_group: &wire::BrokerGroup,
     ) -> Option<BrokerGroupChannel> {
         let channel = self.channel(&broker_group.leader_peer_address)?;
-        Some(InterceptedService::new(channel, BrokerGroupTag::new(broker_group.group_id)))
+        Some(InterceptedService::new(channel, BrokerGroupTag::new(broker_group.broker_group_id)))
     }
 
     /// Returns a channel to a name server, for requests of the client API.

@@ -196,7 +196,7 @@ impl SendMessages {
         node.counters.add(counted, &counts);
         node.counters.add_sizes(counted, "rocketmq_message_size", sizes);
         if duplicates > 0 {
-            metrics::counter!("raftmq_repeated_sends_total").increment(duplicates);
+            metrics::counter!("raftmq_deduplicated_messages_total").increment(duplicates);
         }
     }
 }

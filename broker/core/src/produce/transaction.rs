@@ -87,5 +87,5 @@ impl EndTransaction {
 }
 
 pub(crate) fn count_abandoned(node: &Node, topic_id: TopicId) {
-    node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_transactions_given_up_total", 1)]);
+    node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_transactions_expired_total", 1)]);
 }

@@ -90,7 +90,9 @@ impl Node {
             let is_wrong_key = match &verified {
                 Err(RequestError::WrongSignature(_)) => true,
                 // The text of this error reveals whether the first user's key was guessed.
-                Err(RequestError::Unavailable(_)) => self.verify_first_user(signed) == Some(false),
+                Err(RequestError::Unavailable(_)) => {
+                    self.verify_bootstrap_user(signed) == Some(false)
+                }
                 _ => false,
             };
             if is_wrong_key && let Some(connection) = connection {
@@ -221,8 +223,8 @@ impl Node {
 
     /// Returns whether a request that names the configured first user has that user's signature, or
     /// `None` if it names another user or is too large to be an admin request.
-    fn verify_first_user(&self, signed: &SignedRequest<'_>) -> Option<bool> {
-        let first = self.config.first_user.as_ref()?;
+    fn verify_bootstrap_user(&self, signed: &SignedRequest<'_>) -> Option<bool> {
+        let first = self.config.bootstrap_user.as_ref()?;
         (first.access_key == signed.access_key && signed.content_bytes() < LARGE_CONTENT_BYTES)
             .then(|| signed.verify(&first.secret_key))
     }
@@ -230,8 +232,8 @@ impl Node {
     /// Explains why a node that is not a member cannot authenticate a request. A new broker group
     /// has no users, so the key of the configured first user unlocks the reason, and nothing else.
     fn non_member_text(&self, signed: &SignedRequest<'_>) -> String {
-        let is_first_user = self.verify_first_user(signed) == Some(true);
-        let reason = is_first_user.then(|| self.raft.status().trouble);
+        let is_bootstrap_user = self.verify_bootstrap_user(signed) == Some(true);
+        let reason = is_bootstrap_user.then(|| self.raft.status().warnings);
         match reason.filter(|reason| !reason.is_empty()) {
             Some(reason) => format!("this node is not a member of its broker group: {reason}"),
             None => {
@@ -325,7 +327,7 @@ impl Node {
     }
 
     fn audit_denial(&self, access: &AuthContext, error: &RequestError) {
-        metrics::counter!("raftmq_requests_refused_total", "cause" => "access").increment(1);
+        metrics::counter!("raftmq_requests_rejected_total", "cause" => "access").increment(1);
         if self.may_audit(access) {
             let AuthContext { user, from, request, .. } = access;
             let (user, reason) = (user.as_deref(), error.to_string());

@@ -87,7 +87,7 @@ impl Service {
         let others = tokio::time::timeout_at(deadline, listing).await;
         let requests = others.ok().and_then(Result::ok).into_iter().flatten().map(|other| {
             let request =
-                forward::forward_to_broker_group(&self.node, other.group_id, context, &time);
+                forward::forward_to_broker_group(&self.node, other.broker_group_id, context, &time);
             tokio::time::timeout_at(deadline, request)
         });
         let responses = join_all(requests.collect::<Vec<_>>()).await;

@@ -33,7 +33,11 @@ pub(super) async fn run(node: &Node) {
             outages = OutageLog::default();
         } else if let Some(listed) = node.query_name_servers().await {
             // A broker group that the name servers have not accepted is not part of their cluster.
-            if listed.groups.iter().all(|group| group.group_id != node.raft.broker_group_id()) {
+            if listed
+                .broker_groups
+                .iter()
+                .all(|group| group.broker_group_id != node.raft.broker_group_id())
+            {
                 continue;
             }
             let others = node.with_remembered(listed);
@@ -71,7 +75,7 @@ async fn remember(node: &Node, others: &[OtherBrokerGroup]) {
         let route = &other.route;
         let current = wire::KnownBrokerGroup {
             name: route.name.clone(),
-            group_id: route.group_id,
+            group_id: route.broker_group_id,
             leader_peer_address: route.leader_peer_address.clone(),
             is_forgotten: false,
         };

@@ -259,9 +259,9 @@ pub enum Discovery {
 pub async fn sync(node: &Node) -> Result<Discovery, String> {
     let Some(listed) = node.query_name_servers().await else { return Ok(Discovery::NoNameServer) };
     let is_other = |name: &String| *name != node.config.broker_group;
-    let has_others = listed.groups.iter().any(|group| is_other(&group.name));
-    let knows_others = has_others || listed.silent_groups.iter().any(is_other);
-    let pulled = pull_all(node, listed.groups).await;
+    let has_others = listed.broker_groups.iter().any(|group| is_other(&group.name));
+    let knows_others = has_others || listed.silent_broker_groups.iter().any(is_other);
+    let pulled = pull_all(node, listed.broker_groups).await;
     // A cluster without an ID has no topics yet, so a failed pull does not matter.
     if listed.cluster_id != 0 {
         pulled?;

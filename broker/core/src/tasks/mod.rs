@@ -3,7 +3,7 @@
 //! - `metadata_sync` synchronizes topics, consumer groups and users between broker groups.
 //! - `known_broker_groups`, which `metadata_sync` runs, remembers the other broker groups.
 //! - `disk` monitors free disk space.
-//! - `first_user` creates the initial super user.
+//! - `bootstrap_user` creates the initial super user.
 //! - `registrar` registers routes with the name servers.
 //! - `retention` deletes old messages.
 //! - `revocation` evicts the consumers whose user may no longer consume.
@@ -16,8 +16,8 @@
 //! The tasks run on every node, but only the leader makes decisions. They change the replicated
 //! state only by proposing commands.
 
+pub mod bootstrap_user;
 pub mod disk;
-pub mod first_user;
 mod known_broker_groups;
 pub mod metadata_sync;
 pub mod redelivery;

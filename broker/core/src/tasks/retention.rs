@@ -91,7 +91,7 @@ pub async fn run(node: Node, stop: CancellationToken) {
         if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
             tracing::warn!(error, "failed to delete expired segments");
         }
-        node.raft.set_problem("tier_to", node.raft.tier_failure().unwrap_or_default());
+        node.raft.set_problem("tiered_storage_url", node.raft.tier_failure().unwrap_or_default());
     }
 }
 
@@ -376,7 +376,7 @@ fn compute_cutoffs(
     let mut cutoffs = Cutoffs { by_age: expired, overall: expired };
     // With tiered storage, excess segments are uploaded instead. Consumed messages are deleted
     // early only if uploads fail and sends are being rejected.
-    if node.config.tier_to.is_some()
+    if node.config.tiered_storage_url.is_some()
         && (node.raft.tier_write_failure().is_none()
             || node.disk_budget.send_block_reason().is_none())
     {
@@ -384,7 +384,7 @@ fn compute_cutoffs(
     }
     // Deleting a local segment also deletes all remote segments, which are older, even if they are
     // unconsumed. So the size limit does not apply.
-    let is_tiered = node.config.tier_to.is_some() || manifest.has_remote();
+    let is_tiered = node.config.tiered_storage_url.is_some() || manifest.has_remote();
     let exceeds_size_limit =
         |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
     let mut usage = Usage::from_manifest(node, node.raft.log_start_index());
@@ -533,7 +533,7 @@ pub(super) async fn relocate(
             return bytes > 0 && !has_budget;
         }
         bytes += records.iter().map(|relocated| relocated.record.len() as u64).sum::<u64>();
-        metrics::counter!("raftmq_carried_records_total", node.labels())
+        metrics::counter!("raftmq_relocated_records_total", node.labels())
             .increment(records.len() as u64);
         let command = Command::Relocate(Relocate { records });
         if let Err(error) = node.proposer.propose(&command).await {

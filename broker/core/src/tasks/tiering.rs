@@ -1,4 +1,4 @@
-//! Tiered storage: moves old segments from the local disks to the object store (`tier_to`).
+//! Tiered storage: moves old segments from the local disks to the object store (`tiered_storage_url`).
 //!
 //! The leader uploads sealed (closed) segments, oldest first, and marks each as remote in the
 //! segment manifest (the replicated list of segments). Every node then deletes its local file and
@@ -53,7 +53,7 @@ async fn run_rounds(node: &Node) {
     loop {
         // Every node reports before it waits, because an operator deletes the old folder once no
         // reminder is shown, which must not happen after a restart or a leader change.
-        if node.config.tier_to.is_some()
+        if node.config.tiered_storage_url.is_some()
             && let Some((first, inherited)) =
                 node.spawn_blocking(move |node| inherited_segments(node, cursor)).await
         {
@@ -61,7 +61,7 @@ async fn run_rounds(node: &Node) {
             report_inherited(node, inherited.len());
         }
         retention::wait_for_next_round(node, false).await;
-        if node.leading_term().is_none() || node.config.tier_to.is_none() {
+        if node.leading_term().is_none() || node.config.tiered_storage_url.is_none() {
             last_orphan_scan = None;
             continue;
         }
@@ -107,7 +107,7 @@ async fn upload_due_segments(node: &Node, from: u64) -> Result<(), String> {
 /// group's folder. Clears the warning if `count` is 0.
 fn report_inherited(node: &Node, count: usize) {
     let text = format!(
-        "{count} segments are still being copied from an older group's folder in tier_to; keep \
+        "{count} segments are still being copied from an older group's folder in tiered_storage_url; keep \
          that folder"
     );
     node.raft.set_problem("inherited", if count > 0 { text } else { String::new() });
@@ -133,7 +133,7 @@ fn inherited_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
 }
 
 /// Returns the segments from log index `from` on to upload now. A segment is due if it is inherited
-/// or older than `tier_after`, if the local log exceeds `retention_bytes`, or if a node is short of
+/// or older than `tier_after`, if the local log exceeds `retention_size`, or if a node is short of
 /// disk space.
 fn due_segments(node: &Node, from: u64) -> Vec<SegmentRecord> {
     let config = &node.config;
@@ -141,7 +141,7 @@ fn due_segments(node: &Node, from: u64) -> Vec<SegmentRecord> {
     let (mut usage, now_ms) = (Usage::from_manifest(node, LogIndex(first)), now_ms());
     for segment in std::mem::take(&mut usage.local) {
         let is_old =
-            Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.tier_after;
+            Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.local_retention;
         let exceeds_size_limit = config.retention_bytes > 0 && usage.total > config.retention_bytes;
         if !is_old && !exceeds_size_limit && usage.shortfall == 0 {
             break;

@@ -131,7 +131,7 @@ async fn find_existing(
     };
     // The user may be allowed to create the topic, but not to describe it.
     let internal = AdminService::new(node.clone(), AdminOrigin::ThisNode);
-    let describe = wire::DescribeTopicRequest { name: name.to_owned(), this_node: false };
+    let describe = wire::DescribeTopicRequest { name: name.to_owned(), local: false };
     let described = internal.describe_topic(request_for(Some(&owner), describe)).await?;
     Ok((Some(owner), described.into_inner().topic.unwrap_or_default()))
 }
@@ -394,7 +394,7 @@ pub(super) async fn stats(
 /// The leader handles it, because only the leader knows the broadcasting consumers of all nodes.
 pub(super) async fn groups(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let name = request.field("topic").to_owned();
-    let describe = wire::DescribeTopicRequest { name, this_node: false };
+    let describe = wire::DescribeTopicRequest { name, local: false };
     let groups = match admin_service(request).describe_topic(Request::new(describe)).await {
         Ok(described) => described.into_inner().groups,
         Err(status) if status.code() == Code::NotFound => Vec::new(),

@@ -388,7 +388,7 @@ async fn node_without_a_leader_serves_only_diagnosis() {
     let mut admin = cluster.admin(0).await;
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
-    let list = || signed_by("admin", wire::ListUsersRequest { this_node: true });
+    let list = || signed_by("admin", wire::ListUsersRequest { local: true });
     let error = admin.list_users(list()).await.unwrap_err();
     assert_eq!(error.code(), Grpc::Unavailable, "{error}");
     admin.cluster_status(signed_by("admin", wire::ClusterStatusRequest {})).await.unwrap();

@@ -197,12 +197,12 @@ fn peer_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
         _ => {
             let request = wire::JoinRequest {
                 cluster: invalid_name(random),
-                group: invalid_name(random),
+                broker_group: invalid_name(random),
                 node_id: random.random_range(1..4),
                 volume_id: "0000000000000000".to_owned(),
                 peer_address: "localhost:1".to_owned(),
                 client_address: "localhost:1".to_owned(),
-                group_id: extreme_number(random),
+                broker_group_id: extreme_number(random),
                 run_id: extreme_number(random),
                 remoting_port: random.random(),
                 ..Default::default()
@@ -258,7 +258,7 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
                 queue_id: Some(random.random()),
                 offset: Some(extreme_number(random)),
                 count: random.random(),
-                this_node: random.random(),
+                local: random.random(),
                 ..Default::default()
             };
             ("/raftmq.v1.Admin/PeekMessages", request.encode_to_vec())
@@ -290,14 +290,14 @@ fn register_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
     };
     let route = wire::GroupRoute {
         cluster: invalid_name(random),
-        group: invalid_name(random),
+        broker_group: invalid_name(random),
         term: extreme_number(random),
         leader_id: extreme_number(random),
         members: vec![member; random.random_range(0..20)],
         topics: vec![topic; random.random_range(0..5)],
         revision: extreme_number(random),
         auto_create_topics: random.random(),
-        group_id: extreme_number(random),
+        broker_group_id: extreme_number(random),
         without_topics: random.random(),
         definitions: random.random::<bool>().then(|| wire::DefinitionsVersion {
             hash: extreme_number(random),

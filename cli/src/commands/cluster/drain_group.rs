@@ -1,4 +1,4 @@
-//! `raftmq cluster drain-group`: directs producers away from a broker group and waits until it is
+//! `raftmq cluster drain-broker-group`: directs producers away from a broker group and waits until it is
 //! empty.
 
 use std::time::{Duration, Instant};

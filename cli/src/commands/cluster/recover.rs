@@ -36,9 +36,9 @@ pub struct RecoverArgs {
     #[arg(long, value_name = "LOCATION")]
     backup: Option<String>,
 
-    /// Tiered storage of this broker group (its tier_to setting), used as an additional source
+    /// Tiered storage of this broker group (its tiered_storage_url setting), used as an additional source
     #[arg(long, value_name = "LOCATION")]
-    tier_to: Option<String>,
+    tiered_storage_url: Option<String>,
 
     /// Empty directory for the new broker group [default: the most up-to-date --data-dir, whose old
     /// data is moved aside]
@@ -56,17 +56,16 @@ pub struct RecoverArgs {
     execute: bool,
 
     /// Id of the old broker group, as printed by the dry run; required with --execute
-    #[arg(long = "group-id", value_name = "ID")]
+    #[arg(long, value_name = "ID")]
     broker_group_id: Option<String>,
 
     /// Recover even if data is missing or corrupt, accepting the loss that the dry run reports
     #[arg(long, requires = "execute")]
-    accept_damage: bool,
+    allow_data_loss: bool,
 }
 
 #[derive(Serialize)]
 struct RecoveryView {
-    #[serde(rename = "group_id")]
     broker_group_id: String,
     /// The surviving nodes, most up-to-date first.
     nodes: Vec<NodeView>,
@@ -76,7 +75,7 @@ struct RecoveryView {
     last_written: String,
     #[serde(flatten)]
     missing: MissingView,
-    /// Whether the recovery needs `--accept-damage`.
+    /// Whether the recovery needs `--allow-data-loss`.
     is_damaged: bool,
     executed: bool,
     /// The data directory of the new broker group.
@@ -118,8 +117,9 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     }
     if args.execute {
         if args.broker_group_id.as_ref() != Some(&broker_group_id) {
-            let text =
-                format!("--group-id does not match the id of this broker group, {broker_group_id}");
+            let text = format!(
+                "--broker-group-id does not match the id of this broker group, {broker_group_id}"
+            );
             return Err(Failure::usage(text));
         }
         ensure_no_member_is_running(&survivors).await?;
@@ -145,7 +145,7 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     };
     if args.execute {
         let corruption = format!("{}\n{}", view.nodes[0].damages.join("; "), view.missing.text());
-        if view.is_damaged && !args.accept_damage {
+        if view.is_damaged && !args.allow_data_loss {
             target.discard()?;
             let mut lines = corruption.trim().lines();
             return Err(Failure::failed(format!(
@@ -155,8 +155,8 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
             ))
             .details(lines)
             .hint(
-                "another node (--data-dir), --backup or --tier-to may have the missing entries. To \
-                 accept the loss, add --accept-damage",
+                "another node (--data-dir), --backup or --tiered-storage-url may have the missing entries. To \
+                 accept the loss, add --allow-data-loss",
             ));
         }
         let origin = format!(
@@ -185,7 +185,7 @@ async fn merge(
         let group_id = format!("{group_id:016x}");
         bytes += backup::add_newest(&mut recovery, url, &group_id, target, output).await?;
     }
-    if let Some(url) = &args.tier_to {
+    if let Some(url) = &args.tiered_storage_url {
         let store = backup::BackupStore::open(url)?;
         store.check_directory()?;
         recovery.add_object_store(store.objects().clone(), group_id);
@@ -290,7 +290,7 @@ fn text(view: &RecoveryView, args: &RecoverArgs) -> String {
             args.data_dirs.iter().map(|directory| ("data-dir", Some(path(directory))));
         let others = [
             ("backup", args.backup.clone()),
-            ("tier-to", args.tier_to.clone()),
+            ("tiered-storage-url", args.tiered_storage_url.clone()),
             ("into", args.into.as_ref().map(path)),
         ];
         let options = directories
@@ -299,9 +299,9 @@ fn text(view: &RecoveryView, args: &RecoverArgs) -> String {
         format!(
             "Writes that the broker group acknowledged after {last_written} may be missing. If the \
              quorum is permanently lost, create a new broker group in {data_dir}:\n  \
-             raftmq cluster recover {} --execute --group-id {broker_group_id}{}",
+             raftmq cluster recover {} --execute --broker-group-id {broker_group_id}{}",
             options.collect::<Vec<_>>().join(" "),
-            if view.is_damaged { " --accept-damage" } else { "" }
+            if view.is_damaged { " --allow-data-loss" } else { "" }
         )
     };
     format!("broker group {broker_group_id}\n{table}\n{}{next}\n", view.missing.text())

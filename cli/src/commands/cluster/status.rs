@@ -89,10 +89,10 @@ async fn record_missing_metadata(admin: &Admin, broker_groups: &mut [BrokerGroup
 #[derive(Default, Serialize)]
 pub struct BrokerGroupView {
     cluster: String,
-    #[serde(rename = "group")]
+    #[serde(rename = "broker_group")]
     name: String,
     /// The broker group id in hexadecimal, or empty if the responding node has not joined a group.
-    #[serde(rename = "group_id")]
+    #[serde(rename = "broker_group_id")]
     id: String,
     voter_count: u32,
     /// The lowest feature level (format version) among the members.
@@ -106,7 +106,7 @@ pub struct BrokerGroupView {
     missing: Vec<String>,
     /// The reason why no node reported the status, or empty if one did.
     unreachable: String,
-    /// The problems of the broker group as a whole. Those of a node are in its `trouble`.
+    /// The problems of the broker group as a whole. Those of a node are in its `warnings`.
     warnings: Vec<String>,
     members: Vec<MemberView>,
 }
@@ -145,7 +145,7 @@ struct MemberView {
     fetched_bytes: u64,
     fetch_total_bytes: u64,
     /// A description of the node's problems, or empty if it is healthy.
-    trouble: String,
+    warnings: String,
 }
 
 impl From<ClusterStatusResponse> for BrokerGroupView {
@@ -167,8 +167,8 @@ impl From<ClusterStatusResponse> for BrokerGroupView {
         mark_divergence(&mut members);
         Self {
             cluster: status.cluster,
-            name: status.group,
-            id: match status.group_id {
+            name: status.broker_group,
+            id: match status.broker_group_id {
                 0 => String::new(),
                 id => format!("{id:016x}"),
             },
@@ -196,7 +196,7 @@ impl From<MemberStatus> for MemberView {
                 "disk nearly full, less than {} free: the leader rejects sends",
                 output::bytes(reserve)
             );
-            prepend_problem(&mut status.trouble, text);
+            prepend_problem(&mut status.warnings, text);
         }
         Self {
             node_id: member.node_id,
@@ -223,7 +223,7 @@ impl From<MemberStatus> for MemberView {
             feature_level: status.feature_level,
             fetched_bytes: status.fetched_bytes,
             fetch_total_bytes: status.fetch_total_bytes,
-            trouble: if is_reachable { status.trouble } else { member.unreachable },
+            warnings: if is_reachable { status.warnings } else { member.unreachable },
         }
     }
 }
@@ -268,7 +268,7 @@ fn mark_divergence(members: &mut [MemberView]) {
         let first = hashes.entry(member.applied_index).or_insert_with(|| member.state_hash.clone());
         if *first != member.state_hash {
             let text = format!("STATE DIFFERS at index {}", member.applied_index);
-            prepend_problem(&mut member.trouble, text);
+            prepend_problem(&mut member.warnings, text);
         }
     }
 }
@@ -288,12 +288,12 @@ fn broker_group_text(broker_group: &BrokerGroupView) -> String {
     let title =
         format!("{title}: {leader}, {voters}, {}{draining}", feature_level_text(broker_group));
 
-    let of_nodes = members.iter().filter(|member| !member.trouble.is_empty()).map(|member| {
-        let MemberView { node_id, peer_address, trouble, .. } = member;
+    let of_nodes = members.iter().filter(|member| !member.warnings.is_empty()).map(|member| {
+        let MemberView { node_id, peer_address, warnings, .. } = member;
         if member.is_reachable() {
-            format!("node {node_id}: {trouble}")
+            format!("node {node_id}: {warnings}")
         } else {
-            format!("node {node_id} is unreachable at {peer_address}: {trouble}")
+            format!("node {node_id} is unreachable at {peer_address}: {warnings}")
         }
     });
     let lacks = (!missing.is_empty()).then(|| format!("lacks {}", missing.join(", ")));
@@ -357,7 +357,8 @@ pub(super) mod tests {
     #[test]
     fn state_divergence_at_the_same_index_is_reported() {
         let broker_group = view(vec![member(1, 10, 7), member(2, 10, 8), member(3, 9, 6)]);
-        let problems: Vec<_> = broker_group.members.iter().map(|member| &*member.trouble).collect();
+        let problems: Vec<_> =
+            broker_group.members.iter().map(|member| &*member.warnings).collect();
         assert_eq!(problems, ["", "STATE DIFFERS at index 10", ""]);
         assert_eq!(broker_group.leader_id, 1);
 
@@ -369,15 +370,16 @@ pub(super) mod tests {
     #[test]
     fn two_groups_with_one_name_are_both_shown() {
         let response = |broker_group_id, count| ClusterStatusResponse {
-            group: "broker-a".to_owned(),
-            group_id: broker_group_id,
+            broker_group: "broker-a".to_owned(),
+            broker_group_id,
             members: (1..=count).map(|node_id| member(node_id, 10, 7)).collect(),
             ..Default::default()
         };
         // The first node has not joined a group yet.
         let broker_groups =
             by_broker_group(vec![response(0, 1), response(5, 2), response(5, 3), response(6, 1)]);
-        let broker_groups = broker_groups.iter().map(|group| (group.group_id, group.members.len()));
+        let broker_groups =
+            broker_groups.iter().map(|group| (group.broker_group_id, group.members.len()));
         assert_eq!(broker_groups.collect::<Vec<_>>(), [(5, 3), (6, 1)]);
     }
 
@@ -434,10 +436,10 @@ pub(super) mod tests {
         let mut member = member(1, 10, 7);
         let status = member.status.as_mut().unwrap();
         (status.disk_free_bytes, status.disk_total_bytes) = (70 << 20, 300 << 20);
-        assert_eq!(MemberView::from(member.clone()).trouble, "");
+        assert_eq!(MemberView::from(member.clone()).warnings, "");
         member.disk_reserve_bytes = 75 << 20;
         assert!(
-            MemberView::from(member).trouble.starts_with("disk nearly full, less than 75.0 MiB")
+            MemberView::from(member).warnings.starts_with("disk nearly full, less than 75.0 MiB")
         );
     }
 
@@ -468,7 +470,7 @@ pub(super) mod tests {
     fn view_of_a_removed_node_does_not_replace_that_of_the_leader() {
         let response = |responding_node_id, count| ClusterStatusResponse {
             responding_node_id,
-            group_id: 5,
+            broker_group_id: 5,
             members: (1..=count).map(|node_id| member(node_id, 10, 7)).collect(),
             ..Default::default()
         };

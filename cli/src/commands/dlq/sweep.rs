@@ -113,7 +113,7 @@ async fn sweep_cluster(
 ) -> Result<SweptView, Failure> {
     let mut swept = SweptView::new(action, args.group.clone(), execute);
     let throttle = Throttle { started: Instant::now(), rate: args.rate.filter(|_| execute) };
-    let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), this_node: false };
+    let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), local: false };
     let described = match admin.call(request, AdminClient::describe_topic).await {
         Ok(described) => described,
         // The dead-letter topic is created only with the first dead letter.

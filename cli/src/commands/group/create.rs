@@ -35,19 +35,19 @@ pub struct CreateArgs {
     #[arg(long, value_parser = parse_backoff, value_name = "DELAYS")]
     backoff: Option<Backoff>,
 
-    /// Start position in a topic that the group has not consumed before: first, last, or a time
+    /// Start position in a topic that the group has not consumed before: earliest, latest, or a time
     /// such as '2026-01-31 10:00' (local time) or 2h (two hours ago)
-    #[arg(long, default_value = "first", value_parser = parse::position, value_name = "POSITION")]
+    #[arg(long, default_value = "earliest", value_parser = parse::position, value_name = "POSITION")]
     start: Start,
 
     /// Receive rate limit of the whole group, in messages per second; 0 means no limit
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
-    receive_rate: u32,
+    max_receive_rate: u32,
 
     /// Maximum lite topic subscriptions per client and topic, up to 100000
     #[arg(long, default_value_t = 2000, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..))]
-    lite_subscriptions: u32,
+    max_lite_subscriptions: u32,
 
     /// Deliver each lite topic only to the client that subscribed to it most recently
     #[arg(long)]
@@ -67,8 +67,8 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
         fifo: args.fifo,
         start: Some(args.start),
         backoff: args.backoff,
-        receive_rate_max: args.receive_rate,
-        lite_subscriptions_max: args.lite_subscriptions,
+        receive_rate_max: args.max_receive_rate,
+        lite_subscriptions_max: args.max_lite_subscriptions,
         lite_exclusive: args.lite_exclusive,
         keep_locks: args.keep_locks,
         paused: false,

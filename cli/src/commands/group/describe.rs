@@ -23,7 +23,7 @@ pub async fn run(
     admin: &Admin,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    let request = DescribeGroupRequest { name, this_node: read.this_node };
+    let request = DescribeGroupRequest { name, local: read.local };
     let admin = read.scoped_admin(admin).await?;
     let mut described = admin.call(request, AdminClient::describe_group).await?;
     let missing = std::mem::take(&mut described.missing_broker_groups);
@@ -210,8 +210,10 @@ fn client_table(clients: &[ClientView]) -> Table<'_, ClientView> {
         .column("CLIENT", |client| &client.client_id)
         .column("LANGUAGE", |client| &client.language)
         .column("TYPE", |client| &client.client_type)
-        .column(">HAS", |client| client.kept_count)
-        .column(">SEEN", |client| format!("{} ago", output::duration_ms(client.last_seen_ms_ago)))
+        .column(">IN FLIGHT", |client| client.kept_count)
+        .column(">LAST SEEN", |client| {
+            format!("{} ago", output::duration_ms(client.last_seen_ms_ago))
+        })
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub struct ResetArgs {
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     lite_topic: String,
 
-    /// New position: first, last, offset:N, a time such as '2026-01-31 10:00' (local time) or 10m
+    /// New position: earliest, latest, offset:N, a time such as '2026-01-31 10:00' (local time) or 10m
     /// (ten minutes ago), or group:NAME to copy the offsets of another consumer group
     #[arg(long, value_parser = parse_target, value_name = "POSITION")]
     to: To,
@@ -40,7 +40,7 @@ pub struct ResetArgs {
     confirm: ConfirmArgs,
 }
 
-/// Parses `offset:N`, `group:NAME` or a start position (`first`, `last` or a timestamp).
+/// Parses `offset:N`, `group:NAME` or a start position (`earliest`, `latest` or a timestamp).
 fn parse_target(text: &str) -> Result<To, String> {
     if let Some(group) = text.strip_prefix("group:") {
         return Ok(To::SourceGroup(group.to_owned()));
@@ -155,7 +155,7 @@ mod tests {
     fn targets_are_positions_or_offsets() {
         assert_eq!(parse_target("offset:7"), Ok(To::Offset(7)));
         assert_eq!(parse_target("group:g"), Ok(To::SourceGroup("g".to_owned())));
-        assert_eq!(parse_target("last"), parse::position("last").map(To::Position));
+        assert_eq!(parse_target("latest"), parse::position("latest").map(To::Position));
         assert!(parse_target("offset:-1").unwrap_err().contains("offset:100"));
         assert!(parse_target("7").is_err());
     }

@@ -81,14 +81,14 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
             to_ms: args.to.unwrap_or(u64::MAX),
         }),
     };
-    let this_node = args.read.this_node;
+    let local = args.read.local;
     let request = FindMessagesRequest {
         topic: args.topic.clone(),
         by: Some(by),
         count: args.count,
         queue_id: args.queue,
         lite_topic: args.lite_topic,
-        this_node,
+        local,
         omit_bodies: false,
     };
     let admin = args.read.scoped_admin(&args.admin.admin()).await?;
@@ -107,7 +107,7 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
         let mut progress = Progress::new(output, views.len() as u64);
         for (done, view) in (0..).zip(&mut views) {
             progress.show(done, "reading the log");
-            view.history = history(&admin, &args.topic, view, this_node).await?;
+            view.history = history(&admin, &args.topic, view, local).await?;
         }
     }
     output.print(&views, |views| views.iter().map(text).collect())?;
@@ -120,14 +120,14 @@ async fn history(
     admin: &Admin,
     topic: &str,
     found: &FoundView,
-    this_node: bool,
+    local: bool,
 ) -> Result<Option<HistoryView>, Failure> {
     let ("in queue", Some(queue_id), Some(offset)) =
         (found.whereabouts, found.queue_id, found.queue_offset)
     else {
         return Ok(None);
     };
-    let request = MessageHistoryRequest { topic: topic.to_owned(), queue_id, offset, this_node };
+    let request = MessageHistoryRequest { topic: topic.to_owned(), queue_id, offset, local };
     let admin = admin.for_listed_group(&found.broker_group);
     let response = admin.call(request, AdminClient::message_history).await?;
     Ok(Some(HistoryView::from(response)))

@@ -46,7 +46,7 @@ pub async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
         queue_id: args.queue,
         offset: args.offset,
         count: args.count,
-        this_node: args.read.this_node,
+        local: args.read.local,
         lite_topic: args.lite_topic,
     };
     let admin = args.read.scoped_admin(&args.admin.admin()).await?;

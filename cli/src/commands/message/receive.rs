@@ -47,13 +47,13 @@ pub struct ReceiveArgs {
     #[arg(long, short, conflicts_with_all = ["count", "wait"])]
     follow: bool,
 
-    /// Do not acknowledge the messages, so that they are redelivered after --invisible
+    /// Do not acknowledge the messages, so that they are redelivered after --invisible-duration
     #[arg(long)]
     no_ack: bool,
 
     /// Time for which received messages stay invisible to other consumers, 10s to 12h
     #[arg(long, default_value = "30s", value_parser = parse::duration, value_name = "DURATION")]
-    invisible: Duration,
+    invisible_duration: Duration,
 
     /// Only messages with one of these tags, such as 'a || b'
     #[arg(long, default_value = "*", value_name = "TAGS")]
@@ -108,7 +108,7 @@ async fn receive(
         let receive = ReceiveOptions {
             count_max: (args.count - count).min(BATCH_MAX) as u32,
             wait: remaining.clamp(POLL_MIN, POLL_MAX),
-            invisible: args.invisible,
+            invisible: args.invisible_duration,
         };
         let received = consumer.receive_round_robin(receive).await?;
         if received.deliveries.is_empty() && Instant::now() >= deadline {
@@ -136,8 +136,11 @@ async fn follow(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     let (mut signal, mut closed) = (pin!(stop::requested()?), pin!(output::closed()));
-    let options =
-        ReceiveOptions { count_max: BATCH_MAX as u32, wait: POLL_MIN, invisible: args.invisible };
+    let options = ReceiveOptions {
+        count_max: BATCH_MAX as u32,
+        wait: POLL_MIN,
+        invisible: args.invisible_duration,
+    };
     let (mut is_failing, mut last_warning) = (false, None::<Instant>);
     loop {
         let receive = async {

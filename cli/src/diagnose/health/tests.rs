@@ -23,7 +23,7 @@ fn healthy() -> Observations {
             clock_ms: NOW_MS + 10 * node_id,
             disk_free_bytes: 80 << 30,
             disk_total_bytes: 100 << 30,
-            settings: [("retention_ms".to_owned(), "1000".to_owned())].into(),
+            settings: [("retention".to_owned(), "1000".to_owned())].into(),
             ..NodeStatusResponse::default()
         }),
         ..MemberStatus::default()
@@ -34,9 +34,9 @@ fn healthy() -> Observations {
         is_remoting: false,
         error: None,
     };
-    let route = GroupRoute { group: "broker-a".to_owned(), ..GroupRoute::default() };
+    let route = GroupRoute { broker_group: "broker-a".to_owned(), ..GroupRoute::default() };
     let broker_group = ClusterStatusResponse {
-        group: "broker-a".to_owned(),
+        broker_group: "broker-a".to_owned(),
         members: (1..=3).map(member).collect(),
         voter_count: 3,
         ..ClusterStatusResponse::default()
@@ -206,7 +206,7 @@ fn duplicate_ordered_topic_is_reported() {
     let problems = |is_draining| {
         problems_after(|observations| {
             let route = |broker_group: &str| GroupRoute {
-                group: broker_group.to_owned(),
+                broker_group: broker_group.to_owned(),
                 topics: vec![
                     topic("orders", MessageType::Fifo),
                     topic("logs", MessageType::Normal),
@@ -228,7 +228,7 @@ fn clusters_that_share_a_name_server_and_a_topic_are_found() {
     let problems = |topics: [&str; 2]| {
         problems_after(|observations| {
             let route = |broker_group: &str, cluster: &str, topic: &str| GroupRoute {
-                group: broker_group.to_owned(),
+                broker_group: broker_group.to_owned(),
                 cluster: cluster.to_owned(),
                 topics: vec![RouteTopic { name: topic.to_owned(), ..RouteTopic::default() }],
                 ..GroupRoute::default()
@@ -289,12 +289,12 @@ fn different_versions_and_settings_are_found() {
         ["nodes of broker-a have different versions: 0.3.0 at node 1, 2; 0.4.0 at node 3"]
     );
     let problems = problems_after(|observations| {
-        status(observations, 1).settings = [("retention_ms".to_owned(), "0".to_owned())].into();
+        status(observations, 1).settings = [("retention".to_owned(), "0".to_owned())].into();
         status(observations, 2).settings.clear();
     });
     assert_eq!(
         problems,
-        ["retention_ms differs between the nodes of broker-a: 0 at node 1; 1000 at node 3"]
+        ["retention differs between the nodes of broker-a: 0 at node 1; 1000 at node 3"]
     );
 }
 
@@ -325,7 +325,7 @@ fn certificates_and_clocks_are_checked_via_client_ports() {
 #[test]
 fn broker_group_skipped_by_an_upgrade_is_reported() {
     let mut broker_groups = vec![healthy().topology.broker_groups.remove(0); 2];
-    broker_groups[1].group = "broker-b".to_owned();
+    broker_groups[1].broker_group = "broker-b".to_owned();
     assert_eq!(check_group_versions(&broker_groups), None);
     for member in &mut broker_groups[1].members {
         member.status.as_mut().unwrap().version = "0.4.0".to_owned();

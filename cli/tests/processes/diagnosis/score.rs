@@ -1,4 +1,4 @@
-//! Injects 20 faults into real processes, and counts how many `raftmq doctor` and `raftmq why`
+//! Injects 20 faults into real processes, and counts how many `raftmq doctor` and its subcommands
 //! diagnose correctly.
 //!
 //! The faults of a scenario are injected one after another into one cluster. Scenarios run
@@ -49,7 +49,7 @@ const CONSUMERS: &[Case] = &[
             scenario.client("message send idle x --count 2");
             scenario.client("message receive idle --group idle");
         },
-        command: "why lag idle",
+        command: "doctor lag idle",
         cause: "no consumer of idle is running",
     },
     Case {
@@ -57,9 +57,9 @@ const CONSUMERS: &[Case] = &[
         inject: |scenario| {
             scenario.create("stalled", "", "");
             scenario.client("message send stalled x --count 3");
-            scenario.consume("stalled", "--no-ack --invisible 1h");
+            scenario.consume("stalled", "--no-ack --invisible-duration 1h");
         },
-        command: "why lag stalled",
+        command: "doctor lag stalled",
         cause: "have 3 messages and acknowledge none",
     },
     Case {
@@ -67,11 +67,12 @@ const CONSUMERS: &[Case] = &[
         inject: |scenario| {
             scenario.create("blocked", "--type fifo", "--fifo");
             scenario.client("message send blocked x --message-group k");
-            scenario.client("message receive blocked --group blocked --no-ack --invisible 1h");
+            scenario
+                .client("message receive blocked --group blocked --no-ack --invisible-duration 1h");
             scenario.client("message send blocked x --message-group k --count 5");
             scenario.consume("blocked", "");
         },
-        command: "why lag blocked",
+        command: "doctor lag blocked",
         cause: "5 messages wait behind an earlier one",
     },
     Case {
@@ -97,19 +98,19 @@ const DELIVERIES: &[Case] = &[
         inject: |scenario| {
             scenario.create("failing", "", "");
             scenario.client("message send failing x");
-            scenario.consume("failing", "--no-ack --invisible 10s");
+            scenario.consume("failing", "--no-ack --invisible-duration 10s");
         },
-        command: "why lag failing",
+        command: "doctor lag failing",
         cause: "1 of 1 messages in flight are redeliveries",
     },
     Case {
         fault: "the receive rate limit is reached",
         inject: |scenario| {
-            scenario.create("limited", "", "--receive-rate 5");
+            scenario.create("limited", "", "--max-receive-rate 5");
             scenario.client("message send limited x --count 200");
             scenario.consume("limited", "");
         },
-        command: "why lag limited",
+        command: "doctor lag limited",
         cause: "has reached its receive rate limit of 5 messages/s",
     },
     Case {
@@ -121,7 +122,7 @@ const DELIVERIES: &[Case] = &[
             scenario.consume("filtered", "--filter new");
             scenario.client("message send filtered x --tag old --count 5");
         },
-        command: "why lag filtered",
+        command: "doctor lag filtered",
         cause: "5 messages wait for consumers with another filter",
     },
 ];
@@ -133,28 +134,28 @@ const PRODUCERS: &[Case] = &[
             scenario.cluster.ok("topic create gone");
             scenario.cluster.ok("topic delete gone --execute");
         },
-        command: "why not-writable gone",
+        command: "doctor send gone",
         cause: "topic gone does not exist",
     },
     Case {
         fault: "the send rate limit is reached",
         inject: |scenario| {
-            scenario.cluster.ok("topic create narrow --send-rate 10");
+            scenario.cluster.ok("topic create narrow --max-send-rate 10");
             scenario.produce("narrow");
         },
-        command: "why not-writable narrow",
+        command: "doctor send narrow",
         cause: "has reached its send rate limit of 10 messages/s",
     },
     Case {
         fault: "the user may not send",
         inject: |scenario| {
             scenario.cluster.cli_env =
-                vec![("RAFTMQ_FIRST_USER", "admin:long-secret-key".to_owned())];
-            scenario.restart(0, &["--require-auth=true", "--first-user=admin:long-secret-key"]);
+                vec![("RAFTMQ_BOOTSTRAP_USER", "admin:long-secret-key".to_owned())];
+            scenario.restart(0, &["--require-auth=true", "--bootstrap-user=admin:long-secret-key"]);
             scenario.cluster.ok("user create shop");
             scenario.cluster.ok("policy create shop --resources Topic:t --actions Sub");
         },
-        command: "why not-writable t --user shop",
+        command: "doctor send t --user shop",
         cause: "user shop may not send to t",
     },
     Case {
@@ -211,7 +212,7 @@ const MACHINE: &[Case] = &[
             scenario.shim(0, 300);
             scenario.produce("t");
         },
-        command: "why slow",
+        command: "doctor latency",
         cause: "the disk of node 1 (the leader) delays sends",
     },
     Case {
@@ -239,14 +240,14 @@ const REPLICAS: &[Case] = &[
     },
     Case {
         fault: "a node has different settings",
-        inject: |scenario| scenario.restart(2, &["--retention-ms=3600000"]),
+        inject: |scenario| scenario.restart(2, &["--retention=1h"]),
         command: "doctor",
-        cause: "retention_ms differs between the nodes",
+        cause: "retention differs between the nodes",
     },
     Case {
         fault: "the quorum is lost",
         inject: |scenario| scenario.cluster.nodes[1..].iter_mut().for_each(Node::kill),
-        command: "why not-writable t",
+        command: "doctor send t",
         cause: "nodes 2, 3 are unreachable, and a majority",
     },
 ];
@@ -260,16 +261,13 @@ const CONTROL: &[Case] = &[
             scenario.client("message send well x");
             scenario.consume("well", "");
         },
-        command: "why lag well",
+        command: "doctor lag well",
         cause: "well is not behind",
     },
-    healthy_case(
-        "why not-writable well",
-        "found nothing wrong: well accepts messages of type normal",
-    ),
+    healthy_case("doctor send well", "found nothing wrong: well accepts messages of type normal"),
     healthy_case("doctor", NO_FINDINGS),
     healthy_case(DOCTOR_WITHOUT_ADMIN, NO_FINDINGS),
-    healthy_case("why slow", "disks, nodes and network respond quickly"),
+    healthy_case("doctor latency", "disks, nodes and network respond quickly"),
 ];
 
 const fn healthy_case(command: &'static str, cause: &'static str) -> Case {

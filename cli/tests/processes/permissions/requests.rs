@@ -34,7 +34,7 @@ impl Generator {
     }
 
     /// Returns all requests. Each admin method also appears with `other_broker_group` as its
-    /// target, and each read that has a `this_node` field appears with both values.
+    /// target, and each read that has a `local` field appears with both values.
     pub fn all(&self, subject: Subject<'_>, other_broker_group: &str) -> Vec<Request> {
         let mut requests = Vec::new();
         for method in self.methods("apache.rocketmq.v2.MessagingService") {
@@ -115,9 +115,9 @@ fn http_request(verb: &str, path: &str, mut fields: Map<String, Value>) -> Reque
 impl Subject<'_> {
     fn variants(self, input: &MessageDescriptor) -> Vec<Map<String, Value>> {
         let mut variants = vec![self.fields(input)];
-        if input.get_field_by_name("this_node").is_some() {
+        if input.get_field_by_name("local").is_some() {
             variants.push(self.fields(input));
-            variants[1].insert("this_node".to_owned(), true.into());
+            variants[1].insert("local".to_owned(), true.into());
         }
         variants
     }

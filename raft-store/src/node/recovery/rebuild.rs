@@ -95,7 +95,7 @@ async fn compare(
         let status =
             tokio::time::timeout(STATUS_TIMEOUT, client.node_status(wire::NodeStatusRequest {}));
         let status = status.await.ok()?.ok()?.into_inner();
-        let is_member = status.group_id == group_id && status.volume_id == node.volume_id;
+        let is_member = status.broker_group_id == group_id && status.volume_id == node.volume_id;
         let wait = member.raft.wait(Some(CATCH_UP_TIMEOUT));
         is_member.then_some(())?;
         // After a timeout, there is no local hash at that index, so the peer is skipped this round.

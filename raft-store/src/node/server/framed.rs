@@ -260,7 +260,7 @@ impl PeerService {
             append_from_wire(&self.member, heartbeat.append.unwrap_or_default(), entries)?;
         *self.member.last_leader_contact.lock() = Some(raftmq_env::time::Instant::now());
         self.member.address_book.read_heartbeat(heartbeat);
-        let rate = heartbeat.transfer_bytes_per_second;
+        let rate = heartbeat.recovery_bytes_per_second;
         self.member.backlog_throttle.bytes_per_second.store(rate, Ordering::Relaxed);
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);

@@ -167,7 +167,7 @@ impl Peer for PeerService {
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
         let (join, config) = (request.get_ref(), &self.member.config);
         // Prevent eviction of the connection, because a node with a new volume waits for its reply.
-        if (&join.cluster, &join.group) == (&config.cluster, &config.group) {
+        if (&join.cluster, &join.broker_group) == (&config.cluster, &config.group) {
             net::protect_connection(&request);
         }
         Ok(Response::new(self.member.handle_join(request.into_inner()).await))

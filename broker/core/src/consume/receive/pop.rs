@@ -192,7 +192,7 @@ impl PopAttempt<'_> {
             return;
         }
         let is_remote = |entry: &IndexEntry| entry.log_index < raft.log_start_index();
-        let reads_remote = config.tier_to.is_some()
+        let reads_remote = config.tiered_storage_url.is_some()
             && pending_filter.entries.iter().any(|(_, entry)| is_remote(entry));
         // Hold this dispatcher's filter permit during a disk read, so that its other requests wait
         // and then find the messages in memory. The node-wide filter permit is acquired only after

@@ -113,11 +113,11 @@ admin_methods! {
         { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_topic), syncs Topic(name),
           across undelete_topic_scope by any }
     list_topics(ListTopicsRequest) -> ListTopicsResponse
-        { topics::list, HereIf(this_node), across all by topics }
+        { topics::list, HereIf(local), across all by topics }
     describe_topic(DescribeTopicRequest) -> DescribeTopicResponse
-        { topics::describe, HereIf(this_node), about topic(name), across all by topic }
+        { topics::describe, HereIf(local), about topic(name), across all by topic }
     list_lite_topics(ListLiteTopicsRequest) -> ListLiteTopicsResponse
-        { lite::list, HereIf(this_node), about topic(topic), across all by lite_topics }
+        { lite::list, HereIf(local), about topic(topic), across all by lite_topics }
 
     create_group(CreateGroupRequest) -> ConsumerGroup
         { groups::create, Leader, about group(name), syncs ConsumerGroup(name),
@@ -128,9 +128,9 @@ admin_methods! {
         { groups::delete, Leader, about group(name), syncs ConsumerGroup(name),
           previews if |asked| (!asked.execute), across delete_group_scope by delete_group }
     list_groups(ListGroupsRequest) -> ListGroupsResponse
-        { groups::list, HereIf(this_node), across all by groups }
+        { groups::list, HereIf(local), across all by groups }
     describe_group(DescribeGroupRequest) -> DescribeGroupResponse
-        { groups::describe, HereIf(this_node), about group(name), across all by group }
+        { groups::describe, HereIf(local), about group(name), across all by group }
     reset_offset(ResetOffsetRequest) -> ResetOffsetResponse
         { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group), also (source_group),
           previews if |asked| (!asked.execute), across all by reset }
@@ -150,13 +150,13 @@ admin_methods! {
     resolve_transaction(ResolveTransactionRequest) -> ResolveTransactionResponse
         { transactions::resolve, Leader, about topic(topic), across all by resolved }
     peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
-        { messages::peek, HereIf(this_node), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
+        { messages::peek, HereIf(local), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
           across all by peeked }
     find_messages(FindMessagesRequest) -> FindMessagesResponse
-        { find::find, HereIf(this_node), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
+        { find::find, HereIf(local), about topic(topic), with permit, reserves MESSAGE_BYTES_MAX,
           across all by found }
     message_history(MessageHistoryRequest) -> MessageHistoryResponse
-        { history::history, HereIf(this_node), about topic(topic), across all by history }
+        { history::history, HereIf(local), about topic(topic), across all by history }
 
     // The status is small, and operators need it most when the node is overloaded.
     cluster_status(ClusterStatusRequest) -> ClusterStatusResponse
@@ -181,7 +181,7 @@ admin_methods! {
     update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name),
           previews if |asked| (asked.validate_only) }
     delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, syncs User(name) }
-    list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node), reserves READ_BYTES }
+    list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(local), reserves READ_BYTES }
     update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }
 
     note_backup(NoteBackupRequest) -> NoteBackupResponse { backups::record, Leader }

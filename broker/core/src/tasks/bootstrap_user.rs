@@ -54,7 +54,7 @@ async fn ensure_super_user(node: &Node) {
 /// # Errors
 /// Returns an error if the proposal fails. A retry may succeed.
 async fn create(node: &Node) -> Result<(), ProposeError> {
-    let Some(first) = node.config.first_user.clone() else {
+    let Some(first) = node.config.bootstrap_user.clone() else {
         if node.config.require_auth {
             tracing::warn!(next = REMEDY, "access control is enabled, but there is no super user");
         }
