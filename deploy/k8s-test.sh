@@ -362,6 +362,8 @@ install() {
         --set broker.resources.requests.memory=128Mi "$@" > /dev/null
     settle
     k wait --for condition=Ready pod/admin --timeout 5m > /dev/null
+    # A Service forwards to a pod only some time after the pod has become ready.
+    await "the name servers are reachable" raftmq cluster status
 }
 
 # Deletes the pods with a short grace period, because the last pods of a broker group would otherwise

@@ -62,7 +62,7 @@ impl AdminArgs {
             Some(ports) => Admin::new(addresses(ports)),
             None => Admin::discover(self.endpoint.endpoints()),
         };
-        let admin = admin.on_pending(crate::exit::record_pending);
+        let admin = admin.on_missing(crate::exit::record_missing);
         match &self.broker_group {
             Some(name) => admin.for_broker_group(name),
             None => admin,

@@ -84,6 +84,17 @@ async fn user_stores(admin: &Admin) -> Result<Vec<Admin>, Failure> {
     Err(failure)
 }
 
+/// Returns whether the cluster has users that its broker groups do not share.
+pub async fn has_unshared_users(admin: &Admin) -> bool {
+    let stores = user_stores(admin).await.unwrap_or_default();
+    for store in stores.iter().filter(|_| stores.len() > 1) {
+        if read_users(store).await.is_ok_and(|users| !users.is_empty()) {
+            return true;
+        }
+    }
+    false
+}
+
 async fn read_users(store: &Admin) -> Result<BTreeMap<String, UserDefinition>, Failure> {
     let listed = store.call(ListUsersRequest::default(), AdminClient::list_users).await?;
     Ok(listed.users.into_iter().map(|user| (user.name.clone(), user.into())).collect())

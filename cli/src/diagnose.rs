@@ -35,7 +35,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn new(problem: impl Into<String>, fix: impl Into<String>) -> Self {
+    pub fn new(problem: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { problem: problem.into(), fix: fix.into(), evidence: Vec::new() }
     }
 }

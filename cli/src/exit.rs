@@ -1,13 +1,13 @@
 //! Command failures: the error message, an optional hint, and the exit code.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 use std::{fmt, io, mem};
 
 use raftmq_client::{AdminError, RpcError, SendError, probe, remoting};
 use raftmq_proto::raftmq::MissingBrokerGroup;
-use raftmq_proto::route::PENDING_REASON;
+use raftmq_proto::route::UNSHARED_REASON;
 use raftmq_proto::v2::Code;
 use raftmq_transport::TlsError;
 
@@ -26,9 +26,12 @@ Exit codes:
   6  not confirmed: a destructive command showed its preview and changed nothing
  70  fatal broker error: the disk failed or the data is corrupt (servers only)";
 
-/// The hint for a request that fails authentication or authorization.
-const AUTH_HINT: &str = "authenticate with RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY, and check the \
-                       user's policies; see `raftmq user --help` and `raftmq policy --help`";
+/// The hint for a request that fails authentication.
+const AUTH_HINT: &str = "authenticate with RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY, or a profile; see \
+                       `raftmq user --help`";
+
+/// The hint for a request of an authenticated user that lacks a permission.
+const POLICY_HINT: &str = "a super user can grant the permission; see `raftmq policy --help`";
 
 /// The hint for an unreachable server.
 const CONNECT_HINT: &str = "is a server running there? Start one with `raftmq dev`, or pass a name \
@@ -55,26 +58,29 @@ pub fn certificate_hint_or<'a>(cause: &str, hint: &'a str) -> &'a str {
     }
 }
 
-/// Returns the hint for a connection error, unless `cause` names a wrong port and thus the remedy.
-fn connection_hint(cause: &str) -> Option<&'static str> {
-    (!cause.contains("(this is ") && !cause.starts_with("this is "))
-        .then(|| certificate_hint_or(cause, CONNECT_HINT))
+/// Returns the exit code and the hint for a connection error. A retry does not remedy wrong TLS
+/// settings, and a `cause` that names a wrong port needs no hint.
+fn connection_exit_and_hint(cause: &str) -> (Exit, Option<&'static str>) {
+    let is_mismatch = raftmq_client::is_tls_mismatch(cause);
+    let hint = (!cause.contains("(this is ") && !cause.starts_with("this is "))
+        .then(|| certificate_hint_or(cause, CONNECT_HINT));
+    (if is_mismatch { Exit::Usage } else { Exit::Unavailable }, hint)
 }
 
-/// The broker groups that have not yet applied a change that this command made.
-static PENDING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+/// The broker groups that the requests of this command have not covered, with the reasons.
+static MISSING: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
-/// Records that `broker_group` has not applied a change yet. The command continues, because it must
+/// Records that a request has not covered a broker group. The command continues, because it must
 /// still print its result, such as a generated secret key.
-pub fn record_pending(broker_group: &str) {
-    PENDING.lock().unwrap_or_else(PoisonError::into_inner).insert(broker_group.to_owned());
+pub fn record_missing(MissingBrokerGroup { name, reason }: MissingBrokerGroup) {
+    MISSING.lock().unwrap_or_else(PoisonError::into_inner).insert(name, reason);
 }
 
-/// Fails like [`Failure::check_complete`] if [`record_pending`] has been called.
-pub fn check_pending() -> Result<(), Failure> {
-    let pending = mem::take(&mut *PENDING.lock().unwrap_or_else(PoisonError::into_inner));
-    let missing = |name| MissingBrokerGroup { name, reason: PENDING_REASON.to_owned() };
-    Failure::check_complete(&pending.into_iter().map(missing).collect::<Vec<_>>())
+/// Fails like [`Failure::check_complete`] if [`record_missing`] has been called.
+pub fn check_missing() -> Result<(), Failure> {
+    let recorded = mem::take(&mut *MISSING.lock().unwrap_or_else(PoisonError::into_inner));
+    let missing = |(name, reason)| MissingBrokerGroup { name, reason };
+    Failure::check_complete(&recorded.into_iter().map(missing).collect::<Vec<_>>())
 }
 
 /// A non-zero exit code.
@@ -129,10 +135,12 @@ impl Failure {
             format!("  broker group {} is missing: {}", missing.name, missing.reason)
         };
         let failure = Self::new(Exit::Unavailable, "the result does not cover the whole cluster");
-        Err(failure.details(missing.iter().map(line)).hint(
-            "check `raftmq cluster status`; if a broker group is gone for good, run \
-             `raftmq cluster drain-broker-group NAME --forget`",
-        ))
+        let failure = failure.details(missing.iter().map(line));
+        // This reason contains its remedy.
+        if missing.iter().all(|missing| missing.reason == UNSHARED_REASON) {
+            return Err(failure);
+        }
+        Err(failure.hint("if a broker group is down, `raftmq cluster status` shows the remedy"))
     }
 
     /// Appends `lines` to the message, each on its own line.
@@ -160,6 +168,19 @@ impl Failure {
     pub fn or_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint.get_or_insert_with(|| hint.into());
         self
+    }
+
+    /// Corrects the hint if the unreachable server is not one of `endpoints`, but a broker that a
+    /// route has named.
+    pub fn behind(self, endpoints: &[String]) -> Self {
+        let is_routed = self.suspect_address.as_ref().is_some_and(|at| !endpoints.contains(at));
+        if !is_routed || self.hint.as_deref() != Some(CONNECT_HINT) {
+            return self;
+        }
+        self.hint(
+            "a broker in the topic's route is down or unreachable from this machine; check \
+             `raftmq cluster status` and `raftmq doctor`",
+        )
     }
 
     /// Replaces a vague connection error with its cause, if that is a wrong port or a TLS mismatch.
@@ -201,7 +222,7 @@ impl From<TlsError> for Failure {
 impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let (exit, hint) = match &error {
-            AdminError::Unreachable(_) => (Exit::Unavailable, connection_hint(&error.to_string())),
+            AdminError::Unreachable(_) => connection_exit_and_hint(&error.to_string()),
             AdminError::Unavailable(_) => {
                 (Exit::Unavailable, Some("run `raftmq cluster status` to see which nodes are down"))
             }
@@ -236,9 +257,14 @@ impl From<RpcError> for Failure {
     fn from(error: RpcError) -> Self {
         let (exit, hint) = match &error {
             RpcError::NoAddress | RpcError::InvalidAddress { .. } => (Exit::Usage, None),
-            RpcError::Connect { cause, .. } => (Exit::Unavailable, connection_hint(cause)),
+            RpcError::Connect { cause, .. } => connection_exit_and_hint(cause),
             RpcError::Timeout { .. } | RpcError::Transport { .. } => {
                 (Exit::Unavailable, Some("check `raftmq cluster status`"))
+            }
+            RpcError::Rejected { code: Code::Unauthorized, message, .. }
+                if message.contains("permission denied") =>
+            {
+                (Exit::Failed, Some(POLICY_HINT))
             }
             RpcError::Rejected { code, .. } => exit_and_hint(*code),
             RpcError::Malformed { .. } => {
@@ -345,6 +371,17 @@ mod tests {
         };
         assert_eq!(connect("invalid peer certificate: Expired"), CERTIFICATE_HINT);
         assert!(connect("Connection refused").contains("running there?"));
+    }
+
+    #[test]
+    fn authenticated_user_is_not_told_to_authenticate() {
+        let hint = |message: &str| {
+            let (address, message) = ("a:1".to_owned(), message.to_owned());
+            let code = Code::Unauthorized;
+            Failure::from(RpcError::Rejected { address, rpc: "Telemetry", code, message }).hint
+        };
+        assert_eq!(hint("permission denied: user shop needs Sub").unwrap(), POLICY_HINT);
+        assert_eq!(hint("the request is not signed").unwrap(), AUTH_HINT);
     }
 
     #[test]

@@ -168,7 +168,7 @@ fn main() -> ExitCode {
         logging::init(cli.log_format, logging::COMMAND_FILTER, logging::escaped_stderr());
     }
     variables::warn_about_unknown(Cli::command);
-    let code = match run(cli.command, cli.profile).and_then(|()| exit::check_pending()) {
+    let code = match run(cli.command, cli.profile).and_then(|()| exit::check_missing()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     };

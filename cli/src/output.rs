@@ -324,8 +324,13 @@ pub fn duration_ms(ms: u64) -> String {
 
 /// Formats a number with a noun whose plural ends in `s`, such as `1 voter` or `3 voters`.
 pub fn plural(count: impl fmt::Display, noun: &str) -> String {
+    counted(count, noun, &format!("{noun}s"))
+}
+
+/// Formats a number with the words that agree with it, such as `1 entry is` or `3 entries are`.
+pub fn counted(count: impl fmt::Display, one: &str, many: &str) -> String {
     let count = count.to_string();
-    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+    format!("{count} {}", if count == "1" { one } else { many })
 }
 
 /// Formats a size in binary units, such as `512 B` or `1.5 GiB`.

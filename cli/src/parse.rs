@@ -89,7 +89,8 @@ fn local_zone() -> Result<TimeZone, String> {
 }
 
 /// Parses an RFC 3339 timestamp, a date or time in `zone`, a duration that `relative` converts, or
-/// the 13 digits of a Unix time in milliseconds, which `mqadmin` takes.
+/// one of the forms that `mqadmin` takes: the 13 digits of a Unix time in milliseconds, or
+/// `2026-01-31#10:00:00:000` in `zone`.
 fn time(
     text: &str,
     zone: &TimeZone,
@@ -104,7 +105,8 @@ fn time(
         Some(timestamp)
     } else {
         // A bracket names a zone, which the parser of local times would ignore.
-        let local = text.parse::<DateTime>().ok().filter(|_| !text.contains('['));
+        let local = text.parse::<DateTime>().ok().or_else(|| mqadmin_time(text));
+        let local = local.filter(|_| !text.contains('['));
         let local = zone.to_ambiguous_timestamp(local.ok_or_else(invalid)?);
         Some(local.unambiguous().map_err(|_| {
             format!("the clocks change at {text:?} in this time zone; add an offset such as +01:00")
@@ -113,12 +115,19 @@ fn time(
     time.and_then(|time| SystemTime::try_from(time).ok()).ok_or_else(invalid)
 }
 
+/// Parses `yyyy-MM-dd#HH:mm:ss:SSS`.
+fn mqadmin_time(text: &str) -> Option<DateTime> {
+    let (seconds, ms) = text.rsplit_once(':').filter(|(_, ms)| ms.len() == 3)?;
+    let (date, time) = seconds.split_once('#')?;
+    format!("{date}T{time}.{ms}").parse().ok()
+}
+
 /// Parses a queue position: `earliest`, `latest`, or a time in the past, which selects the first message
 /// stored at or after that time.
 pub fn position(text: &str) -> Result<Start, String> {
     let (kind, timestamp_ms) = match text {
-        "earliest" => (Kind::First, 0),
-        "latest" => (Kind::Last, 0),
+        "earliest" => (Kind::Earliest, 0),
+        "latest" => (Kind::Latest, 0),
         _ if text.starts_with(|first: char| first.is_ascii_digit()) => {
             (Kind::Timestamp, unix_time_ms(past_time(text)?)?)
         }
@@ -194,11 +203,14 @@ mod tests {
             "2021-01-01T08:00:00+08:00",
             "2021-01-01 01:00",
             "2021-01-01T01:00:00",
+            "2021-01-01#01:00:00:000",
             "1609459200000",
             "10m",
         ] {
             assert_eq!(ms(text), Ok(1_609_459_200_000), "{text}");
         }
+        assert_eq!(ms("2021-01-01#01:00:00:250"), Ok(1_609_459_200_250));
+        assert!(ms("2021-01-01#01:00:250").is_err());
         assert_eq!(ms("2021-01-01"), Ok(1_609_455_600_000));
         let (skipped, repeated) = ("2021-03-28 02:30", "2021-10-31 02:30");
         let named = "2021-01-01T00:00[Asia/Tokyo]";
@@ -218,8 +230,8 @@ mod tests {
     #[test]
     fn position_is_first_last_or_a_timestamp() {
         let parse_position = |text| position(text).map(|start| (start.kind(), start.timestamp_ms));
-        assert_eq!(parse_position("earliest"), Ok((Kind::First, 0)));
-        assert_eq!(parse_position("latest"), Ok((Kind::Last, 0)));
+        assert_eq!(parse_position("earliest"), Ok((Kind::Earliest, 0)));
+        assert_eq!(parse_position("latest"), Ok((Kind::Latest, 0)));
         assert_eq!(
             parse_position("2021-01-01T00:00:00Z"),
             Ok((Kind::Timestamp, 1_609_459_200_000))

@@ -27,6 +27,11 @@ impl Progress {
         Self(bar.with_style(style.progress_chars("#.")))
     }
 
+    /// Returns whether the bar is invisible, as it is without a terminal.
+    pub fn is_hidden(&self) -> bool {
+        self.0.is_hidden()
+    }
+
     /// Redraws the bar with `done` steps completed, followed by `text`.
     pub fn show(&mut self, done: u64, text: &str) {
         self.0.set_position(done);

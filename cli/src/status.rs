@@ -21,6 +21,18 @@ pub const NOT_SERVING_HINT: &str = "a new broker group forms once all nodes in `
                                     running and can reach each other's peer ports; start the nodes \
                                     that it waits for, or see their logs";
 
+/// Returns the remedy for the broker group `name`, of which no leader is reachable.
+pub fn down_remedy(name: &str) -> String {
+    let name = shell_quote(name);
+    format!(
+        "if its disks are intact, start its nodes. Do not start them with empty disks, because \
+         they would form an empty broker group. If a majority of the disks is lost, run `raftmq \
+         cluster recover` on a surviving one; if all are lost, run `raftmq backup restore LOCATION \
+         --broker-group {name} --data-dir DIRECTORY` (docs/backup.md). To give it up, run `raftmq \
+         cluster drain-broker-group {name} --forget`"
+    )
+}
+
 /// Queries every node that `admin` may contact, and returns one status per broker group.
 async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, AdminError> {
     let nodes = admin.per_node().await?;
@@ -146,7 +158,10 @@ pub fn check_available(
 ) -> Result<(), Failure> {
     let leaderless = broker_groups.iter().filter(|status| leader(status).is_none());
     let leaderless: Vec<_> = leaderless.map(no_leader_text).collect();
-    match (Failure::check_complete(missing), leaderless.is_empty()) {
+    let name = if let [only] = missing { &only.name } else { "NAME" };
+    let complete =
+        Failure::check_complete(missing).map_err(|failure| failure.hint(down_remedy(name)));
+    match (complete, leaderless.is_empty()) {
         (result, true) => result,
         (Err(failure), false) => {
             Err(failure.details(leaderless.iter().map(|text| format!("  {text}"))))

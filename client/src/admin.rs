@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftmq_proto::header;
 use raftmq_proto::raftmq::ListBrokerGroupsRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::{DiscoveredNode, PortKind};
-use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER};
+use raftmq_proto::raftmq::{DiscoveredNode, MissingBrokerGroup, PortKind};
+use raftmq_proto::route::{BROKER_GROUP_HEADER, missing_broker_groups};
 use raftmq_proto::signature::Credentials;
 use raftmq_transport::is_loopback;
 use tonic::metadata::AsciiMetadataValue;
@@ -22,10 +21,13 @@ use super::RpcError;
 use super::connection::{RESPONSE_BYTES_MAX, broker_channel};
 use super::discovery::{PROBE_TIMEOUT, discover, identify, wrong_port};
 use super::error::{find_source, root_cause};
+use super::security::is_tls_mismatch;
 
 /// The default request timeout. It exceeds the duration of an election, so that a request succeeds
 /// during one.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The beginning of the message with which a broker rejects an unknown selected broker group.
+const NO_SUCH_BROKER_GROUP: &str = "the cluster has no broker group ";
 /// The cause that is reported for a server that responds with `Unimplemented`.
 const UNIMPLEMENTED_CAUSE: &str = concat!(
     "the server does not implement this RPC: either this is not an admin port, or the server is \
@@ -70,8 +72,8 @@ pub struct Admin {
     /// The broker group that requests target, or `None` if none is selected. An empty name selects
     /// the group of the responding node.
     broker_group: Option<String>,
-    /// See [`Self::on_pending`].
-    on_pending: fn(&str),
+    /// See [`Self::on_missing`].
+    on_missing: fn(MissingBrokerGroup),
 }
 
 /// The error of a failed admin request.
@@ -80,7 +82,7 @@ pub enum AdminError {
     /// No address responded, or those that did do not implement the RPC. The request had no effect.
     ///
     /// Contains each address that was tried, with its error.
-    #[error("no broker is reachable: {}", list_causes(.0))]
+    #[error("{}: {}", unreachable_summary(.0), list_causes(.0))]
     Unreachable(Vec<(String, String)>),
     /// At least one node responded, but none can serve the request now, usually because there is no
     /// leader. The request had no effect.
@@ -117,9 +119,25 @@ pub enum AdminError {
     InvalidBrokerGroup(String),
 }
 
+fn unreachable_summary(causes: &[(String, String)]) -> &'static str {
+    if causes.iter().any(|(_, cause)| is_tls_mismatch(cause)) {
+        "the TLS settings do not match those of the server"
+    } else {
+        "no broker is reachable"
+    }
+}
+
+/// Formats each distinct cause once, after the addresses that it applies to.
 fn list_causes(causes: &[(String, String)]) -> String {
-    let causes = causes.iter().map(|(address, cause)| format!("{address} ({cause})"));
-    causes.collect::<Vec<_>>().join(", ")
+    let mut merged: Vec<(String, &str)> = Vec::new();
+    for (address, cause) in causes {
+        match merged.iter_mut().find(|(_, known)| known == cause) {
+            Some((addresses, _)) => *addresses += &format!(", {address}"),
+            None => merged.push((address.clone(), cause)),
+        }
+    }
+    let causes = merged.iter().map(|(addresses, cause)| format!("{addresses} ({cause})"));
+    causes.collect::<Vec<_>>().join("; ")
 }
 
 impl Admin {
@@ -143,8 +161,8 @@ impl Admin {
             timeout: TIMEOUT,
             credentials: super::credentials(),
             broker_group: None,
-            on_pending: |broker_group| {
-                warn!(broker_group, "a broker group will apply the change later")
+            on_missing: |MissingBrokerGroup { name, reason }| {
+                warn!(broker_group = name, reason, "a request did not cover a broker group")
             },
         }
     }
@@ -353,10 +371,10 @@ impl Admin {
         self.broker_group.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// Sets the function that is called with each broker group that has not applied a successful
-    /// change yet. By default, a warning is logged.
-    pub fn on_pending(self, on_pending: fn(&str)) -> Self {
-        Self { on_pending, ..self }
+    /// Sets the function that is called with each broker group that the headers of a successful
+    /// response report as missing. By default, a warning is logged.
+    pub fn on_missing(self, on_missing: fn(MissingBrokerGroup)) -> Self {
+        Self { on_missing, ..self }
     }
 
     /// Sets the timeout of each request.
@@ -390,6 +408,12 @@ impl Admin {
         let (mut causes, mut has_responded) = (Vec::new(), false);
         let mut targets = VecDeque::from(self.targets().await?);
         let mut first_pass = targets.len();
+        // One node is enough to tell that the selected broker group does not exist, unless another
+        // address may belong to that broker group.
+        let may_be_selected = targets.iter().any(|(_, node)| {
+            node.as_ref().is_none_or(|node| Some(&*node.broker_group) == self.broker_group())
+        });
+        let asks_all = may_be_selected && self.broker_group().is_some();
         while let Some((address, expected)) = targets.pop_front() {
             let may_defer = first_pass > 0 && !targets.is_empty();
             first_pass = first_pass.saturating_sub(1);
@@ -425,8 +449,8 @@ impl Admin {
             };
             let status = match result {
                 Ok(response) => {
-                    let broker_groups = header(response.metadata(), MISSING_HEADER);
-                    broker_groups.split_terminator(',').for_each(self.on_pending);
+                    let missing = missing_broker_groups(response.metadata());
+                    missing.into_iter().for_each(self.on_missing);
                     return Ok(response.into_inner());
                 }
                 Err(status) => status,
@@ -439,6 +463,17 @@ impl Admin {
             match status.code() {
                 // The node has no leader to forward to, but another node may have one.
                 Code::Unavailable => {
+                    has_responded = true;
+                    causes.push((address, message));
+                }
+                Code::NotFound if asks_all && message.starts_with(NO_SUCH_BROKER_GROUP) => {
+                    if targets.is_empty() && causes.iter().all(|(_, cause)| *cause == message) {
+                        return Err(AdminError::Rejected {
+                            address,
+                            code: Code::NotFound,
+                            message,
+                        });
+                    }
                     has_responded = true;
                     causes.push((address, message));
                 }
@@ -492,9 +527,11 @@ mod tests {
         let error = listed.await.unwrap_err().to_string();
         assert_eq!(
             error,
-            "no broker is reachable: 127.0.0.1:1 (Connection refused (os error 111)), \
-             127.0.0.1:2 (Connection refused (os error 111))"
+            "no broker is reachable: 127.0.0.1:1, 127.0.0.1:2 (Connection refused (os error 111))"
         );
+        let causes = [("a", "x"), ("b", "y"), ("c", "x")];
+        let causes = causes.map(|(address, cause)| (address.to_owned(), cause.to_owned()));
+        assert_eq!(list_causes(&causes), "a, c (x); b (y)");
     }
 
     #[tokio::test]

@@ -120,23 +120,21 @@ pub(crate) async fn discover(addresses: &[String]) -> Result<Vec<DiscoveredNode>
 }
 
 /// Merges what brokers reported about themselves with what name servers listed, which is less
-/// recent and may include other clusters.
+/// recent and may include other clusters. The former are preferred, because without TLS anyone can
+/// announce a node to a name server.
 fn merge(mut own: Vec<DiscoveredNode>, mut listed: Vec<DiscoveredNode>) -> Vec<DiscoveredNode> {
     if let Some(cluster) = own.first().map(|node| node.cluster.clone()) {
         listed.retain(|node| node.cluster == cluster);
     }
     listed.sort_by_key(|node| (node.is_silent, !node.is_serving));
+    let key = |node: &DiscoveredNode| (node.broker_group.clone(), node.node_id);
+    let contacted: BTreeSet<_> = own.iter().map(key).collect();
     own.append(&mut listed);
     let mut seen = BTreeSet::new();
-    own.retain(|node| seen.insert((node.broker_group.clone(), node.node_id)));
+    own.retain(|node| seen.insert(key(node)));
     own.sort_by_key(|node| {
-        (
-            node.is_silent,
-            !node.is_serving,
-            !node.has_leader,
-            node.broker_group.clone(),
-            node.node_id,
-        )
+        let is_listed = !contacted.contains(&key(node));
+        (node.is_silent, !node.is_serving, !node.has_leader, is_listed, key(node))
     });
     own
 }

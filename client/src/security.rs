@@ -1,14 +1,19 @@
 //! The TLS files and credentials of this process, and the diagnosis of rejected connections.
 
+use std::error::Error as _;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 use std::{env, fs};
 
+use raftmq_proto::raftmq::DiscoverRequest;
+use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
 use raftmq_proto::signature::Credentials;
 use raftmq_transport::{Plaintext, TlsError, init_operator_tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use super::connection::channel;
 
 static INSTALLED: OnceLock<Security> = OnceLock::new();
 
@@ -43,14 +48,17 @@ impl Security {
     /// The credentials are `RAFTMQ_ACCESS_KEY` and `RAFTMQ_SECRET_KEY` if both are set, or else
     /// `RAFTMQ_BOOTSTRAP_USER`, the variable from which a broker creates its first user. That variable
     /// holds the credentials, or `@` and a file path.
-    pub fn from_env() -> Self {
+    ///
+    /// # Errors
+    /// Fails if only one of the two keys is set, or only one of the certificate and its key.
+    pub fn from_env() -> Result<Self, String> {
         let file = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
-        Self {
-            credentials: credentials_from_env(),
+        Ok(Self {
+            credentials: credentials_from_env()?,
             tls_ca: file("RAFTMQ_TLS_CA"),
-            tls_identity: file("RAFTMQ_TLS_CERTIFICATE").zip(file("RAFTMQ_TLS_KEY")),
+            tls_identity: both(["RAFTMQ_TLS_CERTIFICATE", "RAFTMQ_TLS_KEY"], file)?,
             plaintext_fallback: env::var("RAFTMQ_ALLOW_PLAINTEXT").is_ok_and(|who| who == "all"),
-        }
+        })
     }
 
     /// Applies these settings to all clients that this process creates afterwards. Must be called
@@ -69,14 +77,33 @@ impl Security {
 
 /// Returns the credentials with which this process signs requests.
 pub fn credentials() -> Option<Credentials> {
-    INSTALLED.get().map_or_else(credentials_from_env, |security| security.credentials.clone())
+    match INSTALLED.get() {
+        Some(security) => security.credentials.clone(),
+        None => credentials_from_env().ok().flatten(),
+    }
 }
 
-fn credentials_from_env() -> Option<Credentials> {
-    let keys = env::var("RAFTMQ_ACCESS_KEY").ok().zip(env::var("RAFTMQ_SECRET_KEY").ok());
-    if let Some((access_key, secret_key)) = keys {
-        return Some(Credentials { access_key, secret_key });
-    }
+/// Reads two variables that are valid only together. Ignoring one that is set alone would make a
+/// command fall back to another identity.
+fn both<T>(
+    names: [&'static str; 2],
+    read: impl Fn(&'static str) -> Option<T>,
+) -> Result<Option<(T, T)>, String> {
+    let [set, unset] = match names.map(read) {
+        [Some(_), None] => names,
+        [None, Some(_)] => [names[1], names[0]],
+        [first, second] => return Ok(first.zip(second)),
+    };
+    Err(format!("{set} is set, but {unset} is not; set both or neither"))
+}
+
+fn credentials_from_env() -> Result<Option<Credentials>, String> {
+    let keys = both(["RAFTMQ_ACCESS_KEY", "RAFTMQ_SECRET_KEY"], |name| env::var(name).ok())?;
+    let keys = keys.map(|(access_key, secret_key)| Credentials { access_key, secret_key });
+    Ok(keys.or_else(bootstrap_user))
+}
+
+fn bootstrap_user() -> Option<Credentials> {
     let bootstrap_user = env::var("RAFTMQ_BOOTSTRAP_USER").ok()?;
     let bootstrap_user = match bootstrap_user.strip_prefix('@') {
         Some(file) => fs::read_to_string(file).ok()?,
@@ -108,6 +135,9 @@ pub(crate) async fn connection_problem(address: &str, cause: &str) -> Option<Str
         return None;
     } else if security.tls_ca.is_none() {
         "this port requires TLS"
+    } else if !closes_connections(address).await {
+        // The failure was transient, such as a timeout or a reset by an overloaded server.
+        return None;
     } else if security.tls_identity.is_none() {
         "this port requires TLS with a client certificate"
     } else {
@@ -115,6 +145,24 @@ pub(crate) async fn connection_problem(address: &str, cause: &str) -> Option<Str
          an operator's, or this is a peer port, which accepts only brokers"
     };
     Some(problem.to_owned())
+}
+
+/// Returns whether `cause` is a result of the diagnosis above that other TLS settings would remedy.
+pub fn is_tls_mismatch(cause: &str) -> bool {
+    ["requires TLS", "does not use TLS", "rejected the client certificate"]
+        .iter()
+        .any(|problem| cause.contains(&format!("this port {problem}")))
+}
+
+/// Returns whether another connection with the TLS settings of this process fails promptly too. A
+/// rejected certificate looks like a reset connection, but only the rejection repeats.
+async fn closes_connections(address: &str) -> bool {
+    let Ok(channel) = channel(address) else { return false };
+    let mut client = DiscoveryClient::new(channel);
+    let response =
+        tokio::time::timeout(PROBE_TIMEOUT, Box::pin(client.discover(DiscoverRequest {})));
+    // A status from the server has no source, unlike a local transport error.
+    matches!(response.await, Ok(Err(status)) if status.source().is_some())
 }
 
 /// Sends `request` on a new connection, and returns the first byte of the response, or `None` if

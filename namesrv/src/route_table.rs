@@ -243,9 +243,9 @@ pub enum RegisterError {
     },
     /// The name belongs to another group. The broker names of the two groups would collide too.
     #[error(
-        "the name {group} belongs to another group, led by {leader}; to keep both, \
+        "the name {group} belongs to another broker group, led by {leader}; to keep both, \
          recreate one of them under a different name (`broker_group`); to replace the other \
-         group, stop all its nodes and wait {ttl_s} s for the name to be released",
+         broker group, stop all its nodes and wait {ttl_s} s for the name to be released",
         ttl_s = NAME_TTL.as_secs()
     )]
     NameTaken {
@@ -258,7 +258,7 @@ pub enum RegisterError {
     #[error(
         "the data of this broker group belongs to another cluster: its cluster id is \
          {cluster_id:016x}, but cluster {cluster} has id {registered:016x} on this name \
-         server; correct `name_servers` or `cluster`, or start the group with empty \
+         server; correct `name_servers` or `cluster`, or start the broker group with empty \
          data directories to join this cluster; if the other cluster no longer \
          exists, restart the name servers"
     )]
@@ -273,8 +273,8 @@ pub enum RegisterError {
     /// A group with the same id is registered and shares no address with the sender, so one of the
     /// two runs on copied data.
     #[error(
-        "this group is already running elsewhere, led by {leader}, so one of the two \
-         uses a copy of the data; stop the unwanted group, and the other gets the \
+        "this broker group is already running elsewhere, led by {leader}, so one of the two \
+         uses a copy of the data; stop the unwanted broker group, and the other gets the \
          routes within seconds"
     )]
     DuplicateGroup {
@@ -855,13 +855,13 @@ impl RouteTable {
                     evicted.insert(name)
                 }
                 _ if is_full => {
-                    let text = format!("group limit reached ({GROUPS_MAX} groups)");
+                    let text = format!("broker group limit reached ({GROUPS_MAX} broker groups)");
                     return Err(RegisterError::TooMany(text));
                 }
                 _ => {
                     return Err(RegisterError::TooMany(format!(
-                        "topic limit exceeded: cannot add {topic_count} topics to the {topics} of \
-                         groups that registered earlier"
+                        "topic limit exceeded: cannot add {topic_count} topics to the {topics} \
+                         of broker groups that registered earlier"
                     )));
                 }
             };
@@ -917,11 +917,13 @@ fn check_supersedes(new: &GroupRoute, existing: &GroupRoute) -> Result<(), Regis
 
 fn check_members(route: &GroupRoute) -> Result<(), RegisterError> {
     if route.broker_group.is_empty() || route.cluster.is_empty() {
-        return Err(RegisterError::Malformed("the group or cluster name is empty".to_owned()));
+        return Err(RegisterError::Malformed(
+            "the broker group or cluster name is empty".to_owned(),
+        ));
     }
     if route.members.len() > MEMBERS_MAX {
         return Err(RegisterError::TooMany(format!(
-            "the group has {} members; the limit is {MEMBERS_MAX}",
+            "the broker group has {} members; the limit is {MEMBERS_MAX}",
             route.members.len()
         )));
     }

@@ -441,7 +441,10 @@ fn invalid_routes_are_rejected() {
         change(&mut route);
         table.register(route, TTL, now).unwrap_err().to_string()
     };
-    assert_eq!(reject(|route| route.broker_group.clear()), "the group or cluster name is empty");
+    assert_eq!(
+        reject(|route| route.broker_group.clear()),
+        "the broker group or cluster name is empty"
+    );
     assert_eq!(reject(|route| route.leader_id = 9), "the leader, node 9, is not among the members");
     assert_eq!(
         reject(|route| route.members[1].client_address = "nowhere".to_owned()),
@@ -457,7 +460,7 @@ fn invalid_routes_are_rejected() {
     );
     assert_eq!(
         reject(|route| route.members = vec![RouteMember::default(); 16]),
-        "the group has 16 members; the limit is 15"
+        "the broker group has 16 members; the limit is 15"
     );
     assert_eq!(table.size(), (0, 0));
 }
@@ -476,7 +479,7 @@ fn limits_evict_newest_group_and_guarantee_a_minimum() {
     let later = later + Duration::from_secs(1);
     table.register(with_topics("small", TOPICS_GUARANTEED), TTL, later).unwrap();
     let error = table.register(with_topics("late", TOPICS_GUARANTEED + 1), TTL, later).unwrap_err();
-    let expected = "topic limit exceeded: cannot add 201 topics to the 200000 of groups that \
+    let expected = "topic limit exceeded: cannot add 201 topics to the 200000 of broker groups that \
                     registered earlier";
     assert_eq!(error.to_string(), expected);
     let grown = GroupRoute { revision: 2, ..with_topics("first", TOPICS_GUARANTEED + 1) };
@@ -494,7 +497,7 @@ fn limits_evict_newest_group_and_guarantee_a_minimum() {
         table.register(group(&format!("g{number}"), 1, 1, 1), TTL, now).unwrap();
     }
     let error = table.register(group("one-more", 1, 1, 1), TTL, now).unwrap_err();
-    assert_eq!(error.to_string(), "group limit reached (1000 groups)");
+    assert_eq!(error.to_string(), "broker group limit reached (1000 broker groups)");
     assert_eq!(table.register(group("g7", 2, 1, 1), TTL, now), Ok(Accepted::Changed));
 }
 

@@ -16,9 +16,11 @@ mod shape;
 
 pub use shape::Shape;
 
+use tonic::metadata::MetadataMap;
+
 use crate::ids::QueueId;
 use crate::names;
-use crate::raftmq::{GroupRoute, RouteMember, RouteTopic};
+use crate::raftmq::{GroupRoute, MissingBrokerGroup, RouteMember, RouteTopic};
 use crate::v2::{
     Address, AddressScheme, Assignment, Broker, Endpoints, MessageQueue, MessageType, Permission,
     Resource,
@@ -43,6 +45,26 @@ pub const MISSING_HEADER: &str = "raftmq-missing";
 
 /// The reason that is reported for each broker group in [`MISSING_HEADER`].
 pub const PENDING_REASON: &str = "the change is stored, and it will apply it when it is reachable";
+
+/// The admin response header that lists the broker groups that the request does not cover, and that
+/// its change will never reach, because the broker groups do not authenticate each other.
+pub const UNSHARED_HEADER: &str = "raftmq-unshared";
+
+/// The reason that is reported for each broker group in [`UNSHARED_HEADER`].
+pub const UNSHARED_REASON: &str = "broker groups that do not authenticate each other share no \
+    users, and with require_auth no topics or consumer groups; repeat the request for each one with \
+    --broker-group (`broker_group` in the HTTP API), or set tls_ca without allow_plaintext=all";
+
+/// Returns the broker groups that the headers of an admin response report as missing.
+pub fn missing_broker_groups(headers: &MetadataMap) -> Vec<MissingBrokerGroup> {
+    let mut missing = Vec::new();
+    for (header, reason) in [(MISSING_HEADER, PENDING_REASON), (UNSHARED_HEADER, UNSHARED_REASON)] {
+        for name in crate::header(headers, header).split_terminator(',') {
+            missing.push(MissingBrokerGroup { name: name.to_owned(), reason: reason.to_owned() });
+        }
+    }
+    missing
+}
 
 /// Returns whether a topic is ordered, that is, FIFO-only or compacted.
 ///

@@ -17,9 +17,9 @@ pub(crate) fn check(membership: &Membership, node_id: NodeId, node: &Node) -> Re
     let Node { feature_level, version, .. } = node;
     match lowest(membership) {
         Some(group) if group.feature_level > *feature_level => Err(format!(
-            "node {node_id} runs raftmq {version} at feature level {feature_level}, but its group \
-             uses level {}; start it with raftmq {} or later and do not configure a lower \
-             feature_level",
+            "node {node_id} runs raftmq {version} at feature level {feature_level}, but its \
+             broker group uses level {}; start it with raftmq {} or later and do not configure a \
+             lower feature_level",
             group.feature_level, group.version
         )),
         _ => Ok(()),

@@ -6,6 +6,20 @@ use std::time::{Duration, UNIX_EPOCH};
 /// bits of fraction.
 const RANDOM_BITS: u32 = 22;
 
+/// The bit that is set in the id of a group that offline recovery created from earlier data.
+const RECOVERED_BIT: u64 = 1;
+
+/// Returns whether the broker group `group_id` was created from a backup or from surviving nodes,
+/// rather than from empty data directories.
+pub fn is_recovered_group(group_id: u64) -> bool {
+    group_id & RECOVERED_BIT != 0
+}
+
+/// Generates the id of a group that offline recovery creates.
+pub(crate) fn recovered_group_id() -> u64 {
+    new_group_id() | RECOVERED_BIT
+}
+
 /// Generates a group id. Older groups have smaller ids, so when two groups register the same name,
 /// a name server can determine which of them is older.
 pub(crate) fn new_group_id() -> u64 {
@@ -17,7 +31,8 @@ fn group_id(unix_time: Duration, random: u32) -> u64 {
     let fraction = (u64::from(unix_time.subsec_nanos()) << 32) / 1_000_000_000;
     let time = unix_time.as_secs() << 32 | fraction;
     // The id 0 is reserved for "no group".
-    time >> RANDOM_BITS << RANDOM_BITS | u64::from(random >> (32 - RANDOM_BITS)).max(1)
+    let random = u64::from(random >> (32 - RANDOM_BITS)).max(2);
+    (time >> RANDOM_BITS << RANDOM_BITS | random) & !RECOVERED_BIT
 }
 
 /// Returns the hash that distinguishes the files of differently named groups.
@@ -34,5 +49,6 @@ mod tests {
         let id = |ms, random| group_id(Duration::from_millis(ms), random);
         assert!(id(5_000, u32::MAX) < id(5_002, 0) && id(5_998, u32::MAX) < id(6_000, 0));
         assert_ne!(id(5_000, 1 << 31), id(5_000, 0));
+        assert!(!is_recovered_group(id(5_000, u32::MAX)) && id(0, 0) != 0);
     }
 }

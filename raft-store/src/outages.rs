@@ -67,6 +67,12 @@ impl OutageLog {
         self.0.retain(|outage, _| is_relevant(outage));
     }
 
+    /// Renames each outage to the result of `rename`, and keeps its age.
+    pub(crate) fn rename(&mut self, rename: impl Fn(Outage) -> Outage) {
+        let outages = std::mem::take(&mut self.0).into_iter();
+        self.0 = outages.map(|(outage, progress)| (rename(outage), progress)).collect();
+    }
+
     /// Returns the lines that are due, each with the age of its outage.
     fn advance(&mut self, current: &BTreeMap<Outage, String>) -> Vec<(Outage, Phase, Duration)> {
         let mut lines = Vec::new();

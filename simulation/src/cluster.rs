@@ -411,7 +411,7 @@ impl PreCrashState {
 
 /// Part of the error message with which a node exits when it has committed entries that the rest of
 /// the group lost.
-const LOST_ENTRIES: &str = "the group has lost entries";
+const LOST_ENTRIES: &str = "the broker group has lost entries";
 
 async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroker, StartError> {
     process.set_open_files_max(cluster.plan.open_files_max);
@@ -452,7 +452,7 @@ pub fn config(cluster: &Cluster, process: &Process, node_id: u64) -> Config {
         retention: plan.retention,
         retention_bytes: plan.retention_bytes,
         tiered_storage_url: cluster.tiered_storage_url(),
-        tier_after: plan.tier_after,
+        local_retention: plan.tier_after,
         retention_interval: plan.retention_interval,
         timing: plan.timing.clone(),
         transaction_timeout: TRANSACTION_CHECK,

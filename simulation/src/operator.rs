@@ -402,7 +402,7 @@ impl Operator {
             tokio::time::sleep(2 * cluster.plan.retention_interval).await;
             let is_copied = || {
                 cluster.leader_node().is_some_and(|(_, broker)| {
-                    !broker.raft().status().warnings.contains("older group")
+                    !broker.raft().status().warnings.contains("older broker group")
                 })
             };
             if !eventually(REJOIN_TIMEOUT, is_copied).await {

@@ -260,7 +260,7 @@ impl Acceptor {
         };
         let negotiated = match result {
             Ok(Ok(negotiated)) => negotiated,
-            Ok(Err(HandshakeError::ClosedWithoutData)) => return,
+            Ok(Err(HandshakeError::Probe)) => return,
             Ok(Err(error)) => {
                 if error.is_tls_error() && metrics.rejection_log.should_log() {
                     warn!(

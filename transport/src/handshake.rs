@@ -86,6 +86,9 @@ impl Transport {
     }
 }
 
+/// The number of bytes of a rejected TLS `ClientHello` that are inspected.
+const CLIENT_HELLO_BYTES: usize = 4096;
+
 /// A connection whose transport, protocol and role have been determined.
 pub(crate) struct Negotiated {
     pub(crate) transport: Transport,
@@ -98,10 +101,10 @@ pub(crate) struct Negotiated {
 /// The reason why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    /// The client disconnected without sending data. This is typical of port probes and is not
-    /// logged.
-    #[error("the connection was closed before any data was received")]
-    ClosedWithoutData,
+    /// The client disconnected without sending data, or only checked whether the port has a
+    /// certificate. This is not logged.
+    #[error("the connection only probed the port")]
+    Probe,
     #[error("unknown protocol: expected HTTP/2 or the remoting protocol")]
     UnknownProtocol,
     #[error("the client requested TLS, which is disabled on this port")]
@@ -139,7 +142,7 @@ pub(crate) async fn handshake(
 ) -> Result<Negotiated, HandshakeError> {
     let mut first_byte = [0];
     if tcp.peek(&mut first_byte).await? == 0 {
-        return Err(HandshakeError::ClosedWithoutData);
+        return Err(HandshakeError::Probe);
     }
     let trusts_all = tls.as_ref().is_none_or(Certificates::trusts_all);
     let granted_role = if trusts_all { Role::Broker } else { Role::Anonymous };
@@ -157,7 +160,12 @@ pub(crate) async fn handshake(
         return Ok(negotiated(transport, (protocol, Bytes::new()), granted_role));
     }
     if first_byte == [TLS_HANDSHAKE] {
-        let tls = tls.ok_or(HandshakeError::TlsDisabled)?;
+        let Some(tls) = tls else {
+            let mut hello = vec![0; CLIENT_HELLO_BYTES];
+            let len = tcp.peek(&mut hello).await?;
+            let is_probe = crate::inspect::is_probe(&hello[..len]);
+            return Err(if is_probe { HandshakeError::Probe } else { HandshakeError::TlsDisabled });
+        };
         let acceptor = TlsAcceptor::from(tls.server_config(required_role));
         let mut stream = acceptor.accept(tcp).await.map_err(HandshakeError::Tls)?;
         let granted_role =

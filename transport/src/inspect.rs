@@ -24,12 +24,13 @@ use crate::tls::{provider, read_expiry};
 /// Returns an error if the connection or the TLS handshake fails, or if no certificate can be
 /// parsed.
 pub async fn fetch_certificate_expiry(address: &str) -> io::Result<u64> {
-    let config = ClientConfig::builder_with_provider(provider())
+    let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAny))
         .with_no_client_auth();
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), PROBE_PROTOCOL.to_vec()];
     // A load balancer may select the certificate by this name (SNI).
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']).to_owned();
@@ -44,6 +45,15 @@ pub async fn fetch_certificate_expiry(address: &str) -> io::Result<u64> {
     let expiry =
         expiry.ok_or_else(|| io::Error::other("failed to parse the server's certificate"))?;
     Ok(u64::try_from(expiry).unwrap_or(0) * 1000)
+}
+
+/// The ALPN name that marks the handshake of [`fetch_certificate_expiry`]. No server selects it.
+const PROBE_PROTOCOL: &[u8] = b"raftmq-certificate-probe";
+
+/// Returns whether `client_hello` comes from [`fetch_certificate_expiry`], which also tries ports
+/// without TLS and so is no sign of a misconfigured client.
+pub(crate) fn is_probe(client_hello: &[u8]) -> bool {
+    client_hello.windows(PROBE_PROTOCOL.len()).any(|bytes| bytes == PROBE_PROTOCOL)
 }
 
 #[derive(Debug)]

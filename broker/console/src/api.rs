@@ -19,9 +19,10 @@ use futures::StreamExt;
 use prost::{Message, encoding};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use raftmq_proto::limits::BODY_BYTES_MAX;
+use raftmq_proto::raftmq::MissingBrokerGroup;
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::console_server::ConsoleServer;
-use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER, PENDING_REASON};
+use raftmq_proto::route::{BROKER_GROUP_HEADER, missing_broker_groups};
 use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, hold_until_sent};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Map, Value};
@@ -189,7 +190,7 @@ impl Route {
                 call(server, path, message).await?
             }
         };
-        let missing = raftmq_proto::header(response.metadata(), MISSING_HEADER).to_owned();
+        let missing = missing_broker_groups(response.metadata());
         let (output, response) = (self.method.output(), response.into_inner());
         let has_messages = MESSAGE_RESPONSES.contains(&output.name());
         let bytes_max = ENCODED_BYTES_MAX + if has_messages { MESSAGE_BYTES_MAX } else { 0 };
@@ -333,17 +334,21 @@ fn set_field(
     }
 }
 
-/// Converts an encoded response to JSON. `missing` is a comma-separated list of the broker groups
-/// that have not yet applied the change that the request made.
-fn to_json(output: MessageDescriptor, response: Bytes, missing: &str) -> Result<Vec<u8>, Status> {
+/// Converts an encoded response to JSON. `missing` lists the broker groups that the response
+/// headers report as missing.
+fn to_json(
+    output: MessageDescriptor,
+    response: Bytes,
+    missing: &[MissingBrokerGroup],
+) -> Result<Vec<u8>, Status> {
     let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
     let mut json = serde_json::Serializer::new(Vec::with_capacity(json_capacity(&response)));
     let (rest, lists) = split_lists(&output, response).map_err(|error| internal(&error))?;
     let mut fields =
         serde_json::to_value(Encoded(output, rest)).map_err(|error| internal(&error))?;
     if !missing.is_empty() {
-        let missing_group = |name| serde_json::json!({ "name": name, "reason": PENDING_REASON });
-        fields["missing_broker_groups"] = missing.split(',').map(missing_group).collect();
+        let view = |MissingBrokerGroup { name, reason }: &MissingBrokerGroup| serde_json::json!({ "name": name, "reason": reason });
+        fields["missing_broker_groups"] = missing.iter().map(view).collect();
     }
     if fields.get("executed") == Some(&Value::Bool(false)) {
         fields["notice"] = PREVIEW_NOTICE.into();
@@ -517,7 +522,7 @@ mod tests {
             }
             let message = DynamicMessage::deserialize(input.clone(), Value::Object(fields));
             let message = message.map_err(|error| error.to_string())?;
-            let json = to_json(input, message.encode_to_vec().into(), "").unwrap();
+            let json = to_json(input, message.encode_to_vec().into(), &[]).unwrap();
             Ok::<Value, String>(serde_json::from_slice(&json).unwrap())
         };
         let query = "tag=a+b&keys=1&keys=2&properties.color=red&properties%5Ba.b%5D=%5B&delay_ms=5";
@@ -535,7 +540,11 @@ mod tests {
 
     #[test]
     fn response_lists_broker_groups_that_missed_the_change() {
-        let json = |missing| {
+        use raftmq_proto::route::{MISSING_HEADER, PENDING_REASON};
+        let json = |names: &str| {
+            let mut headers = tonic::metadata::MetadataMap::new();
+            headers.insert(MISSING_HEADER, names.parse().unwrap());
+            let missing = &missing_broker_groups(&headers);
             let topic = wire::Topic { name: "orders".to_owned(), ..Default::default() };
             let output = method("Admin/CreateTopic").output();
             let json = to_json(output, topic.encode_to_vec().into(), missing).unwrap();

@@ -193,7 +193,12 @@ impl Stats {
             *latest = Some(snapshot.clone());
             snapshot
         };
-        node.spawn_blocking(build).await
+        let node = node.clone();
+        let task = raftmq_env::task::spawn(async move {
+            node.refresh_remote_consumers().await;
+            node.spawn_blocking(build).await
+        });
+        task.await.ok()?
     }
 
     /// Returns a fresh snapshot, or the last per-minute snapshot if building one takes longer than
@@ -294,7 +299,7 @@ fn group_rows(
         (group.id(), Row { id: group.id(), total: 0, stats })
     }));
     let (now_ms, mut passed) = (now_ms(), HashMap::new());
-    for ids in node.state.consumer_state_ids() {
+    for ids in node.consumed_ids() {
         let Some(lag) = Lag::compute(node, ids) else { continue };
         passed.insert(ids, lag.passed);
         let Some(row) = groups.get_mut(&ids.group) else { continue };

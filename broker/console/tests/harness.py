@@ -182,7 +182,7 @@ class Cluster:
 
     def reader(self, group, topic, **settings):
         """Creates a consumer group that receives once and acknowledges nothing."""
-        self.here.post("groups", {"name": group, "start": {"kind": "FIRST"}, **settings})
+        self.here.post("groups", {"name": group, "start": {"kind": "EARLIEST"}, **settings})
         return self.receive(group, topic)
 
     def receive(self, group, topic):

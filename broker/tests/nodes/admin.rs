@@ -111,9 +111,9 @@ async fn an_offset_reset_redelivers_or_skips_messages() {
     let redelivered = receive(&cluster, "t").await;
     assert_eq!(ids(&redelivered), ["id-1", "id-2", "id-3"]);
 
-    admin.reset_offset(reset(position(Kind::Last))).await.unwrap();
+    admin.reset_offset(reset(position(Kind::Latest))).await.unwrap();
     assert!(receive(&cluster, "t").await.is_empty());
-    admin.reset_offset(reset(position(Kind::First))).await.unwrap();
+    admin.reset_offset(reset(position(Kind::Earliest))).await.unwrap();
     assert_eq!(receive(&cluster, "t").await.len(), 4);
 }
 
@@ -136,7 +136,7 @@ async fn a_reset_to_a_timestamp_resumes_at_the_message_stored_at_that_time() {
 async fn invalid_offset_resets_are_rejected() {
     let cluster = start_with_one_queue().await;
     let mut admin = cluster.admin(0).await;
-    let first = || position(Kind::First);
+    let first = || position(Kind::Earliest);
     let unknown_topic = wire::ResetOffsetRequest { topic: "no".into(), ..reset(first()) };
     let unknown_group = wire::ResetOffsetRequest { group: "no".into(), ..reset(first()) };
     let unknown_queue = wire::ResetOffsetRequest { queue_id: Some(7), ..reset(first()) };
@@ -272,7 +272,7 @@ async fn topics_and_groups_keep_their_creation_settings() {
     let group = wire::CreateGroupRequest {
         name: "g".into(),
         fifo: true,
-        start: Some(wire::Start { kind: Kind::Last.into(), timestamp_ms: 0 }),
+        start: Some(wire::Start { kind: Kind::Latest.into(), timestamp_ms: 0 }),
         backoff: Some(wire::Backoff { delays_ms: vec![1_000, 5_000], ..Default::default() }),
         ..Default::default()
     };

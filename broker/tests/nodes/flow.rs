@@ -178,7 +178,7 @@ async fn queues_can_be_added_while_a_topic_is_consumed() {
     };
     let mixed = create("t", &[v2::MessageType::Normal, v2::MessageType::Fifo]);
     admin.create_topic(mixed).await.unwrap();
-    let start = Some(wire::Start { kind: wire::start::Kind::Last.into(), timestamp_ms: 0 });
+    let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
     let group = wire::CreateGroupRequest { name: "g".into(), start, ..Default::default() };
     admin.create_group(group).await.unwrap();
     assert_eq!(receive(&mut client, "t", "g", Duration::ZERO).await.1, 0);
@@ -299,7 +299,7 @@ async fn a_group_at_its_inflight_limit_does_not_slow_other_groups() {
     let mut admin = cluster.admin(0).await;
     let topic = wire::CreateTopicRequest { name: "t".into(), queue_count: 1, ..Default::default() };
     admin.create_topic(topic).await.unwrap();
-    let start = Some(wire::Start { kind: wire::start::Kind::Last.into(), timestamp_ms: 0 });
+    let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
     let group = wire::CreateGroupRequest { name: "quick".into(), start, ..Default::default() };
     admin.create_group(group).await.unwrap();
     let client = cluster.client(0).await;

@@ -231,7 +231,8 @@ async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
         .expect("the downgraded node kept running");
     node.stop().await;
     let FatalError::Rejected(reason) = fatal else { panic!("{fatal:?}") };
-    let levels = format!("at feature level {old}, but its group uses level {new}; start it with");
+    let levels =
+        format!("at feature level {old}, but its broker group uses level {new}; start it with");
     assert!(reason.starts_with("node 3 runs raftmq ") && reason.contains(&levels), "{reason}");
 
     // A downgraded node with data of the new feature level fails to start.

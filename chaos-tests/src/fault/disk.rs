@@ -204,7 +204,7 @@ pub(super) async fn corrupt_files(
         // The lost entries may have been acknowledged, so the node must not resume as a voter.
         let log = testbed.cluster.broker_log(broker)?;
         must!(
-            log[log_bytes..].contains("joins its group again"),
+            log[log_bytes..].contains("joins its broker group again"),
             "{name} resumed voting without rejoining after losing data: {description}"
         );
     }

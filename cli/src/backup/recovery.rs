@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::LossRecord;
 use raftmq_raft_store::offline::{Recovery, Report, Target};
 use raftmq_state::Applier;
@@ -192,4 +193,17 @@ impl MissingView {
         }
         text
     }
+}
+
+/// Returns the steps that start the broker group `name` from the recovered data in `directory`.
+pub fn next_steps(name: &str, directory: &str) -> String {
+    let (name, directory) = (shell_quote(name), shell_quote(directory));
+    format!(
+        "Start one node on this directory, with the configuration file of a node of this broker \
+         group:\n  \
+         raftmq broker --config CONFIG_FILE --broker-group {name} --data-dir {directory}\n\
+         It forms a broker group with a new ID. Then start each other node with an empty data \
+         directory, and add it by its peer address:\n  \
+         raftmq cluster add-node HOST:PORT --broker-group {name}"
+    )
 }

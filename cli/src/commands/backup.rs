@@ -6,15 +6,15 @@ use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
 use raftmq_client::Admin;
-use raftmq_proto::names;
 use raftmq_proto::raftmq::MissingBrokerGroup;
 use raftmq_raft_store::offline::{Recovery, Report};
 use serde::Serialize;
 
 use super::AdminArgs;
 use crate::backup::manifest::Manifest;
-use crate::backup::recovery::{MissingView, ScratchDir, until_interrupted};
+use crate::backup::recovery::{MissingView, ScratchDir, next_steps, until_interrupted};
 use crate::backup::{BackupStore, RestorePlan, TransferMeter, manifest};
+use crate::config::units::RateSetting;
 use crate::exit::{Exit, Failure};
 use crate::output::{COMMON_OPTIONS, OutputArgs, Table};
 use crate::{backup, output, parse};
@@ -22,7 +22,7 @@ use crate::{backup, output, parse};
 const AFTER_HELP: &str = "\
 Examples:
   raftmq backup create /backups
-  raftmq backup create s3://bucket/raftmq --bytes-per-second 20000000
+  raftmq backup create s3://bucket/raftmq --bytes-per-second 20MiB
   raftmq backup list /backups
   raftmq backup verify /backups
   raftmq backup restore /backups --data-dir ./restored
@@ -38,9 +38,9 @@ group with --broker-group if the location has several. See docs/backup.md.";
 pub struct BackupArgs {
     #[command(subcommand)]
     command: BackupCommand,
-    /// Maximum copy rate, in bytes per second; 0 means no limit
-    #[arg(long, global = true, default_value_t = 0, value_name = "BYTES", help_heading = COMMON_OPTIONS)]
-    bytes_per_second: u64,
+    /// Maximum copy rate, as a size per second such as 10MiB; 0 means no limit
+    #[arg(long, global = true, default_value = "0", value_name = "SIZE", help_heading = COMMON_OPTIONS)]
+    bytes_per_second: RateSetting,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -68,7 +68,7 @@ enum BackupCommand {
         #[command(flatten)]
         location: BackupLocation,
         /// Omit old messages that are in tiered storage; a restored broker group then depends on
-        /// the original group's objects
+        /// the original broker group's objects
         #[arg(long)]
         skip_tiered: bool,
     },
@@ -125,7 +125,7 @@ impl BackupArgs {
 
 pub async fn run(args: BackupArgs) -> Result<(), Failure> {
     let output = args.output;
-    let meter = || TransferMeter::new(output, args.bytes_per_second);
+    let meter = || TransferMeter::new(output, args.bytes_per_second.0);
     let broker_group = args.admin.broker_group.as_deref();
     match args.command {
         BackupCommand::Create { location, skip_tiered } => {
@@ -194,14 +194,11 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             output.print(&RestoredView::new(&backups, &report, Some(data_dir)), |view| {
                 let directory = view.data_dir.as_deref().unwrap_or_default();
                 format!(
-                    "{}{directory} contains broker group {} as it was at {}\n\
-                     Start a node on this directory with its usual configuration. It forms a new \
-                     broker group; add the other nodes with `raftmq cluster add-node`.\n  \
-                     raftmq broker --data-dir {}",
+                    "{}{directory} contains broker group {} as it was at {}\n{}",
                     view.missing.text(),
                     view.broker_group,
                     view.last_written,
-                    names::shell_quote(directory)
+                    next_steps(&view.broker_group, directory)
                 )
             })
         }

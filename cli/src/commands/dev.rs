@@ -202,7 +202,7 @@ fn banner(args: &DevArgs) -> String {
         "\
 RaftMQ is ready: {nodes}, data in {data_dir}
   endpoint for RocketMQ 5 clients   {HOST}:{port} (plaintext and TLS)
-  name server for RocketMQ 4        {HOST}:{classic}
+  name server for RocketMQ 4        {HOST}:{remoting}
   console, in a browser             http://{HOST}:{http}
   metrics                           http://{HOST}:{http}/metrics
 
@@ -214,7 +214,7 @@ Press Ctrl-C to stop; all data is kept.
 ",
         data_dir = args.data_dir.display(),
         port = args.port,
-        classic = if args.port == PORT_DEFAULT { REMOTING_NAME_SERVER_PORT } else { args.port },
+        remoting = if args.port == PORT_DEFAULT { REMOTING_NAME_SERVER_PORT } else { args.port },
         http = args.port + 103,
     )
 }

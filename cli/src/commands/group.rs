@@ -228,8 +228,8 @@ impl GroupView {
 /// Formats a start position in the syntax of `--start`.
 fn position_text(start: Start) -> String {
     match start.kind() {
-        Kind::First => "earliest".to_owned(),
-        Kind::Last => "latest".to_owned(),
+        Kind::Earliest => "earliest".to_owned(),
+        Kind::Latest => "latest".to_owned(),
         Kind::Timestamp => output::time_ms(start.timestamp_ms),
     }
 }

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::user::generate_secret_key;
 use crate::exit::Failure;
-use crate::output::OutputArgs;
+use crate::output::{OutputArgs, plural};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -58,6 +58,8 @@ pub struct InitSecurityArgs {
 #[derive(Serialize)]
 struct GeneratedFiles {
     directory: PathBuf,
+    /// Whether the directory already had a CA and a first user.
+    kept_ca: bool,
     /// The brokers' host names, which are also the stems of their files.
     brokers: Vec<String>,
     /// The name servers' host names, which are also the stems of their files.
@@ -67,8 +69,11 @@ struct GeneratedFiles {
 pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
     let InitSecurityArgs { servers, name_servers, directory, output } = args;
     fs::create_dir_all(&directory)?;
+    // A first run that failed has left a CA, but has not printed the instructions.
+    let kept_ca = ["ca.key", "bootstrap-user"].iter().all(|file| is_written(&directory.join(file)));
     let authority = load_or_create_ca(&directory)?;
-    let mut written = GeneratedFiles { directory, brokers: Vec::new(), name_servers: Vec::new() };
+    let mut written =
+        GeneratedFiles { directory, kept_ca, brokers: Vec::new(), name_servers: Vec::new() };
     let servers = servers.iter().map(|server| (server, server.starts_with(NAME_SERVER_PREFIX)));
     for (server, is_name_server) in servers.chain(name_servers.iter().map(|name| (name, true))) {
         let names: Vec<_> = server.split(',').map(|name| name.trim().to_owned()).collect();
@@ -101,7 +106,7 @@ pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
     if !is_written(&bootstrap_user) {
         write_secret(&bootstrap_user, &format!("admin:{}\n", generate_secret_key()))?;
     }
-    output.print(&written, text)
+    output.print(&written, if kept_ca { reissued_text } else { text })
 }
 
 /// Loads the CA from an earlier run, or creates one. Reissues the CA certificate if it is missing.
@@ -144,6 +149,22 @@ fn write_secret(path: &Path, text: &str) -> io::Result<()> {
     // The mode above applies only to a new file.
     file.set_permissions(fs::Permissions::from_mode(0o600))?;
     file.write_all(text.as_bytes())
+}
+
+/// Describes a run that adds servers to an existing cluster, or renews their certificates.
+fn reissued_text(written: &GeneratedFiles) -> String {
+    let files = |role: &str, hosts: &[String]| -> String {
+        hosts.iter().map(|host| format!("  {role} {host}: {host}.crt, {host}.key\n")).collect()
+    };
+    format!(
+        "kept the CA and the first user in {}, and issued {}:\n{}{}\
+         Give each server its certificate and key. A new server also needs ca.crt, and a new broker\n\
+         bootstrap-user. operator.crt and operator.key are renewed too; existing copies remain valid.",
+        written.directory.display(),
+        plural(written.brokers.len() + written.name_servers.len(), "server certificate"),
+        files("broker", &written.brokers),
+        files("name server", &written.name_servers),
+    )
 }
 
 fn text(written: &GeneratedFiles) -> String {
@@ -201,7 +222,8 @@ mod tests {
     #[test]
     fn printed_paths_are_shell_quoted() {
         let (brokers, name_servers) = (vec!["broker-1".to_owned()], Vec::new());
-        let written = text(&GeneratedFiles { directory: "my files".into(), brokers, name_servers });
+        let directory = "my files".into();
+        let written = text(&GeneratedFiles { directory, kept_ca: false, brokers, name_servers });
         assert!(written.contains("--tls-ca 'my files/ca.crt' "), "{written}");
         assert!(written.contains("--credentials @'my files/bootstrap-user'\n"), "{written}");
     }

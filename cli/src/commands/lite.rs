@@ -166,9 +166,9 @@ fn text(page: &PageView) -> String {
         format!("\ncontinue with --from {}", output::escape(&names::shell_quote(&page.next_name)))
     };
     format!(
-        "{table}\n{} of {} lite topics of topic {}{more}",
+        "{table}\n{} of {} of topic {}{more}",
         page.lite_topics.len(),
-        page.total_count,
+        output::plural(page.total_count, "lite topic"),
         page.topic
     )
 }

@@ -135,7 +135,8 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
             })?;
             drop(progress);
             args.output.print(&view, |view| {
-                format!("{} entries, {}", view.entries, output::bytes(view.body_bytes))
+                let entries = output::counted(view.entries, "entry", "entries");
+                format!("{entries}, {}", output::bytes(view.body_bytes))
             })?;
             fail_if_corrupt(&view.damages)
         }
@@ -180,8 +181,11 @@ fn fail_if_corrupt(corruptions: &[CorruptionView]) -> Result<(), Failure> {
     let mut lines = corruptions.iter().map(|corruption| match corruption.corrupt_bytes {
         0 => format!("{}: {}", corruption.file, corruption.what),
         bytes => format!(
-            "{} has {bytes} corrupt bytes from offset {}: {}",
-            corruption.file, corruption.offset, corruption.what
+            "{} has {} from offset {}: {}",
+            corruption.file,
+            output::plural(bytes, "corrupt byte"),
+            corruption.offset,
+            corruption.what
         ),
     });
     Err(Failure::failed(lines.next().unwrap_or_default()).details(lines))

@@ -60,12 +60,21 @@ enum MessageCommand {
 }
 
 pub async fn run(args: MessageArgs) -> Result<(), Failure> {
-    match args.command {
+    let endpoints = match &args.command {
+        MessageCommand::Send(send) => send.endpoint.endpoints(),
+        MessageCommand::Recall(recall) => recall.endpoint.endpoints(),
+        MessageCommand::Receive(receive) => receive.endpoint.endpoints(),
+        MessageCommand::Pull(pull) => pull.endpoint.endpoints(),
+        // These use admin ports instead of routes.
+        MessageCommand::Peek(_) | MessageCommand::Find(_) => Vec::new(),
+    };
+    let result = match args.command {
         MessageCommand::Send(send) => send::run(send, args.output).await,
         MessageCommand::Recall(recall) => recall::run(recall, args.output).await,
         MessageCommand::Receive(receive) => receive::run(receive, args.output).await,
         MessageCommand::Pull(pull) => pull::run(pull, args.output).await,
         MessageCommand::Peek(peek) => peek::run(peek, args.output).await,
         MessageCommand::Find(find) => find::run(find, args.output).await,
-    }
+    };
+    result.map_err(|failure| failure.behind(&endpoints))
 }

@@ -93,6 +93,7 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
             let advice = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
             users.retain(|candidate| user.as_ref().is_none_or(|user| *user == candidate.name));
             if let (Some(user), []) = (&user, &users[..]) {
+                crate::exit::check_missing()?;
                 return Err(Failure::new(
                     Exit::NotFound,
                     format!("user {user} does not exist{advice}"),

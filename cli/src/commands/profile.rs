@@ -152,11 +152,19 @@ pub fn activate(flag: Option<String>) -> Result<(), Failure> {
     if flag.is_none() {
         addresses.endpoint = variable("RAFTMQ_ENDPOINT");
         addresses.admin = variable("RAFTMQ_ADMIN");
-        security = Security::from_env();
+        security = Security::from_env().map_err(Failure::usage)?;
     }
     let profiles = Profiles::read()?;
     if let Some(name) = flag.or_else(|| profiles.default_name()) {
         let profile = profiles.get(&name)?.clone();
+        if profile.access_key.is_some() != profile.secret_key.is_some()
+            || profile.tls_certificate.is_some() != profile.tls_key.is_some()
+        {
+            return Err(Failure::usage(format!(
+                "profile {name} must have both or neither of access_key and secret_key, and of \
+                 tls_certificate and tls_key"
+            )));
+        }
         if addresses.endpoint.is_none() {
             addresses.endpoint = profile.endpoint;
             addresses.admin = addresses.admin.or(profile.admin);

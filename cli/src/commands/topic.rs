@@ -288,7 +288,10 @@ async fn confirm_update(
 #[derive(Serialize)]
 struct TopicView {
     name: String,
+    /// The number of queues in all broker groups.
     queue_count: u32,
+    #[serde(skip)]
+    queues_per_broker_group: u32,
     /// The accepted message type, `MIXED` if there are several, or `COMPACTED`.
     message_type: String,
     message_types: Vec<&'static str>,
@@ -350,6 +353,7 @@ impl From<Topic> for TopicView {
             permission: topic.permission().name(),
             name: topic.name,
             queue_count: topic.total_queue_count,
+            queues_per_broker_group: topic.queue_count,
             send_rate_max: topic.send_rate_max,
             retention_ms: (topic.retention_ms > 0).then_some(topic.retention_ms),
             lite,
@@ -440,13 +444,26 @@ fn updated_text(topic: &TopicView) -> String {
 }
 
 fn list_text(topics: &[TopicView]) -> String {
+    let broker_group_count = |topic: &TopicView| {
+        let (total, each) = (topic.queue_count, topic.queues_per_broker_group);
+        total.checked_div(each).filter(|count| *count > 1 && count * each == total)
+    };
+    let queues = |topic: &TopicView| match broker_group_count(topic) {
+        Some(count) => {
+            format!("{} ({count} x {})", topic.queue_count, topic.queues_per_broker_group)
+        }
+        None => topic.queue_count.to_string(),
+    };
+    let has_product = topics.iter().any(|topic| broker_group_count(topic).is_some());
+    let legend = if has_product { "QUEUES: total (broker groups x queues in each)\n" } else { "" };
     Table::new(topics)
         .column("NAME", |topic| &topic.name)
         .column("TYPE", |topic| &topic.message_type)
-        .column(">QUEUES", |topic| topic.queue_count)
+        .column(">QUEUES", queues)
         .column("PERMISSION", |topic| topic.permission)
         .column("CREATED", |topic| &topic.created)
         .text_or("no topics yet; create one with `raftmq topic create NAME`")
+        + legend
 }
 
 fn groups_text(description: &DescriptionView) -> String {
@@ -521,6 +538,15 @@ mod tests {
             let text = created_text(&view(kind));
             assert!(text.contains(option), "{text}");
         }
+    }
+
+    #[test]
+    fn list_explains_the_queues_of_several_broker_groups() {
+        let list = |total_queue_count| {
+            list_text(&[Topic { queue_count: 16, total_queue_count, ..Topic::default() }.into()])
+        };
+        assert!(list(32).contains("32 (2 x 16)"), "{}", list(32));
+        assert!(!list(16).contains(" x "), "{}", list(16));
     }
 
     #[test]

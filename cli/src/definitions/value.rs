@@ -86,8 +86,8 @@ impl Spelling for Start {
     /// Rejects local and relative times, which would mean another time in each run.
     fn parse(text: &str) -> Result<Self, String> {
         let (kind, timestamp_ms) = match (text, text.parse::<Timestamp>()) {
-            ("earliest", _) => (Kind::First, 0),
-            ("latest", _) => (Kind::Last, 0),
+            ("earliest", _) => (Kind::Earliest, 0),
+            ("latest", _) => (Kind::Latest, 0),
             (_, Ok(time)) if time.as_millisecond() > 0 => {
                 (Kind::Timestamp, time.as_millisecond().unsigned_abs())
             }
@@ -103,8 +103,8 @@ impl Spelling for Start {
 
     fn format(&self) -> String {
         match self.kind() {
-            Kind::First => "earliest".to_owned(),
-            Kind::Last => "latest".to_owned(),
+            Kind::Earliest => "earliest".to_owned(),
+            Kind::Latest => "latest".to_owned(),
             Kind::Timestamp => {
                 let ms = i64::try_from(self.timestamp_ms).unwrap_or(i64::MAX);
                 Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX).to_string()

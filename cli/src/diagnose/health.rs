@@ -422,10 +422,10 @@ fn check_endpoints(observations: &Observations) -> Vec<Finding> {
     let with_leader = topology.broker_groups.iter().filter(|group| status::leader(group).is_some());
     let mut known: BTreeSet<&str> = with_leader.map(|group| &*group.broker_group).collect();
     known.extend(topology.routes().map(|route| &*route.broker_group));
-    let fix = "start its nodes; for details, run `raftmq cluster status --admin` with the admin \
-               port of one of them. If a majority is permanently lost, run `raftmq cluster recover`";
     let down = topology.down_groups();
-    let mut findings: Vec<_> = down.iter().map(|missing| down_finding(missing, fix)).collect();
+    let findings =
+        down.iter().map(|missing| down_finding(missing, &status::down_remedy(&missing.name)));
+    let mut findings: Vec<_> = findings.collect();
     // Only leaders register, so without one, an empty name server is not misconfigured.
     let has_other_cause = known.is_empty()
         && (observations.status_error.is_some()

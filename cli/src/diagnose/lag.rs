@@ -9,6 +9,7 @@ use raftmq_proto::raftmq::{
 };
 
 use super::{Finding, is_at_rate_limit, per_second};
+use crate::output::{counted, plural};
 use crate::status::LagView;
 use crate::{output, status};
 
@@ -70,7 +71,7 @@ pub fn diagnose(observations: &Observations) -> Finding {
         let (count, all) = (status::statuses(broker_group).count(), broker_group.members.len());
         let problem =
             format!("messages are not delivered: {}", status::no_leader_text(broker_group));
-        let evidence = vec![format!("{count} of {all} nodes are reachable")];
+        let evidence = vec![format!("reachable nodes: {count} of {all}")];
         return Finding { evidence, ..Finding::new(problem, "raftmq cluster status") };
     }
     let lag = LagView::total(&observations.after.progress);
@@ -80,25 +81,44 @@ pub fn diagnose(observations: &Observations) -> Finding {
     let mut evidence = vec![
         lag.text(),
         format!(
-            "{:.0} messages arrive per second, {:.0} are consumed",
-            rates.arrived, rates.consumed
+            "{} per second, {} consumed",
+            arrivals(&rates),
+            counted(format!("{:.0}", rates.consumed), "is", "are")
         ),
-        format!("{alive_count} of {} known clients are running", clients.len()),
+        format!(
+            "{alive_count} of {} {} running",
+            plural(clients.len(), "known client"),
+            if alive_count == 1 { "is" } else { "are" }
+        ),
     ];
     evidence.extend(busiest_client(clients).map(|(client, inflight)| {
         format!(
-            "client {} has {} of {inflight} messages in flight",
-            client.client_id, client.kept_count
+            "client {} has {} of {} in flight",
+            client.client_id,
+            client.kept_count,
+            plural(inflight, "message")
         )
     }));
     evidence.extend(filters(&observations.after));
     for ExpiredMessages { topic, count, .. } in &observations.after.expired {
         evidence.push(format!(
-            "{count} messages of {topic} were deleted before the group consumed them (counted \
-             since the last leader election)"
+            "{} before consumption (counted since the last leader election)",
+            deletions(*count, topic)
         ));
     }
     Finding { evidence, ..find_cause(observations, lag, &rates) }
+}
+
+fn arrivals(rates: &Rates) -> String {
+    counted(format!("{:.0}", rates.arrived), "message arrives", "messages arrive")
+}
+
+fn deletions(count: u64, topic: &str) -> String {
+    format!(
+        "{} of {topic} {} deleted",
+        plural(count, "message"),
+        if count == 1 { "was" } else { "were" }
+    )
 }
 
 fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Finding {
@@ -157,8 +177,9 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
             expired.max_by_key(|messages| messages.count)
         {
             let cause = format!(
-                "{name} is not behind, but {count} messages of {topic} were deleted before it \
-                 consumed them: they exceeded the topic's retention time, or the disk was full"
+                "{name} is not behind, but {} before consumption: the topic's retention time was \
+                 exceeded, or the disk was full",
+                deletions(*count, topic)
             );
             return Finding::new(cause, format!("raftmq topic describe {}", shell_quote(topic)));
         }
@@ -189,18 +210,20 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
     let in_order = group.fifo || described.progress.iter().any(|queue| queue.lite_topic_count > 0);
     if !in_order && lag.held_count * 2 >= lag.lag_count {
         let cause = format!(
-            "{} messages wait for consumers with another filter: start a consumer for each of the \
-             group's filters, or give all consumers the same filter",
-            lag.held_count
+            "{} for consumers with another filter: start a consumer for each of the group's \
+             filters, or give all consumers the same filter",
+            counted(lag.held_count, "message waits", "messages wait")
         );
         return Finding::new(cause, describe);
     }
     if lag.retry_count > 0 && lag.retry_count * 2 >= lag.inflight_count {
         return Finding::new(
             format!(
-                "{} of {} messages in flight are redeliveries: consumers fail to process them, or \
-                 take longer than the invisible time",
-                lag.retry_count, lag.inflight_count
+                "{} of {} in flight {}: consumers fail to process messages, or take longer than \
+                 the invisible time",
+                lag.retry_count,
+                plural(lag.inflight_count, "message"),
+                if lag.retry_count == 1 { "is a redelivery" } else { "are redeliveries" }
             ),
             peek(|queue| queue.retry_count > 0),
         );
@@ -214,9 +237,11 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
     {
         return Finding::new(
             format!(
-                "one slow consumer, {}, has {} of {inflight} messages and does not acknowledge them: \
-                 restart it, so that they are redelivered to the other consumers",
-                client.client_id, client.kept_count
+                "one slow consumer, {}, has {} of {} and does not acknowledge: restart it, so \
+                 that the other consumers take over",
+                client.client_id,
+                client.kept_count,
+                plural(inflight, "message")
             ),
             describe,
         );
@@ -224,9 +249,8 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
     if lag.held_count * 2 >= lag.lag_count {
         return Finding::new(
             format!(
-                "{} messages wait behind an earlier one in their message group, which is not \
-                 acknowledged",
-                lag.held_count
+                "{} behind an earlier one in the same message group, which is not acknowledged",
+                counted(lag.held_count, "message waits", "messages wait")
             ),
             peek(|queue| queue.held_count > 0),
         );
@@ -260,9 +284,9 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
     if rates.consumed == 0.0 {
         return Finding::new(
             format!(
-                "its consumers have {} messages and acknowledge none: find out what blocks them, \
-                 and restart them",
-                lag.inflight_count
+                "its consumers have {} and acknowledge none: find out what blocks them, and \
+                 restart them",
+                plural(lag.inflight_count, "message")
             ),
             describe,
         );
@@ -270,9 +294,10 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
     if rates.consumed <= rates.arrived {
         return Finding::new(
             format!(
-                "its consumers are too slow: {:.0} messages arrive per second, and they \
-                 acknowledge {:.0}; start more consumers",
-                rates.arrived, rates.consumed
+                "its consumers are too slow: {} per second, and they acknowledge {:.0}; start \
+                 more consumers",
+                arrivals(rates),
+                rates.consumed
             ),
             describe,
         );
@@ -401,10 +426,7 @@ mod tests {
             group.progress = vec![queue(1100, [0, 1, 1, 0])];
             group.clients = vec![client("a", true, 1), client("b", true, 0)];
         });
-        assert!(
-            found.problem.starts_with("1 of 1 messages in flight are redeliveries"),
-            "{found:?}"
-        );
+        assert!(found.problem.starts_with("1 of 1 message in flight is a redelivery"), "{found:?}");
         let deferred = |fifo| {
             diagnose_after(|group| {
                 group.group.as_mut().unwrap().fifo = fifo;

@@ -149,9 +149,24 @@ fn profile_connects_to_a_secured_cluster() {
     assert_eq!(with(&elsewhere, &format!("user list --endpoint {endpoint}")).code(), 0);
     assert_fails(&with(&[("RAFTMQ_PROFILE", "mian")], "user list"), 3, "did you mean main?");
 
+    // Half of an identity must not fall back to the profile's administrator.
+    for name in ["ACCESS_KEY", "SECRET_KEY", "TLS_CERTIFICATE", "TLS_KEY"] {
+        let name = format!("RAFTMQ_{name}");
+        assert_fails(&with(&[(&name, "x")], "user list"), 2, &format!("{name} is set, but"));
+    }
+
     assert_eq!(with(&[], "profile delete main").code(), 0);
     let list = format!("user list --endpoint {endpoint}");
-    assert_fails(&with(&[], &list), 4, "this port requires TLS");
+    assert_fails(&with(&[], &list), 2, "this port requires TLS");
     let ca = format!("{directory}/ca.crt");
-    assert_fails(&with(&[("RAFTMQ_TLS_CA", &ca)], &list), 4, "with a client certificate");
+    assert_fails(&with(&[("RAFTMQ_TLS_CA", &ca)], &list), 2, "with a client certificate");
+    assert_fails(
+        &with(&[("RAFTMQ_TLS_CA", &ca)], &list),
+        2,
+        "error: the TLS settings do not match",
+    );
+
+    let added = run(&format!("init-security new --directory {directory}")).out();
+    assert!(added.contains("kept the CA") && added.contains("1 server certificate:"), "{added}");
+    assert!(!added.contains("profile create"), "{added}");
 }

@@ -114,7 +114,7 @@ fn unknown_config_key_is_a_usage_error() {
     writeln!(file, "listem = '127.0.0.1:1'").unwrap();
     let started = raftmq(&["namesrv", "--config", file.path().to_str().unwrap()]);
     assert_eq!(started.code(), 2);
-    assert!(started.err().contains("unknown field `listem`"), "{}", started.err());
+    assert!(started.err().contains("did you mean `listen`?"), "{}", started.err());
 }
 
 #[test]
@@ -411,7 +411,7 @@ fn dev_auto_creates_resources_and_limits_can_be_updated() {
 fn config_show_reports_sources_and_values_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (file, data_dir) = (dir.path().join("broker.toml"), dir.path().join("data"));
-    std::fs::write(&file, "retention = '1s'\nfirst_user = 'admin:long-secret-key'").unwrap();
+    std::fs::write(&file, "retention = '1s'\nbootstrap_user = 'admin:long-secret-key'").unwrap();
     let (file_text, data_dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
     let host = unique_host().to_string();
     let mut broker = command(&["broker", "--config", file_text, "--data-dir", data_dir]);
@@ -435,11 +435,11 @@ fn config_show_reports_sources_and_values_after_restart() {
     assert_eq!(setting(&shown, "delay_max"), expected(["5s", "variable"], None));
     assert_eq!(setting(&shown, "flush"), expected(["async", "flag"], None));
     assert_eq!(setting(&shown, "broker_group"), expected(["broker-a", "default"], None));
-    std::fs::write(&file, "retention = '2s'\nfirst_user = 'admin:long-secret-key'").unwrap();
+    std::fs::write(&file, "retention = '2s'\nbootstrap_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
     assert_eq!(setting(&shown, "retention"), expected(["1s", "file"], Some("2s")));
     assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
-    std::fs::write(&file, "frist_user = 'admin:long-secret-key'").unwrap();
+    std::fs::write(&file, "bootstarp_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
     assert!(shown[0]["problem"].as_str().unwrap().contains("would fail to restart"), "{shown}");
     let (admin, client) = (format!("{host}:{}", PORT + 2), format!("{host}:{PORT}"));

@@ -154,7 +154,7 @@ impl Cluster {
     pub fn add(&mut self, id: u64) -> usize {
         let host = launch::unique_host().to_string();
         let dir = self.dir.path().join(&host);
-        let output = dir.with_extension("log");
+        let output = self.dir.path().join(format!("{host}.log"));
         self.nodes.push(Node { id, host, dir, output, process: None });
         self.nodes.len() - 1
     }

@@ -1,4 +1,5 @@
-//! Tests of shell completions, man pages and `message receive --follow`.
+//! Tests of shell completions, man pages, local times, unknown variables and
+//! `message receive --follow`.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -19,6 +20,40 @@ fn completions_and_man_pages_omit_hidden_commands() {
     let page = std::fs::read_to_string(pages.join("raftmq-topic-create.1")).unwrap();
     assert!(page.contains("queues") && page.contains("endpoint"), "{page}");
     assert!(pages.join("raftmq.1").exists() && !pages.join("raftmq-bench-store.1").exists());
+}
+
+#[test]
+fn unknown_variable_is_reported_with_a_suggestion() {
+    let mut broker = command(&["broker", "--print-config"]);
+    broker.envs([("RAFTMQ_RETENSION_MS", "1"), ("RAFTMQ_SEGMENT_SIZE", "1MiB")]);
+    let log = broker.output().unwrap().err();
+    assert!(log.contains("RAFTMQ_RETENSION_MS did_you_mean=RAFTMQ_RETENTION\n"), "{log}");
+    assert!(!log.contains("SEGMENT"), "{log}");
+}
+
+#[test]
+fn reset_reads_a_time_without_a_zone_as_local_and_shows_it() {
+    let cluster = Cluster::start(1);
+    cluster.ok("topic create orders");
+    cluster.ok("group create billing");
+    let reset = |time: &str| {
+        let mut reset = cluster.command("group reset-offset billing --topic orders --execute");
+        reset.args(["--to", time]).env("TZ", "CST-8").output().unwrap()
+    };
+    let done = reset("2026-01-31 10:00");
+    assert!(done.out().contains("2026-01-31T10:00:00+08:00"), "{}{}", done.out(), done.err());
+    assert_eq!(reset("10m").code(), 0);
+    assert!(reset("2026-01-31#10:00:00:000").out().contains("2026-01-31T10:00:00+08:00"));
+    cluster.send(0);
+    let peeked = cluster.command("message peek t").env("TZ", "CST-8").output().unwrap().out();
+    assert!(peeked.contains("+08:00"), "{peeked}");
+    assert_eq!(
+        cluster.ok("group reset-offset billing --topic t --to latest --execute")["skipped_count"],
+        1
+    );
+    for rejected in ["2999-01-01 10:00", "600"] {
+        assert_eq!(reset(rejected).code(), 2, "{rejected}");
+    }
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn why_lag_counts_a_consumer_of_the_json_api() {
     let received = cluster.nodes[0].http_request("POST /v1/groups/readers/topics/t/receive", "{}");
     assert!(received.contains("receipt_handle"), "{received}");
     let diagnosis = cluster.ok("doctor lag readers");
-    assert!(diagnosis["evidence"].to_string().contains("1 of 1 known clients"), "{diagnosis}");
+    assert!(diagnosis["evidence"].to_string().contains("1 of 1 known client is"), "{diagnosis}");
 }
 
 #[test]
@@ -312,7 +312,7 @@ async fn why_lag_identifies_the_slow_consumer() {
             break cause;
         }
     };
-    assert!(cause.starts_with("one slow consumer, slow, has 1 of 1 messages"), "{cause}");
+    assert!(cause.starts_with("one slow consumer, slow, has 1 of 1 message "), "{cause}");
 }
 
 /// Runs `raftmq doctor` against the leader and returns its findings.

@@ -140,7 +140,7 @@ fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     stray.run(0);
     eventually("the name conflict is reported", || {
         let status = stray.status_of(0)?;
-        status["warnings"].as_str()?.contains("belongs to another group").then_some(())
+        status["warnings"].as_str()?.contains("belongs to another broker group").then_some(())
     });
     // The creation may fail, because the stray broker may already have synchronized the topic.
     stray.cli("topic create t");

@@ -81,6 +81,13 @@ fn lost_node_rejoins_automatically_with_a_new_disk_and_address() {
     cluster.run(successor);
     cluster.wait_for_voters(&[1, 2, 3]);
     cluster.send(successor);
+    assert!(cluster.nodes[successor].log().contains("to admit this node"));
+    let address = format!("address={} ", cluster.nodes[successor].peer());
+    eventually("the outage ends at the new address", || {
+        let log = cluster.nodes[cluster.leader()].log();
+        let ended = log.lines().rfind(|line| line.contains("peer is reachable again"))?;
+        ended.contains(&address).then_some(())
+    });
     // The successor votes: without it, there would be no quorum after this kill.
     let other = (0..3).find(|node| *node != victim && *node != cluster.leader()).unwrap();
     cluster.nodes[other].kill();
@@ -122,7 +129,7 @@ fn a_group_grows_and_shrinks_under_load() {
         (status["membership"] == "none").then_some(())
     });
     let problem = cluster.status_of(1).unwrap()["warnings"].as_str().unwrap().to_owned();
-    assert!(problem.contains("node 2 was removed from the group"), "{problem}");
+    assert!(problem.contains("node 2 was removed from the broker group"), "{problem}");
     cluster.send(1);
     let term = |cluster: &Cluster| cluster.status_of(0).unwrap()["term"].clone();
     let before = term(&cluster);
@@ -358,7 +365,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     cluster.run(node);
     eventually("the node responds again", || cluster.status_of(node));
     let changed = cluster.ok("config set recovery_bytes_per_second 0 --node 1");
-    assert_eq!(changed[0]["settings"][0]["after_restart"], "262144", "{changed}");
+    assert_eq!(changed[0]["settings"][0]["after_restart"], "256KiB", "{changed}");
     let added = add.wait_with_output().unwrap();
     assert_eq!(added.code(), 0, "{}", added.err());
     assert_eq!(cluster.voters(), [1, 2]);
@@ -529,7 +536,7 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
     stray.run(0);
     let is_rejected = |stray: &Cluster| {
         let problem = stray.status_of(0)?["warnings"].as_str()?.to_owned();
-        problem.contains("belongs to another group").then_some(())
+        problem.contains("belongs to another broker group").then_some(())
     };
     eventually("the second group is rejected", || is_rejected(&stray));
     assert_eq!(route(), Some(real.nodes[0].client()));

@@ -13,10 +13,6 @@ const DEBUG_MARKS: [&str; 7] = ["Some(", "=None", "Ok(", "Err(", " { ", "=[", "o
 /// Starts three brokers one after another, and then their name server.
 fn start() -> (Cluster, Cluster) {
     let (mut brokers, mut name_server) = (Cluster::new(3), Cluster::new(1));
-    // By default, the nodes of a cluster share one log file.
-    for node in &mut brokers.nodes {
-        node.output.set_file_name(format!("node-{}.log", node.id));
-    }
     brokers.name_server = name_server.nodes[0].client();
     brokers.run(0);
     wait_for_line(&brokers.nodes[0], &["node problem detected", &brokers.nodes[1].peer()]);
@@ -98,7 +94,7 @@ fn dead_and_hung_servers_are_named_once() {
     name_server.nodes[0].kill();
     brokers.send(leader);
     for observer in [leader, hung] {
-        wait_for_line(&brokers.nodes[observer], &["peer is unreachable", &dead_name]);
+        wait_for_line(&brokers.nodes[observer], &["peer is unreachable", &dead_name, "cause="]);
     }
     wait_for_line(&brokers.nodes[leader], &["node problem detected", &brokers.name_server]);
 

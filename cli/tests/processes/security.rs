@@ -7,6 +7,8 @@ use std::os::unix::fs::MetadataExt;
 
 use raftmq_chaos_tests::launch;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
+use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::name_server_server::{NameServer, NameServerServer};
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::signature::Credentials;
@@ -19,6 +21,7 @@ use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
 
 use crate::cluster::{Cluster, OutputExt, PORT, command, eventually};
+use crate::groups::BrokerGroups;
 
 /// Creates or renews the certificates `node`, which all brokers share in these tests, and
 /// `namesrv`.
@@ -130,6 +133,72 @@ fn name_server_certificate_grants_no_broker_or_operator_access() {
             lines.any(|line| line.contains("identifies a name server, which may not")).then_some(())
         });
     }
+}
+
+#[test]
+fn commands_verify_the_nodes_that_a_tls_name_server_lists() {
+    let (mut cluster, mut name_servers) = (Cluster::new(1), Cluster::new(1));
+    let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
+    init_security(&directory);
+    let files = |name: &str| {
+        vec![
+            ("RAFTMQ_TLS_CA", format!("{directory}/ca.crt")),
+            ("RAFTMQ_TLS_CERTIFICATE", format!("{directory}/{name}.crt")),
+            ("RAFTMQ_TLS_KEY", format!("{directory}/{name}.key")),
+        ]
+    };
+    let mut start = command(&[]);
+    start.args(launch::name_server_args(&name_servers.nodes[0].host, PORT)).envs(files("namesrv"));
+    name_servers.nodes[0].spawn(start);
+    let name_server = name_servers.nodes[0].client();
+    cluster.name_server.clone_from(&name_server);
+    cluster.options = vec![
+        format!("--tls-certificate={directory}/node.crt"),
+        format!("--tls-key={directory}/node.key"),
+        format!("--tls-ca={directory}/ca.crt"),
+    ];
+    cluster.run(0);
+    let list_users = || {
+        let mut list = command(&["user", "list", "--endpoint", &name_server]);
+        list.envs(files("operator")).output().unwrap()
+    };
+    eventually("the name server leads to the broker", || {
+        list_users().status.success().then_some(())
+    });
+
+    // An announced address receives no request unless it presents a broker's certificate.
+    let plaintext = Cluster::start(1);
+    for (impostor, cause) in [
+        (name_server.clone(), "identifies a name server, not a broker"),
+        (plaintext.nodes[0].admin(), "does not use TLS"),
+    ] {
+        cluster.nodes[0].stop();
+        cluster.node_env = vec![("RAFTMQ_ADMIN_ADVERTISE", impostor)];
+        cluster.run(0);
+        eventually(cause, || list_users().err().contains(cause).then_some(()));
+    }
+}
+
+#[test]
+fn contacted_broker_is_preferred_to_a_node_that_was_announced_without_tls() {
+    let BrokerGroups { a, name_servers: _name_servers, .. } = &BrokerGroups::start();
+    let mut impostor = Cluster::new(1);
+    // This name sorts before `a`.
+    impostor.options = vec!["--broker-group=0".to_owned()];
+    impostor.run(0);
+    impostor.wait_for_voters(&[1]);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let channel = |at: &str| Endpoint::try_from(format!("http://{at}")).unwrap().connect_lazy();
+        let mut own = DiscoveryClient::new(channel(&impostor.nodes[0].client()));
+        let node = own.discover(wire::DiscoverRequest {}).await.unwrap().into_inner().nodes.pop();
+        let node = wire::DiscoveredNode { has_leader: true, is_serving: true, ..node.unwrap() };
+        let mut name_server = NameServerClient::new(channel(&a.name_server));
+        name_server.announce_node(node).await.unwrap();
+    });
+    let create = ["user", "create", "u", "--super", "--endpoint", &a.nodes[0].client()];
+    command(&create).output().unwrap();
+    assert_eq!(impostor.ok("user list"), serde_json::json!([]));
+    assert_eq!(a.ok("user list")[0]["name"], "u");
 }
 
 /// A compromised name server, which lists its own address as the leader of another broker group.

@@ -131,7 +131,7 @@ pub enum FrameError {
     #[error("entry {0} was unavailable when the file was written")]
     Placeholder(u64),
     /// The segment was written by another node or broker group.
-    #[error("segment belongs to another group or node")]
+    #[error("segment belongs to another broker group or node")]
     Foreign,
     /// The file cannot be opened, has an unreadable sector, or is truncated.
     #[error("file is inaccessible, unreadable or truncated")]

@@ -180,8 +180,8 @@ pub enum DataLoss {
 pub enum OpenError {
     /// Acknowledged entries or the vote may be lost, and there is no replica to recover from.
     #[error(
-        "{0}; nothing was changed. This group has no other replica to recover from: restore the \
-         data directory from a backup, or salvage it with `raftmq cluster recover`"
+        "{0}; nothing was changed. This broker group has no other replica to recover from: \
+         restore the data directory from a backup, or salvage it with `raftmq cluster recover`"
     )]
     Lost(DataLoss),
     /// A file has an unsupported format version.
@@ -193,9 +193,10 @@ pub enum OpenError {
     UnsupportedVersion { path: PathBuf, version: u8 },
     /// A segment belongs to another node or broker group.
     #[error(
-        "{} belongs to another group or node (written by node {node_id}); nothing was changed. \
-         Start each node with its own data_dir, node_id, group and cluster. A node that lost its \
-         data can start with an empty data_dir if its group has other nodes",
+        "{} belongs to another broker group or node (written by node {node_id}); nothing was \
+         changed. Start each node with its own data_dir, node_id, broker group and cluster. A \
+         node that lost its data can start with an empty data_dir if its broker group has other \
+         nodes",
         path.display()
     )]
     Foreign { path: PathBuf, node_id: u64 },

@@ -214,7 +214,8 @@ fn reset_identity(
 ) -> io::Result<Meta> {
     tracing::error!(
         %loss,
-        "acknowledged log entries may be lost; this node joins its group again as a learner"
+        "acknowledged log entries may be lost; this node joins its broker group again as a \
+         learner"
     );
     metrics::counter!("raftmq_log_lost_total").increment(1);
     let meta = Meta {

@@ -72,8 +72,8 @@ impl Member {
                     }
                     Err(error) => {
                         return Err(io::Error::other(format!(
-                            "{error} (see `raftmq cluster losses`; use --skip-tiered to back up \
-                             without tiered messages)"
+                            "{error} (see `raftmq cluster losses --broker-group NAME`; use \
+                             --skip-tiered to back up without tiered messages)"
                         )));
                     }
                 };

@@ -29,7 +29,7 @@ use openraft::{Instant as _, ServerState};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 
-use super::membership::{CAUGHT_UP_LAG_MAX, JoinError};
+use super::membership::{CAUGHT_UP_LAG_MAX, JoinError, TAKEOVER_DELAY};
 use super::{Leadership, Member, Metrics, start};
 use crate::commit_log::{FlushMode, Identity, LogPosition};
 use crate::group_id::new_group_id;
@@ -58,6 +58,8 @@ const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
 const PROBLEM_SOURCE: &str = "membership";
 /// Covers the leader's wait for an old process with this node id to die and two membership changes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time after which a node that is not a member reports that its join request is pending.
+const JOIN_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Joins the group, then keeps this node's membership record up to date until shutdown.
 pub(super) async fn maintain_membership(member: Arc<Member>) {
@@ -213,12 +215,13 @@ async fn create_if_all_are_empty(
     }
     if !missing.is_empty() {
         let text = format!(
-            "waiting for {}: a group is created when all initial members are up and empty",
+            "waiting for {}: a broker group is created when all initial members are up and empty",
             missing.join(", ")
         );
         member.set_problem(PROBLEM_SOURCE, text);
     } else if !is_empty_node(&member.status()) {
-        let text = "this node has lost part of its log, and no member of its group is reachable";
+        let text = "this node has lost part of its log, and no member of its broker group is \
+                    reachable";
         member.set_problem(PROBLEM_SOURCE, text.to_owned());
     } else if nodes.keys().next() == Some(&config.node_id) {
         create_group(member, nodes).await;
@@ -251,7 +254,8 @@ async fn store_first_entry(member: &Member, group_id: u64, nodes: BTreeMap<NodeI
             member.become_member(group_id).await;
             member.confirm();
         }
-        Err(error) => tracing::warn!(%error, "failed to store the first entry of the group"),
+        Err(error) => tracing::warn!(%error, "failed to store the first entry of the broker \
+            group"),
     }
 }
 
@@ -304,7 +308,21 @@ fn join_request(member: &Member) -> wire::JoinRequest {
 
 async fn send_join_request(member: &Member, contact: &str) -> Result<wire::JoinResponse, String> {
     let mut client = peer_client(contact).map_err(|error| error.to_string())?;
-    match tokio::time::timeout(JOIN_TIMEOUT, client.join(join_request(member))).await {
+    let mut request = Box::pin(client.join(join_request(member)));
+    let mut result = tokio::time::timeout(JOIN_NOTICE_DELAY, &mut request).await;
+    if result.is_err() {
+        if !member.is_member() {
+            let text = format!(
+                "waiting for {contact} to admit this node; if this node replaces one with the same \
+                 node id, the leader first checks for {} s that the old node has stopped",
+                TAKEOVER_DELAY.as_secs()
+            );
+            // The reason for an earlier rejection is more precise.
+            member.problems.lock().entry(PROBLEM_SOURCE.to_owned()).or_insert(text);
+        }
+        result = tokio::time::timeout(JOIN_TIMEOUT - JOIN_NOTICE_DELAY, request).await;
+    }
+    match result {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err("request timed out".to_owned()),
@@ -384,7 +402,7 @@ impl Member {
         } else if self.segments.peers.progress.total_bytes.load(Ordering::Relaxed) > 0 {
             "this node is fetching segments".to_owned()
         } else if !is_voter || !self.is_member() {
-            "this node is not a voter of its group".to_owned()
+            "this node is not a voter of its broker group".to_owned()
         } else if metrics.state == ServerState::Leader && !has_quorum {
             "this node is the leader, but a quorum has not responded recently".to_owned()
         } else if committed.is_none() || !self.has_leader_contact() {
@@ -446,7 +464,7 @@ impl Member {
         self.admitted.store(false, Ordering::Release);
         let identity = Identity { is_member: false, ..self.log.identity() };
         if self.is_member() && self.log.store_identity(identity).await.is_ok() {
-            tracing::warn!("this node was removed from its group");
+            tracing::warn!("this node was removed from its broker group");
         }
     }
 
@@ -468,10 +486,13 @@ impl Member {
             return Ok(());
         }
         let index = committed.index;
-        let mut text = format!("the group has lost entries that were committed, up to {index}");
+        let mut text = format!(
+            "the broker group has lost entries that were committed, up to \
+                                {index}"
+        );
         if self.config.flush == FlushMode::Async {
             let error = start::request_state_reset(&self.config.directory).err();
-            text = format!("{text}; after a restart, this node follows the group's log");
+            text = format!("{text}; after a restart, this node follows the broker group's log");
             (self.config.on_fatal)(&error.unwrap_or_else(|| io::Error::other(text.clone())));
         } else {
             let problem = format!("{text}; delete the data of the node whose log is wrong");

@@ -39,7 +39,7 @@ pub(super) const CAUGHT_UP_LAG_MAX: u64 = 256;
 const CAUGHT_UP_POLLS: usize = 4;
 /// The time for which a process must be unreachable before a process at another address may take
 /// its node id. It is longer than a restart.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
+pub(super) const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
 /// The size limit of a join request, whose addresses become part of the membership.
 const JOIN_BYTES_MAX: usize = 4096;
 /// The maximum wait for a concurrent change to commit. It is below the 10 s admin request timeout.
@@ -110,13 +110,13 @@ impl Member {
         }
         if (&request.cluster, &request.broker_group) != (&config.cluster, &config.group) {
             return retry_later(format!(
-                "node {} belongs to group {} in cluster {}",
+                "node {} belongs to broker group {} in cluster {}",
                 config.node_id, config.group, config.cluster
             ));
         }
         if !self.is_member() || ![0, group_id].contains(&request.broker_group_id) {
             return retry_later(format!(
-                "node {} is not a member of group {:016x}",
+                "node {} is not a member of broker group {:016x}",
                 config.node_id, request.broker_group_id
             ));
         }
@@ -137,15 +137,17 @@ impl Member {
                 let current = self.address_book.get(node_id).unwrap_or_else(|| known.clone());
                 probe_address(&current, request).await?;
                 retry_later(format!(
-                    "node {} has lost its data, and a group of two nodes has no quorum without it; \
-                     start it with its old data or, if that is permanently lost, stop both nodes \
-                     and run `raftmq cluster recover --data-dir` on the data directory of node {}",
+                    "node {} has lost its data, and a broker group of two nodes has no quorum \
+                     without it; start it with its old data or, if that is permanently lost, \
+                     stop both nodes and run `raftmq cluster recover --data-dir` on the data \
+                     directory of node {}",
                     request.node_id, config.node_id
                 ))
             }
             _ if !self.has_leader_contact() => retry_later(
-                "the group has no leader and needs a quorum of nodes running with their data to \
-                 elect one; if that data is permanently lost, run `raftmq cluster recover`"
+                "the broker group has no leader and needs a quorum of nodes running with their \
+                 data to elect one; if that data is permanently lost, run `raftmq cluster \
+                 recover`"
                     .to_owned(),
             ),
             _ if !is_leader => retry_later(format!("node {} is not the leader", config.node_id)),
@@ -153,12 +155,13 @@ impl Member {
             Some(known) => self.replace_volume(known, request).await,
             // The node has the broker group id, so it was a member before.
             None if request.broker_group_id == group_id => not_a_member(format!(
-                "node {node_id} was removed from the group; its process can be stopped"
+                "node {node_id} was removed from the broker group; its process can be stopped"
             )),
             None => not_a_member(format!(
-                "node {node_id} is not a member of the group; add it with: raftmq cluster \
-                 add-node {}",
-                shell_quote(&request.peer_address)
+                "node {node_id} is not a member of the broker group; add it with: raftmq cluster \
+                 add-node {} --broker-group {}",
+                shell_quote(&request.peer_address),
+                shell_quote(&config.group)
             )),
         }
     }
@@ -301,7 +304,10 @@ async fn probe_address(
     let taken = || {
         let text = format!(
             "node id {node_id} is taken by the node at {address}; give this node a unique node_id \
-             and an empty data directory, then add it with: raftmq cluster add-node"
+             and an empty data directory, then add it with: raftmq cluster add-node {} \
+             --broker-group {}",
+            shell_quote(&request.peer_address),
+            shell_quote(&request.broker_group)
         );
         Err(JoinError(Reason::MustEnd, text))
     };
@@ -341,7 +347,7 @@ impl Member {
             |why: String| Err(ChangeError::Rejected(format!("the node at {address} {why}")));
         if (&status.cluster, &status.broker_group) != (&self.config.cluster, &self.config.group) {
             return unusable(format!(
-                "is configured for group {} of cluster {}",
+                "is configured for broker group {} of cluster {}",
                 status.broker_group, status.cluster
             ));
         }
@@ -353,7 +359,9 @@ impl Member {
                 if replaces != 0 && !has_started && known.replaces != replaces {
                     return unusable(format!(
                         "is already a member (node {node_id}) and cannot replace another node; to \
-                         remove node {replaces}, run: raftmq cluster remove-node {replaces}"
+                         remove node {replaces}, run: raftmq cluster remove-node {replaces} \
+                         --broker-group {}",
+                        shell_quote(&self.config.group)
                     ));
                 }
                 return Ok(progress(&metrics, node_id, replaces));
@@ -365,7 +373,8 @@ impl Member {
         }
         if !is_empty_node(&status) && status.broker_group_id != self.broker_group_id() {
             return unusable(format!(
-                "has data of another group, with id {:016x}; empty its data directory first",
+                "has data of another broker group, with id {:016x}; empty its data directory \
+                 first",
                 status.broker_group_id
             ));
         }
@@ -429,8 +438,8 @@ impl Member {
         }
         let has_others = voters.any(|node_id| node_id != self.config.node_id);
         let text = if has_others && self.config.members.len() == 1 {
-            "`members` names only this node, which would create a second group after losing \
-             its disk; add the other nodes to `members` and restart this node"
+            "`members` names only this node, which would create a second broker group after \
+             losing its disk; add the other nodes to `members` and restart this node"
         } else {
             ""
         };
@@ -518,7 +527,11 @@ pub(super) async fn reconcile(member: Arc<Member>) {
             }
             Some(Step::TransferLeadership) => {
                 if let Err(error) = member.transfer_leader(None).await {
-                    tracing::warn!(error, "failed to transfer leadership before leaving the group");
+                    tracing::warn!(
+                        error,
+                        "failed to transfer leadership before leaving the \
+                        broker group"
+                    );
                 }
             }
             None => (),
@@ -562,8 +575,8 @@ async fn check_quorum_without(
     let missing =
         if remaining.is_empty() { "it is the last voter".to_owned() } else { missing.join(", ") };
     Err(ChangeError::Rejected(format!(
-        "without node {node_id} the group would have {} voters, of which {needed} must be up to \
-         date, but only {serving} are: {missing}",
+        "without node {node_id} the broker group would have {} voters, of which {needed} must be \
+         up to date, but only {serving} are: {missing}",
         remaining.len()
     )))
 }

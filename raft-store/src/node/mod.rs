@@ -27,7 +27,7 @@ mod read;
 mod reclaim;
 mod recovery;
 mod server;
-mod start;
+pub(crate) mod start;
 mod status;
 mod ticker;
 mod tiering;
@@ -124,17 +124,17 @@ pub enum StartError {
     NameMismatch { directory: PathBuf, recorded: String, configured: String },
     /// The log and the state store belong to different groups.
     #[error(
-        "the log and the state store belong to different groups ({0}); nothing was deleted, \
-         because this group has no other node; put the `log`, `state` and `snapshots` of one group \
-         into the data directory"
+        "the log and the state store belong to different broker groups ({0}); nothing was \
+         deleted, because this broker group has no other node; put the `log`, `state` and \
+         `snapshots` of one broker group into the data directory"
     )]
     GroupMismatch(String),
     /// The state store is unreadable and cannot be rebuilt.
     #[error(
-        "cannot read the state store in {} or a snapshot ({reason}), and cannot rebuild it, because \
-         the log no longer starts at its first entry and this group has no other node; the log was \
-         not changed; if a newer raftmq version wrote the data, start that version again; \
-         otherwise run `raftmq cluster recover`, with a backup if you have one",
+        "cannot read the state store in {} or a snapshot ({reason}), and cannot rebuild it, \
+         because the log no longer starts at its first entry and this broker group has no other \
+         node; the log was not changed; if a newer raftmq version wrote the data, start that \
+         version again; otherwise run `raftmq cluster recover`, with a backup if you have one",
         directory.display()
     )]
     StateLost { directory: PathBuf, reason: String },

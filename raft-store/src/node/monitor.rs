@@ -42,6 +42,18 @@ async fn poll_outages(member: Arc<Member>) {
             Outage::Leader => member.is_member(),
             Outage::BrokerGroup(_) | Outage::Problem(_) => true,
         });
+        // The outage of a node that was replaced continues, or ends, at its new address.
+        let address = |node_id, old: String| {
+            member.address_book.get(node_id).map_or(old, |node| node.peer_address)
+        };
+        log.rename(|outage| match outage {
+            _ if current.contains_key(&outage) => outage,
+            Outage::Peer(node_id, old) => Outage::Peer(node_id, address(node_id, old)),
+            Outage::Replication(node_id, old) => {
+                Outage::Replication(node_id, address(node_id, old))
+            }
+            other => other,
+        });
         log.update(&current);
     }
 }
@@ -55,7 +67,8 @@ fn known_to_leader(member: &Member) -> BTreeMap<Outage, String> {
         let error = member.address_book.last_error(peer.node_id).filter(|_| is_leader);
         if peer.unreachable {
             let outage = Outage::Peer(peer.node_id, peer.peer_address);
-            outages.insert(outage, error.unwrap_or_default());
+            let silent = || "the leader gets no response to its heartbeats".to_owned();
+            outages.insert(outage, error.unwrap_or_else(silent));
         } else if let Some(error) = error {
             let outage = Outage::Replication(peer.node_id, peer.peer_address);
             if match_index(&metrics, peer.node_id) < metrics.last_log_index {

@@ -26,8 +26,8 @@ pub enum ProposeError {
     TooLarge { bytes: usize },
     /// A member is too old to decode the entry. Nothing was appended.
     #[error(
-        "this operation requires feature level {needed}, but the group has level {level}; upgrade \
-         all its nodes first (see `raftmq cluster status`)"
+        "this operation requires feature level {needed}, but the broker group has level {level}; \
+         upgrade all its nodes first (see `raftmq cluster status`)"
     )]
     UnsupportedFeatureLevel { needed: u32, level: u32 },
     /// The node is shutting down.

@@ -63,7 +63,7 @@ impl Member {
         let snapshots = self.snapshots.clone();
         let newest = task::spawn_blocking(move || snapshots.pin_newest()).await;
         let newest = newest.map_err(|error| error.to_string())?;
-        newest.ok_or_else(|| "the group has no entries yet".to_owned())
+        newest.ok_or_else(|| "the broker group has no entries yet".to_owned())
     }
 
     /// Waits up to `timeout` for a snapshot that covers `index`, starting a build if necessary.

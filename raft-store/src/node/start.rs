@@ -120,7 +120,10 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
         // The log is gone, so get the broker group id from a peer to validate the state store.
         Box::pin(restore_group_id(config, &log)).await;
     }
-    snapshots.remove_foreign(log.identity().group_id)?;
+    let group_id = log.identity().group_id;
+    let is_just_recovered =
+        crate::is_recovered_group(group_id) && log.last().is_some() && log.last() == log.purged();
+    snapshots.remove_foreign(group_id, is_just_recovered)?;
     let throttle = Throttle::new(config.recovery_bytes_per_second.clone());
     let objects = Arc::new(TieredStorage::new(
         config.tiered_storage_url.as_deref(),
@@ -160,12 +163,18 @@ fn names(config: &RaftConfig) -> String {
 }
 
 /// Records the names under which the log was opened, because its segments contain only their hash.
-/// Only [`explain_open_error`] reads the file, so it is not synced and a failure is ignored.
+/// The file is only used in messages, so it is not synced and a failure is ignored.
 fn record_names(config: &RaftConfig) {
     let (path, names) = (config.directory.join(NAMES_FILE), names(config));
     if fs::read_to_string(&path).ok().as_ref() != Some(&names) {
         let _ = fs::write(&path, names);
     }
+}
+
+/// Returns the name of the broker group that a node last ran as in the data `directory`.
+pub(crate) fn recorded_group_name(directory: &Path) -> Option<String> {
+    let names = fs::read_to_string(directory.join(NAMES_FILE)).ok()?;
+    Some(names.strip_prefix("broker group ")?.split_once(" of cluster ")?.0.to_owned())
 }
 
 /// Names both sides if the log was written by this node id, but under other names.
@@ -202,7 +211,9 @@ async fn initialize_recovered_group(
     let group_id = format!("{:016x}", log.identity().group_id);
     let origin =
         fs::read_to_string(config.directory.join(format!("group-{group_id}"))).unwrap_or_default();
-    tracing::warn!(target: "audit", group_id, origin, last_index = last.index, "creating group from recovered data");
+    let origin = origin.split_whitespace().collect::<Vec<_>>().join(" ");
+    tracing::warn!(target: "audit", group_id, origin, last_index = last.index, "creating broker \
+        group from recovered data");
     log.flush().await
 }
 
@@ -261,7 +272,10 @@ fn finish_state_reset(directory: &Path, incoming: &Incoming) -> io::Result<()> {
     if !fs::metadata(&marker).is_ok_and(|found| found.is_file()) {
         return Ok(());
     }
-    tracing::warn!("deleting the state store, which reflects entries that the group has lost");
+    tracing::warn!(
+        "deleting the state store, which reflects entries that the broker group has \
+                    lost"
+    );
     for name in DERIVED_DATA {
         files::remove_if_exists(&directory.join(name))?;
     }

@@ -28,7 +28,7 @@ use self::merge::{LogWriter, Merge, Part, Source};
 pub use self::survivor::Survivor;
 use crate::commit_log::format::FrameKind;
 use crate::commit_log::{LogPosition, format};
-use crate::group_id::new_group_id;
+use crate::group_id::recovered_group_id;
 use crate::objects::{ObjectStore, object_name};
 use crate::segments::Throttle;
 use crate::snapshot::{Incoming, SnapshotDirectory};
@@ -262,7 +262,7 @@ impl Recovery {
             });
             self.sources.push(Source::committed(parts.collect()));
         }
-        let mut report = Report { group_id: new_group_id(), ..Report::default() };
+        let mut report = Report { group_id: recovered_group_id(), ..Report::default() };
         let mut writer = LogWriter::new(work.join("log"), report.group_id, self.is_dry_run);
         let gaps = self.replay(&mut replica, &mut writer, &mut report).await?;
         let last = shared.applied().position;

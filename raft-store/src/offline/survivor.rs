@@ -80,7 +80,7 @@ impl Survivor {
             }
         })?;
         if identity.is_some_and(|identity| !identity.is_member) {
-            let reason = "the node was not admitted to its group yet and may lack entries";
+            let reason = "the node was not admitted to its broker group yet and may lack entries";
             corruptions.push(Corruption::of_path(log, reason));
         }
         if membership.is_none() {
@@ -108,6 +108,11 @@ impl Survivor {
         })
     }
 
+    /// Returns the name of the node's broker group, if its data directory records it.
+    pub fn group_name(&self) -> Option<String> {
+        crate::node::start::recorded_group_name(&self.directory)
+    }
+
     /// Probes the peer `address` of a former member. Returns the reason why the node running there
     /// prevents creating a new group, or `None` if it does not.
     pub async fn find_conflict(&self, address: &str) -> Option<&'static str> {
@@ -116,10 +121,10 @@ impl Survivor {
         };
         match probe::fetch_status(address).await {
             Ok(status) if status.broker_group_id == self.group_id => {
-                Some("is running in this group")
+                Some("is running in this broker group")
             }
             Ok(status) if status.is_member && has_same_name(&status) => {
-                Some("belongs to a group that has already replaced this group")
+                Some("belongs to a broker group that has already replaced this broker group")
             }
             Ok(_) => None,
             Err(_) => {

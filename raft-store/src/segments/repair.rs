@@ -137,7 +137,7 @@ impl Segments {
             let count: u64 = unavailable.iter().map(|range| range.end - range.start).sum();
             return Some(format!(
                 "{count} log entries, the first at index {}, are corrupt or missing on every node \
-                 and in the object store; see `raftmq cluster losses`",
+                 and in the object store; see `raftmq cluster losses --broker-group NAME`",
                 first.start
             ));
         }

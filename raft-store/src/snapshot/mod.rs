@@ -313,11 +313,15 @@ impl SnapshotDirectory {
         Ok(())
     }
 
-    /// Deletes the snapshots whose recorded Raft group id differs from `group_id`.
-    pub(crate) fn remove_foreign(&self, group_id: u64) -> io::Result<()> {
+    /// Deletes the snapshots whose recorded Raft group id differs from `group_id`. `is_expected`
+    /// is true at the first start after a restore, which leaves the backup's snapshot behind.
+    pub(crate) fn remove_foreign(&self, group_id: u64, is_expected: bool) -> io::Result<()> {
         for path in self.list_complete()? {
             if let Err(error) = group_file::check(&path.join(STATE_DIRECTORY), group_id) {
-                tracing::error!(%error, "deleting a snapshot that failed the group id check");
+                if !is_expected {
+                    tracing::error!(%error, "deleting a snapshot that failed the broker group id \
+                        check");
+                }
                 // Delete the manifest first: if a crash removed only the id, the check would pass.
                 remove_file_if_exists(&path.join(MANIFEST))?;
                 File::open(&path)?.sync_all()?;

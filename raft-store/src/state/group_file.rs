@@ -31,7 +31,8 @@ pub(crate) fn check(state_dir: &Path, group_id: u64) -> io::Result<()> {
     if found == group_id || found == 0 || group_id == 0 {
         return Ok(());
     }
-    let text = format!("{} belongs to another group, {}", state_dir.display(), format_id(found));
+    let text =
+        format!("{} belongs to another broker group, {}", state_dir.display(), format_id(found));
     Err(io::Error::other(text))
 }
 
@@ -48,7 +49,7 @@ pub(crate) fn write_if_missing(directory: &Path, group_id: u64) {
             && !fs::metadata(&path).is_ok_and(|file| file.len() == DIGITS as u64)
             && let Err(error) = fs::write(&path, format_id(group_id))
         {
-            tracing::warn!(%error, "failed to write the group id to the state store");
+            tracing::warn!(%error, "failed to write the broker group id to the state store");
         }
     }
 }

@@ -11,14 +11,15 @@ use raftmq_state::command::Command;
 /// A streaming response.
 pub type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 
+/// The response with which a leader directs `raftmq backup` to the next node. It is not a failure.
+pub(crate) const USE_A_FOLLOWER: &str = "this node is the leader; back up from a follower instead";
+
 pub async fn begin(
     node: &Node,
     request: wire::BeginBackupRequest,
 ) -> Result<ResponseStream<wire::BackupSource>, Status> {
     if !request.at_leader && node.leading_term().is_some() {
-        return Err(Status::unavailable(
-            "this node is the leader; back up from a follower instead",
-        ));
+        return Err(Status::unavailable(USE_A_FOLLOWER));
     }
     node.raft.begin_backup().await.map_err(Status::unavailable)
 }

@@ -71,7 +71,7 @@ pub async fn drain(
         }
         if others.is_empty() {
             let text = "no other broker group is registered to take over the producers; add one, \
-                        or cancel the drain of another group with `--cancel`";
+                        or cancel the drain of another broker group with `--cancel`";
             // A drain in progress had a target, so the error is transient: name servers that have
             // just restarted will list the target soon.
             return Err(if is_draining {
@@ -82,10 +82,12 @@ pub async fn drain(
         }
         move_topics(node, &topics, &others, !is_cancelled).await?;
     }
+    node.refresh_remote_consumers().await;
     run_blocking(node, |node| Ok(drain_status(node))).await
 }
 
-/// Stops reporting the broker group `name` as missing, until it runs again without draining.
+/// Stops reporting the broker group `name` as missing, until it runs again without draining. If
+/// it has restarted without its data, accepts its new ID instead.
 async fn forget(node: &Node, name: String) -> Result<(), Status> {
     let is_running = || {
         Status::failed_precondition(format!(
@@ -100,12 +102,19 @@ async fn forget(node: &Node, name: String) -> Result<(), Status> {
         let unknown = || Status::not_found(format!("the cluster has no broker group {name}"));
         return node.has_forgotten(&name).then_some(()).ok_or_else(unknown);
     };
-    if other.is_listed && !other.route.is_draining && node.connect_to(other).await.is_ok() {
+    let mut known = wire::KnownBrokerGroup { name: name.clone(), ..Default::default() };
+    if !other.is_listed || other.route.is_draining || node.connect_to(other).await.is_err() {
+        known.is_forgotten = true;
+    } else if node.lost_id_of(other).is_some() {
+        known.group_id = other.route.broker_group_id;
+        known.leader_peer_address.clone_from(&other.route.leader_peer_address);
+    } else {
         return Err(is_running());
     }
-    let forgotten = wire::KnownBrokerGroup { name, is_forgotten: true, ..Default::default() };
-    let join = wire::JoinCluster { broker_groups: vec![forgotten], ..Default::default() };
-    propose(node, &Command::JoinCluster(join)).await.map(drop)
+    let join = wire::JoinCluster { broker_groups: vec![known], ..Default::default() };
+    propose(node, &Command::JoinCluster(join)).await?;
+    node.set_data_loss_warning(&name, String::new());
+    Ok(())
 }
 
 /// Returns the FIFO topics that belong to this broker group.
@@ -283,7 +292,7 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
     // queue.
     let next_due_ms = first_due_ms(node);
     let ids = node.state.consumer_state_ids();
-    let consumed: HashSet<TopicId> = ids.iter().map(|ids| ids.topic).collect();
+    let mut consumed: HashSet<TopicId> = ids.iter().map(|ids| ids.topic).collect();
     let lags = ids.into_iter().filter_map(|ids| {
         // Count unread queues before the lag. A queue that the group starts to read concurrently is
         // then counted twice instead of being missed.
@@ -293,6 +302,13 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
         Some(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic })
     });
     let mut backlogs = lags.collect::<Vec<_>>();
+    for ids in node.unstarted_ids(|_| true) {
+        // If the consumer group starts after all messages, the topic still counts as unread.
+        let Some(lag) = Lag::compute(node, ids).filter(|lag| lag.ready > 0) else { continue };
+        consumed.insert(ids.topic);
+        let count = lag.ready;
+        backlogs.push(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic });
+    }
     let (mut dead_letter_count, mut compacted_topics) = (0, Vec::new());
     let without_consumers = node.state.filter_map_topics(|topic| {
         let count = topic.queues.iter().map(|queue| queue.count_from(queue.min)).sum::<u64>();

@@ -99,7 +99,7 @@ fn lite_subscriptions(value: u32) -> Result<u32, Status> {
 fn check_start(start: Option<&wire::Start>) -> Result<(), Status> {
     let Some(start) = start else { return Ok(()) };
     match (Kind::try_from(start.kind), start.timestamp_ms) {
-        (Ok(Kind::Timestamp), 1..) | (Ok(Kind::First | Kind::Last), 0) => Ok(()),
+        (Ok(Kind::Timestamp), 1..) | (Ok(Kind::Earliest | Kind::Latest), 0) => Ok(()),
         _ => Err(Status::invalid_argument(
             "invalid start position: expected first, last or a positive Unix timestamp",
         )),
@@ -150,6 +150,7 @@ pub async fn delete(
         propose_metadata_change(node, &delete).await.map_err(named)?;
         None
     } else {
+        node.refresh_remote_consumers().await;
         Some(run_blocking(node, move |node| impact::of_group_deletion(node, &name)).await?)
     };
     Ok(wire::DeleteGroupResponse { impact, executed: execute, ..Default::default() })
@@ -157,8 +158,11 @@ pub async fn delete(
 
 pub async fn list(
     node: &Node,
-    _: wire::ListGroupsRequest,
+    request: wire::ListGroupsRequest,
 ) -> Result<wire::ListGroupsResponse, Status> {
+    if !request.local {
+        node.refresh_remote_consumers().await;
+    }
     let shared = node.shared_client_ids(None).await.into_iter().map(|id| wire::SharedClientId {
         group: id.group,
         client_id: ClientKey::id_of(&id.client_id).to_owned(),
@@ -179,11 +183,10 @@ pub async fn list(
     .await
 }
 
-/// Returns the lag of each consumer group that has any. Reads only the cursors, which are in memory.
+/// Returns the lag of each consumer group that has any.
 fn lags(node: &Node) -> Vec<wire::GroupLag> {
     let mut lags = BTreeMap::<String, u64>::new();
-    for lag in node.state.consumer_state_ids().into_iter().filter_map(|ids| Lag::compute(node, ids))
-    {
+    for lag in node.consumed_ids().into_iter().filter_map(|ids| Lag::compute(node, ids)) {
         *lags.entry(lag.group).or_default() += lag.ready + lag.inflight;
     }
     lags.retain(|_, lag_count| *lag_count > 0);
@@ -195,12 +198,16 @@ pub async fn describe(
     request: wire::DescribeGroupRequest,
 ) -> Result<wire::DescribeGroupResponse, Status> {
     let name = request.name.as_str();
-    let (group_id, group, consumed) = {
+    if !request.local {
+        node.refresh_remote_consumers().await;
+    }
+    let (group_id, group, mut consumed) = {
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| group_not_found(name))?;
         let consumed: Vec<_> = state.consumer_states.ids_for_group(group.id()).collect();
         (group.id(), Some(to_wire(group)), consumed)
     };
+    consumed.extend(node.unstarted_ids(|ids| ids.group == group_id));
     let filters = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let subscriptions = state.consumer_states.get(ids)?.subscriptions.iter();
         Some(wire::TopicFilters {
@@ -262,6 +269,14 @@ pub async fn describe(
 /// topics (lightweight subtopics with one queue each) are summed into one item, because there may
 /// be millions.
 fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProgress)> {
+    if let Some(cursors) = node.start_cursors(ids) {
+        let topic = node.state.read().topics.get(&ids.topic).map(|topic| topic.record.clone());
+        let Some(topic) = topic else { return Vec::new() };
+        let progress = |(queue_id, queue, cursor)| {
+            (ids.topic, queue_progress(&topic.name, queue_id, queue, &cursor))
+        };
+        return cursors.into_iter().map(progress).collect();
+    }
     let (mut queues, mut lite, mut from) = (Vec::new(), wire::QueueProgress::default(), QueueId(0));
     loop {
         let state = node.state.read();
@@ -408,8 +423,8 @@ mod tests {
         let check = |kind: Kind, timestamp_ms| {
             check_start(Some(&wire::Start { kind: kind.into(), timestamp_ms })).is_ok()
         };
-        assert!(check(Kind::First, 0) && check(Kind::Last, 0) && check(Kind::Timestamp, 1));
-        assert!(!check(Kind::Last, 1) && !check(Kind::Timestamp, 0));
+        assert!(check(Kind::Earliest, 0) && check(Kind::Latest, 0) && check(Kind::Timestamp, 1));
+        assert!(!check(Kind::Latest, 1) && !check(Kind::Timestamp, 0));
         assert!(check_start(Some(&wire::Start { kind: 9, timestamp_ms: 0 })).is_err());
     }
 

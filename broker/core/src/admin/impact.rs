@@ -28,15 +28,16 @@ pub(super) fn of_topic_deletion(node: &Node, name: &str) -> Result<wire::Impact,
 /// Returns what the deletion of a consumer group loses.
 pub(super) fn of_group_deletion(node: &Node, name: &str) -> Result<wire::Impact, Status> {
     let mut impact = wire::Impact::default();
-    let (consumed, retry_topic_id) = {
+    let (group_id, mut consumed, retry_topic_id) = {
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| group_not_found(name))?;
         let dead_letters = state.topic(&names::dead_letter_topic(name));
         let queue = dead_letters.and_then(|topic| topic.queues.first());
         impact.kept_dead_letter_count = queue.map_or(0, |queue| queue.count_from(queue.min));
         let consumed: Vec<_> = state.consumer_states.ids_for_group(group.id()).collect();
-        (consumed, state.topic(&names::retry_topic(name)).map(Topic::id))
+        (group.id(), consumed, state.topic(&names::retry_topic(name)).map(Topic::id))
     };
+    consumed.extend(node.unstarted_ids(|ids| ids.group == group_id));
     impact.consumers = of_consumers(node, consumed, &|_, _, _, queue| queue.max);
     // The retry topic is deleted with its consumer group.
     if let Some(topic_id) = retry_topic_id {
@@ -87,7 +88,7 @@ pub(super) fn of_topic_update(
 /// Counts the messages of a topic that precede `cutoff`, and those of them that are unconsumed.
 fn of_messages(node: &Node, topic_id: TopicId, cutoff: Cutoff<'_>) -> wire::Impact {
     let (mut message_count, mut from) = (0, QueueId(0));
-    let consumers = loop {
+    let mut consumers = loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { break Vec::new() };
         let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
@@ -98,6 +99,7 @@ fn of_messages(node: &Node, topic_id: TopicId, cutoff: Cutoff<'_>) -> wire::Impa
             break state.consumer_states.ids_for_topic(topic_id).collect();
         }
     };
+    consumers.extend(node.unstarted_ids(|ids| ids.topic == topic_id));
     let consumers = of_consumers(node, consumers, cutoff);
     wire::Impact { message_count, consumers, ..Default::default() }
 }
@@ -116,6 +118,17 @@ fn of_consumers(
 /// Returns `None` if the topic or the consumer group has been deleted.
 fn of_consumer(node: &Node, ids: GroupTopic, cutoff: Cutoff<'_>) -> Option<wire::ConsumerImpact> {
     let (mut impact, mut from) = (wire::ConsumerImpact::default(), QueueId(0));
+    if let Some(cursors) = node.start_cursors(ids) {
+        let state = node.state.read();
+        let topic = state.topics.get(&ids.topic)?;
+        for (queue_id, queue, cursor) in &cursors {
+            let end = cutoff(&state, topic, *queue_id, queue);
+            impact.unconsumed_count += unconsumed(queue, Some(cursor), end);
+        }
+        impact.group.clone_from(&state.groups.get(&ids.group)?.name);
+        impact.topic.clone_from(&topic.record.name);
+        return Some(impact);
+    }
     loop {
         let state = node.state.read();
         let (topic, consumer) = (state.topics.get(&ids.topic)?, state.consumer_states.get(&ids)?);

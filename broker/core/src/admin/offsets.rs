@@ -165,8 +165,8 @@ fn resolve_target(
         To::Offset(offset) => validate_offset(QueueOffset(*offset), queue_id, queue)?,
         To::SourceGroup(_) => source_offset.clamp(queue.min, queue.max),
         To::Position(start) => match Kind::try_from(start.kind) {
-            Ok(Kind::First) => queue.min,
-            Ok(Kind::Last) => queue.max,
+            Ok(Kind::Earliest) => queue.min,
+            Ok(Kind::Latest) => queue.max,
             Ok(Kind::Timestamp) => {
                 state::offset_at(node.raft.store(), topic_id, queue_id, queue, start.timestamp_ms)
             }

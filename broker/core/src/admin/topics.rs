@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
@@ -35,10 +36,10 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     check_retention(node, &message_types, request.compacted, request.retention_ms)?;
     check_lite(&message_types, request.lite_topics_max > 0 || request.lite_expiration_ms > 0)?;
     check_permission(&request.name, request.permission)?;
-    if !request.validate_only {
-        check_name_available(node, &request.name).await?;
-    }
     let is_ordered = route::is_ordered(&message_types, request.compacted);
+    if !request.validate_only {
+        check_name_available(node, &request.name, is_ordered).await?;
+    }
     let queue_count =
         validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
     let command = Command::CreateTopic(wire::CreateTopic {
@@ -72,7 +73,15 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
 }
 
 /// Rejects a name that is in use by a FIFO or compacted topic in another broker group.
-async fn check_name_available(node: &Node, topic: &str) -> Result<(), Status> {
+async fn check_name_available(node: &Node, topic: &str, is_ordered: bool) -> Result<(), Status> {
+    let exists = node.state.read().topic(topic).is_some_and(Topic::is_local);
+    // This check comes first, so that a broker group that registers meanwhile is covered by one of
+    // the two. The name servers' answer is more precise, so it takes precedence.
+    let unlisted = if is_ordered && !exists {
+        Box::pin(check_unlisted_broker_groups(node, topic)).await
+    } else {
+        Ok(())
+    };
     let request =
         wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
     if let Some(other) = node.other_broker_groups(request).await.unwrap_or_default().first() {
@@ -82,7 +91,36 @@ async fn check_name_available(node: &Node, topic: &str) -> Result<(), Status> {
         let text = format!("topic {topic} already exists in broker group {broker_group}{leader}");
         return Err(Status::already_exists(text));
     }
+    unlisted?;
     Box::pin(delete_stale_moved_topic(node, topic)).await
+}
+
+/// Asks the remembered broker groups that no name server lists whether they have `topic`. Fails if
+/// one has it or cannot be asked, because an ordered topic must not get a second owner.
+async fn check_unlisted_broker_groups(node: &Node, topic: &str) -> Result<(), Status> {
+    let others = node.all_other_broker_groups().await;
+    let checks = others.iter().filter(|other| !other.is_listed).map(|other| async move {
+        let name = &other.route.name;
+        let describe = wire::DescribeTopicRequest { name: topic.to_owned(), local: false };
+        let describe = request_with_timeout(NAME_SERVER_TIMEOUT, describe);
+        let described = match node.connect_to(other).await {
+            Ok(leader) => AdminClient::new(leader).describe_topic(describe).await,
+            Err(error) => Err(error),
+        };
+        match described {
+            Ok(_) => Err(Status::already_exists(format!(
+                "topic {topic} already exists in broker group {name}"
+            ))),
+            Err(error) if error.code() == Code::NotFound => Ok(()),
+            Err(error) => Err(Status::unavailable(format!(
+                "cannot create the FIFO or compacted topic {topic}, because it may already exist \
+                 in broker group {name}, which is missing ({}); start that broker group, or if it \
+                 is gone for good, run `raftmq cluster drain-broker-group {name} --forget`",
+                error.message()
+            ))),
+        }
+    });
+    join_all(checks).await.into_iter().collect()
 }
 
 /// Deletes the local record of a topic that moved to another broker group and no longer exists
@@ -148,6 +186,7 @@ async fn update_local(
     let queue_count = update.queue_count;
     queue_count.map_or(Ok(()), |count| check_queue_count(&topic, count))?;
     if is_preview {
+        node.refresh_remote_consumers().await;
         let unchanged = Some(changed_topic_to_wire(node, &topic));
         let impact =
             run_blocking(node, move |node| Ok(impact::of_topic_update(node, &topic, &update)));
@@ -307,6 +346,7 @@ pub async fn delete(
         check_not_moved(node, &request.name)?;
         let name = request.name.clone();
         if !request.execute {
+            node.refresh_remote_consumers().await;
             let impact = run_blocking(node, move |node| impact::of_topic_deletion(node, &name));
             return impact.await.map(Some);
         }
@@ -333,7 +373,8 @@ pub(crate) async fn undelete(
              restore a backup"
         )));
     };
-    check_name_available(node, &name).await?;
+    let is_ordered = route::is_ordered(&deleted.message_types, deleted.compacted);
+    check_name_available(node, &name, is_ordered).await?;
     let is_taken = node.state.read().topic(&name).is_some();
     if is_taken {
         return Err(Status::already_exists(format!(
@@ -351,7 +392,7 @@ pub(crate) async fn undelete(
     let version = wire::MetadataVersion { id, ..Default::default() };
     match propose(node, &Command::Versioned(Box::new(undelete), version)).await? {
         CommandReply::Topic(topic) => {
-            if route::is_ordered(&topic.message_types, topic.compacted) {
+            if is_ordered {
                 node.wait_for_topic_listed(&topic.name).await;
             }
             Ok(changed_topic_to_wire(node, &topic))

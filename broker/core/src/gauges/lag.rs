@@ -38,8 +38,18 @@ pub struct Lag {
 impl Lag {
     /// Computes the lag of a group on a topic. Releases the state lock between batches of queues,
     /// because a topic may have millions of lite topics, each with its own queue.
+    /// A group that has not received in this broker group lags from its start position.
     pub fn compute(node: &Node, ids: GroupTopic) -> Option<Self> {
         let (mut lag, mut from) = (Self::default(), QueueId(0));
+        if let Some(cursors) = node.start_cursors(ids) {
+            for (queue_id, queue, cursor) in &cursors {
+                lag.add(*queue_id, cursor, queue);
+            }
+            let state = node.state.read();
+            lag.group = state.groups.get(&ids.group)?.name.clone();
+            lag.topic = state.topics.get(&ids.topic)?.record.name.clone();
+            return Some(lag);
+        }
         let term = node.leading_term().unwrap_or_default();
         loop {
             let state = node.state.read();
@@ -97,7 +107,7 @@ fn max_age_ms(
 /// all those without lag are omitted.
 pub(super) fn write(node: &Node, page: &mut MetricsPage) {
     let now_ms = now_ms();
-    let all = node.state.consumer_state_ids();
+    let all = node.consumed_ids();
     let is_within_limit = all.len() <= SERIES_MAX;
     let (mut written, mut is_truncated) = (0, false);
     for ids in all {

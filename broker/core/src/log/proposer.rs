@@ -704,8 +704,8 @@ mod tests {
             } else {
                 let error = required.unwrap_err().to_string();
                 let expected = format!(
-                    "this operation requires feature level {TEST_FEATURE_LEVEL}, but the group \
-                     has level {level}"
+                    "this operation requires feature level {TEST_FEATURE_LEVEL}, but the broker \
+                     group has level {level}"
                 );
                 assert!(error.starts_with(&expected), "{error}");
             }

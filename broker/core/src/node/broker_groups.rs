@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_raft_store::is_recovered_group;
 use tonic::Status;
 
 use super::Node;
@@ -73,6 +74,21 @@ impl Node {
     /// Returns whether the broker group `name` was drained or given up.
     pub(crate) fn has_forgotten(&self, name: &str) -> bool {
         self.state.read().known_broker_groups.get(name).is_some_and(|known| known.is_forgotten)
+    }
+
+    /// Returns the remembered ID of `other` if a broker group that started with empty data
+    /// directories has since taken its name.
+    pub(crate) fn lost_id_of(&self, other: &OtherBrokerGroup) -> Option<u64> {
+        let known_id = self.state.read().known_broker_groups.get(&other.route.name)?.group_id;
+        let id = other.route.broker_group_id;
+        // A newer broker group has a larger ID.
+        (known_id != 0 && known_id < id && !is_recovered_group(id)).then_some(known_id)
+    }
+
+    /// Sets the warning that the broker group `name` has lost its data, or clears it if `text` is
+    /// empty.
+    pub(crate) fn set_data_loss_warning(&self, name: &str, text: String) {
+        self.raft.set_problem(&format!("lost data of {name}"), text);
     }
 
     /// Returns a channel to the leader of `other`, after checking that its process responds. A hung

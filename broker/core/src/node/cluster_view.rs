@@ -14,10 +14,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Node;
+use super::remote_consumers::RemoteConsumers;
 use crate::peers::request_with_timeout;
 
 /// The timeout for a request to a name server.
 pub(crate) const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum size of a page of metadata from another broker group.
+pub(crate) const METADATA_BYTES_MAX: usize = 16 << 20;
 /// The time to live of the cached broker group list that is used to forward sends and replies.
 const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The maximum wait for a name server to list a new topic. RocketMQ's tools time out topic creation
@@ -43,6 +46,7 @@ pub(crate) struct ClusterView {
     /// The name of each other broker group, and whether the last response of a name server listed
     /// it. Only the leader keeps it up to date.
     pub(crate) is_group_up: Mutex<Vec<(String, bool)>>,
+    pub(super) remote_consumers: RemoteConsumers,
 }
 
 /// A guard that marks a topic as moving to another broker group until it is dropped.
@@ -403,10 +407,7 @@ mod tests {
             _: Request<wire::ListClusterRequest>,
         ) -> Result<Response<wire::ListClusterResponse>, Status> {
             let broker_groups = self.0.lock().pop_front().unwrap_or_default();
-            Ok(Response::new(wire::ListClusterResponse {
-                broker_groups,
-                ..Default::default()
-            }))
+            Ok(Response::new(wire::ListClusterResponse { broker_groups, ..Default::default() }))
         }
     }
 
@@ -521,11 +522,8 @@ mod tests {
         let admin = AdminServer::new(AdminService::new(target, AdminOrigin::PeerPort));
         let server = Server::builder().add_service(admin);
         tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
-        let other = wire::BrokerGroup {
-            broker_group_id,
-            leader_peer_address,
-            ..Default::default()
-        };
+        let other =
+            wire::BrokerGroup { broker_group_id, leader_peer_address, ..Default::default() };
         // The first response says that no other group owns the topic. The second lets the node find
         // the target group, which no longer has the topic.
         let name_servers = vec![serve(vec![vec![], vec![other]]).await];

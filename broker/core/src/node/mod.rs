@@ -12,6 +12,7 @@ pub(crate) mod broker_groups;
 pub(crate) mod cluster_view;
 pub(crate) mod connections;
 mod notify;
+pub(crate) mod remote_consumers;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 

@@ -213,7 +213,10 @@ impl Interceptor for BrokerGroupCheck {
                 }
                 Ok(request)
             }
-            other => Err(Status::unavailable(format!("misdirected request for group {other:?}"))),
+            other => Err(Status::unavailable(format!(
+                "misdirected request for broker group \
+                {other:?}"
+            ))),
         }
     }
 }

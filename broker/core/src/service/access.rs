@@ -63,7 +63,13 @@ impl Node {
             return Ok(access);
         }
         let user = match signed() {
-            Some(signed) => self.verify_throttled(&signed, connection).await,
+            Some(signed) => match self.verify_throttled(&signed, connection).await {
+                // `cluster status` also asks the nodes that wait to be added. That is no denial.
+                Err(error @ RequestError::Unavailable(_)) if self.cannot_verify(&signed) => {
+                    return Err(error);
+                }
+                verified => verified,
+            },
             None => Err(RequestError::NotSigned),
         };
         let user = user.inspect_err(|error| self.audit_denial(&access, error))?;
@@ -227,6 +233,14 @@ impl Node {
         let first = self.config.bootstrap_user.as_ref()?;
         (first.access_key == signed.access_key && signed.content_bytes() < LARGE_CONTENT_BYTES)
             .then(|| signed.verify(&first.secret_key))
+    }
+
+    /// Returns whether this node has not joined its broker group, and has no key that shows the
+    /// signature to be wrong.
+    fn cannot_verify(&self, signed: &SignedRequest<'_>) -> bool {
+        !self.raft.is_member()
+            && self.acl.borrow().user(signed.access_key).is_none()
+            && self.verify_bootstrap_user(signed) != Some(false)
     }
 
     /// Explains why a node that is not a member cannot authenticate a request. A new broker group

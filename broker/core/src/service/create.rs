@@ -182,7 +182,7 @@ pub(super) async fn ensure_topic(
     if let Some(owner) = Box::pin(node.ordered_topic_owner(name)).await {
         let text = format!(
             "topic {name} exists only in broker group {owner}; retry when a name server has a \
-             route to that group"
+             route to that broker group"
         );
         return Err(RequestError::Unavailable(text).into());
     }

@@ -1,9 +1,11 @@
 //! Records the other broker groups of the cluster in the replicated state, so that admin requests
 //! can name one that is down even after the name servers have restarted. Also reports in the
-//! log and in the metrics which of them are down.
+//! log and in the metrics which of them are down, and warns about one that has lost its data.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::outages::{Outage, OutageLog};
 use raftmq_raft_store::timer::sleep_aligned;
@@ -23,6 +25,7 @@ const KNOWN_MAX: usize = 2000;
 /// Keeps the remembered broker groups up to date while this node is the leader. Never returns.
 pub(super) async fn run(node: &Node) {
     let mut outages = OutageLog::default();
+    let mut warned = BTreeMap::<String, u64>::new();
     loop {
         let count = node.state.read().known_broker_groups.len();
         for _ in 0..=count / BROKER_GROUPS_PER_INTERVAL {
@@ -31,6 +34,9 @@ pub(super) async fn run(node: &Node) {
         if node.leading_term().is_none() {
             node.cluster_view.is_group_up.lock().clear();
             outages = OutageLog::default();
+            for name in std::mem::take(&mut warned).into_keys() {
+                node.set_data_loss_warning(&name, String::new());
+            }
         } else if let Some(listed) = node.query_name_servers().await {
             // A broker group that the name servers have not accepted is not part of their cluster.
             if listed
@@ -41,8 +47,9 @@ pub(super) async fn run(node: &Node) {
                 continue;
             }
             let others = node.with_remembered(listed);
-            report(node, &others, &mut outages);
             remember(node, &others).await;
+            report(node, &others, &mut outages);
+            report_data_loss(node, &others, &mut warned);
         }
     }
 }
@@ -63,6 +70,41 @@ fn report(node: &Node, others: &[OtherBrokerGroup], outages: &mut OutageLog) {
     outages.update(&down.collect());
 }
 
+/// Warns about those of `others` that have restarted without their data. `warned` has the current
+/// ID of each one that has been logged.
+fn report_data_loss(node: &Node, others: &[OtherBrokerGroup], warned: &mut BTreeMap<String, u64>) {
+    for other in others.iter().filter(|other| other.is_listed) {
+        let (name, id) = (&other.route.name, other.route.broker_group_id);
+        let Some(lost_id) = node.lost_id_of(other) else {
+            if warned.remove(name).is_some() {
+                node.set_data_loss_warning(name, String::new());
+            }
+            continue;
+        };
+        let (old_id, new_id) = (format!("{lost_id:016x}"), format!("{id:016x}"));
+        let remedy = format!(
+            "stop its nodes and run `raftmq backup restore LOCATION --broker-group {old_id} \
+             --data-dir DIRECTORY` (docs/backup.md#restore), or accept the loss with `raftmq \
+             cluster drain-broker-group {} --forget`",
+            shell_quote(name)
+        );
+        let text = format!(
+            "broker group {name} restarted with empty data directories: its ID changed from \
+             {old_id} to {new_id}, and its earlier data is gone; {remedy}"
+        );
+        node.set_data_loss_warning(name, text);
+        if warned.insert(name.clone(), id) != Some(id) {
+            tracing::warn!(
+                broker_group = name.as_str(),
+                old_id,
+                new_id,
+                remedy,
+                "a broker group restarted with empty data directories; its earlier data is gone"
+            );
+        }
+    }
+}
+
 /// Records those of `others` that are new or have changed. After a failure, the next poll tries
 /// again.
 async fn remember(node: &Node, others: &[OtherBrokerGroup]) {
@@ -75,7 +117,8 @@ async fn remember(node: &Node, others: &[OtherBrokerGroup]) {
         let route = &other.route;
         let current = wire::KnownBrokerGroup {
             name: route.name.clone(),
-            group_id: route.broker_group_id,
+            // Keeping the old ID makes the warning last until the data is restored or given up.
+            group_id: node.lost_id_of(other).unwrap_or(route.broker_group_id),
             leader_peer_address: route.leader_peer_address.clone(),
             is_forgotten: false,
         };

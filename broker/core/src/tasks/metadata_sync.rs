@@ -31,6 +31,7 @@ use tonic::{Request, Response, Status};
 
 use crate::log::clock;
 use crate::node::Node;
+use crate::node::cluster_view::METADATA_BYTES_MAX;
 use crate::peers::{BrokerGroupChannel, request_with_timeout};
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
@@ -44,7 +45,6 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const MERGED_VERSIONS_MAX: usize = 1000;
 /// The soft size limit of a page. The last step of a scan may exceed it.
 const PAGE_BYTES_MAX: usize = 1 << 20;
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// The time without a leader, or the length of a leader pause, after which a broker group counts as
 /// returning from an outage.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(3);
@@ -336,7 +336,7 @@ async fn pull_any(node: &Node, groups: Vec<wire::BrokerGroup>) -> Result<(), Str
 
 /// Returns whether broker groups share users. User records contain secret keys, so they are shared
 /// only between nodes that authenticate with certificates.
-fn shares_users(node: &Node) -> bool {
+pub(crate) fn shares_users(node: &Node) -> bool {
     node.config.authenticates_peers()
 }
 
@@ -423,7 +423,7 @@ fn connect(
 ) -> Result<DefinitionsClient<BrokerGroupChannel>, String> {
     let no_leader = || format!("broker group {} has no leader; start its nodes", other.name);
     let leader = node.peers.leader_channel(other).ok_or_else(no_leader)?;
-    Ok(DefinitionsClient::new(leader).max_decoding_message_size(RESPONSE_BYTES_MAX))
+    Ok(DefinitionsClient::new(leader).max_decoding_message_size(METADATA_BYTES_MAX))
 }
 
 fn request_error(other: &wire::BrokerGroup, reason: &str) -> String {

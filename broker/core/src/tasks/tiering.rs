@@ -107,8 +107,8 @@ async fn upload_due_segments(node: &Node, from: u64) -> Result<(), String> {
 /// group's folder. Clears the warning if `count` is 0.
 fn report_inherited(node: &Node, count: usize) {
     let text = format!(
-        "{count} segments are still being copied from an older group's folder in tiered_storage_url; keep \
-         that folder"
+        "{count} segments are still being copied from an older broker group's folder in \
+         tiered_storage_url; keep that folder"
     );
     node.raft.set_problem("inherited", if count > 0 { text } else { String::new() });
 }

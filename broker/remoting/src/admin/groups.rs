@@ -520,8 +520,8 @@ pub(super) async fn reset(
         (None, None) => return Err(bad_request("the timestamp is missing")),
         (None, Some(time_ms)) => To::Position(match time_ms {
             // A timestamp of -1 means the end of the queue.
-            Err(_) => wire::Start { kind: Kind::Last.into(), timestamp_ms: 0 },
-            Ok(0) => wire::Start { kind: Kind::First.into(), timestamp_ms: 0 },
+            Err(_) => wire::Start { kind: Kind::Latest.into(), timestamp_ms: 0 },
+            Ok(0) => wire::Start { kind: Kind::Earliest.into(), timestamp_ms: 0 },
             Ok(timestamp_ms) => wire::Start { kind: Kind::Timestamp.into(), timestamp_ms },
         }),
     };

@@ -77,8 +77,8 @@ impl ApplyContext<'_> {
         start: &wire::Start,
     ) -> QueueOffset {
         match start.kind() {
-            wire::start::Kind::First => queue.min,
-            wire::start::Kind::Last => queue.max,
+            wire::start::Kind::Earliest => queue.min,
+            wire::start::Kind::Latest => queue.max,
             // The search below cannot see the messages of this log entry, which are not in the
             // store yet. They also precede a future timestamp, so start after them.
             wire::start::Kind::Timestamp if start.timestamp_ms > self.time_ms => queue.max,

@@ -105,8 +105,8 @@ fn subscription_beyond_filter_limit_is_rejected() {
 fn first_subscription_applies_configured_start_position() {
     use wire::start::Kind;
     for (kind, timestamp_ms, first) in [
-        (Kind::First, 0, 0),
-        (Kind::Last, 0, 3),
+        (Kind::Earliest, 0, 0),
+        (Kind::Latest, 0, 3),
         (Kind::Timestamp, 0, 0),
         (Kind::Timestamp, 15, 1),
         (Kind::Timestamp, 20, 1),
@@ -129,8 +129,8 @@ fn first_subscription_applies_configured_start_position() {
 fn start_offset_does_not_depend_on_entry_boundaries() {
     use wire::start::Kind;
     for (kind, timestamp_ms) in [
-        (Kind::First, 0),
-        (Kind::Last, 0),
+        (Kind::Earliest, 0),
+        (Kind::Latest, 0),
         (Kind::Timestamp, 5),
         (Kind::Timestamp, 20),
         (Kind::Timestamp, 21),

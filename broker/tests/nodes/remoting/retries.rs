@@ -16,7 +16,7 @@ async fn start(count: u64) -> (Cluster, Client) {
     let cluster = Cluster::start(count).await;
     cluster.create_topic_and_group("t", "other").await;
     cluster.create_topic_and_group("u", "another").await;
-    let start = Some(wire::Start { kind: wire::start::Kind::Last.into(), timestamp_ms: 0 });
+    let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
     let group =
         wire::CreateGroupRequest { name: "g".into(), max_attempts: 4, start, ..Default::default() };
     cluster.admin(0).await.create_group(group).await.unwrap();

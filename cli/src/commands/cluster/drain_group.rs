@@ -14,12 +14,14 @@ use serde::Serialize;
 
 use super::tolerate_transient;
 use crate::exit::Failure;
-use crate::output;
 use crate::output::OutputArgs;
 use crate::progress::Progress;
+use crate::{logging, output};
 
 /// The interval between polls of the remaining backlog.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the cause of the wait is printed if there is no progress bar.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The time without new messages after which an empty broker group counts as drained. It exceeds
 /// the 30 s interval at which clients refresh their routes and so learn of the drain.
 const QUIET_PERIOD: Duration = Duration::from_secs(35);
@@ -37,7 +39,8 @@ pub struct DrainGroupArgs {
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
 
-    /// Do not drain, but stop reporting a broker group that is gone for good as missing
+    /// Do not drain, but stop reporting a broker group that is gone for good as missing, or
+    /// dismiss the warning that it has restarted without its data
     #[arg(long, conflicts_with_all = ["cancel", "no_wait"])]
     forget: bool,
 }
@@ -72,7 +75,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
     if args.forget {
         let missing = forget(admin, &args.name).await?;
         output.print(&serde_json::json!({ "forgotten": args.name }), |_| {
-            format!("broker group {} is no longer expected, until it starts again", args.name)
+            format!("broker group {} is no longer reported as missing or emptied", args.name)
         })?;
         return Failure::check_complete(&missing);
     }
@@ -80,6 +83,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
     let mut request = DrainBrokerGroupRequest { cancel: args.cancel, ..Default::default() };
     let mut progress = Progress::new(output, 1);
     let mut last_response_at = None;
+    let mut reported_at: Option<Instant> = None;
     // The number of messages ever sent to the broker group, and the time at which it last changed.
     let mut last_send = (0, Instant::now());
     loop {
@@ -116,7 +120,12 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
         if args.no_wait {
             return output.print(&view, text);
         }
-        progress.show(0, &blocker_text(&view));
+        let blocker = blocker_text(&view);
+        progress.show(0, &blocker);
+        if progress.is_hidden() && reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
+            logging::print(&output::lines([format!("waiting: {blocker}")]));
+            reported_at = Some(Instant::now());
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -159,15 +168,15 @@ fn blocker_text(view: &DrainView) -> String {
     if let Some(BacklogView { consumer_group, topic, count }) = view.backlogs.first() {
         if consumer_group.is_empty() {
             return format!(
-                "no consumer group reads the {count} messages of topic {topic}: consume them, or \
-                 delete the topic from the whole cluster with `raftmq topic delete {}`",
+                "no consumer group reads the {} of topic {topic}: consume the topic, or delete it \
+                 from the whole cluster with `raftmq topic delete {}`",
+                output::plural(count, "message"),
                 names::shell_quote(topic)
             );
         }
         return format!(
-            "{} messages are not consumed, {count} of them by consumer group {consumer_group} in \
-             topic {topic}",
-            view.unconsumed_count
+            "{} not consumed, including {count} by consumer group {consumer_group} in topic {topic}",
+            output::counted(view.unconsumed_count, "message is", "messages are")
         );
     }
     if view.fifo_topic_count > 0 {
@@ -177,7 +186,8 @@ fn blocker_text(view: &DrainView) -> String {
                  due at {time}"
             )
         });
-        return format!("{} FIFO topics are moving{detail}", view.fifo_topic_count);
+        let topics = output::counted(view.fifo_topic_count, "FIFO topic is", "FIFO topics are");
+        return format!("{topics} moving{detail}");
     }
     if let Some(topic) = view.compacted_topics.first() {
         return format!(

@@ -160,7 +160,7 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
             ));
         }
         let origin = format!(
-            "made by `raftmq cluster recover` at {} from group {}, up to its entry {}\n{}",
+            "made by `raftmq cluster recover` at {} from broker group {}, up to its entry {}\n{}",
             output::time(SystemTime::now()),
             view.broker_group_id,
             report.last_index,
@@ -168,7 +168,8 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
         );
         view.replaced = target.commit(&report, &origin)?.map(|folder| folder.display().to_string());
     }
-    output.print(&view, |view| text(view, &args))
+    let name = survivors.iter().find_map(Survivor::group_name);
+    output.print(&view, |view| text(view, &args, name.as_deref().unwrap_or("NAME")))
 }
 
 async fn merge(
@@ -227,7 +228,8 @@ async fn ensure_no_member_is_running(survivors: &[Survivor]) -> Result<(), Failu
     let text = format!("recovery could split the broker group: {}", objections.join(", "));
     Err(Failure::new(Exit::Unavailable, text).hint(
         "if a quorum of the broker group can start, start it instead; otherwise stop these nodes \
-         first. If the group has already been recovered, add this node to the new group",
+         first. If the broker group has already been recovered, add this node to the new broker \
+         group",
     ))
 }
 
@@ -263,7 +265,7 @@ fn corruption_text(corruption: &Corruption) -> String {
     format!("{}: {reason}{entries}", path.display())
 }
 
-fn text(view: &RecoveryView, args: &RecoverArgs) -> String {
+fn text(view: &RecoveryView, args: &RecoverArgs, name: &str) -> String {
     let table = Table::new(&view.nodes)
         .column(">NODE", |node| node.node_id)
         .column(">FIRST", |node| node.first_index)
@@ -279,9 +281,8 @@ fn text(view: &RecoveryView, args: &RecoverArgs) -> String {
             format!("\nThe old data is in {folder}: delete it once the new broker group works.")
         });
         format!(
-            "{data_dir} holds a new broker group. Start a node on this directory. Then start each \
-             other node with an empty data directory, and add it: \
-             raftmq cluster add-node HOST:PORT{}",
+            "{data_dir} holds a new broker group.\n{}{}",
+            recovery::next_steps(name, data_dir),
             old.unwrap_or_default()
         )
     } else {

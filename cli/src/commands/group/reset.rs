@@ -72,6 +72,8 @@ pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(
             _ => None,
         },
         executed: response.executed,
+        replayed_count: total(response, |queue| queue.from_offset.saturating_sub(queue.to_offset)),
+        skipped_count: total(response, |queue| queue.to_offset.saturating_sub(queue.from_offset)),
         queues: response.queues.iter().map(QueueView::from).collect(),
         missing_broker_groups: MissingView::from(&response.missing_broker_groups[..]),
     };
@@ -84,6 +86,10 @@ pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(
     Failure::check_complete(&reset.missing_broker_groups)
 }
 
+fn total(response: &ResetOffsetResponse, count: fn(&ResetQueue) -> u64) -> u64 {
+    response.queues.iter().map(count).fold(0, u64::saturating_add)
+}
+
 #[derive(Serialize)]
 struct ResetView {
     group: String,
@@ -92,6 +98,9 @@ struct ResetView {
     #[serde(skip_serializing_if = "Option::is_none")]
     time: Option<String>,
     executed: bool,
+    /// The totals of all queues.
+    replayed_count: u64,
+    skipped_count: u64,
     queues: Vec<QueueView>,
     missing_broker_groups: MissingView,
 }
@@ -131,12 +140,23 @@ impl QueueView {
 }
 
 fn text(reset: &ResetView) -> String {
-    let table = Table::new(&reset.queues)
+    let is_changed =
+        |queue: &&QueueView| queue.from_offset != queue.to_offset || queue.inflight_count > 0;
+    let changed: Vec<_> = reset.queues.iter().filter(is_changed).collect();
+    let table = Table::new(&changed)
         .column(">QUEUE", |queue| queue_name(&queue.broker_group, queue.queue_id))
         .column(">FROM", |queue| queue.from_offset)
         .column(">TO", |queue| queue.to_offset)
         .column("MESSAGES", |queue| queue.effect())
         .column(">IN FLIGHT, DISCARDED", |queue| queue.inflight_count);
+    let table = format!(
+        "{}total: {} replayed and {} skipped, in {} of {}",
+        table.text_or(""),
+        output::plural(reset.replayed_count, "message"),
+        reset.skipped_count,
+        changed.len(),
+        output::plural(reset.queues.len(), "queue"),
+    );
     let (group, topic) = (&reset.group, &reset.topic);
     let time = reset.time.as_ref().map(|time| format!(" to {time}")).unwrap_or_default();
     let subject = format!("the offsets of consumer group {group} in topic {topic}");
@@ -174,11 +194,13 @@ mod tests {
             topic: "t".to_owned(),
             time: None,
             executed: false,
+            replayed_count: 5,
+            skipped_count: 5,
             missing_broker_groups: MissingView::default(),
-            queues: vec![queue(9, 4), queue(4, 9), queue(4, 4)],
+            queues: vec![queue(9, 4), queue(4, 9), QueueView { inflight_count: 0, ..queue(4, 4) }],
         };
         let dry = text(&reset);
-        for part in ["5 replayed", "5 skipped", "would be reset"] {
+        for part in ["5 replayed", "5 skipped", "in 2 of 3 queues", "would be reset"] {
             assert!(dry.contains(part), "{part} is not in {dry}");
         }
         reset.executed = true;

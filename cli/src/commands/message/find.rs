@@ -218,7 +218,8 @@ fn text(found: &FoundView) -> String {
     if found.whereabouts != "in queue" {
         let next = found.next.as_ref().map(|next| format!(", next at {next}")).unwrap_or_default();
         let checks =
-            found.checks.map(|count| format!(", checked {count} times")).unwrap_or_default();
+            found.checks.map(|count| format!(", checked {}", output::plural(count, "time")));
+        let checks = checks.unwrap_or_default();
         text += &format!("  {} since {}{next}{checks}\n", found.whereabouts, found.since);
     }
     for group in &found.groups {

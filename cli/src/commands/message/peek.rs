@@ -93,7 +93,7 @@ impl MessageView {
             queue_id: system.queue_id,
             queue_offset: system.queue_offset.unwrap_or_default(),
             content,
-            stored: system.store_timestamp.map(|stored| stored.to_string()),
+            stored: system.store_timestamp.and_then(|time| time.try_into().ok()).map(output::time),
         }
     }
 }

@@ -51,7 +51,7 @@ pub struct PullArgs {
     sql: Option<String>,
 
     #[command(flatten)]
-    endpoint: EndpointArgs,
+    pub(super) endpoint: EndpointArgs,
 }
 
 pub async fn run(args: PullArgs, output: OutputArgs) -> Result<(), Failure> {

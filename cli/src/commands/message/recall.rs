@@ -17,7 +17,7 @@ pub struct RecallArgs {
     handle: String,
 
     #[command(flatten)]
-    endpoint: EndpointArgs,
+    pub(super) endpoint: EndpointArgs,
 }
 
 pub async fn run(args: RecallArgs, output: OutputArgs) -> Result<(), Failure> {

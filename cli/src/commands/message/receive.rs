@@ -68,7 +68,7 @@ pub struct ReceiveArgs {
     lite_topics: Vec<String>,
 
     #[command(flatten)]
-    endpoint: EndpointArgs,
+    pub(super) endpoint: EndpointArgs,
 }
 
 pub async fn run(args: ReceiveArgs, output: OutputArgs) -> Result<(), Failure> {

@@ -60,7 +60,7 @@ pub struct SendArgs {
     count: u64,
 
     #[command(flatten)]
-    endpoint: EndpointArgs,
+    pub(super) endpoint: EndpointArgs,
 }
 
 pub async fn run(args: SendArgs, output: OutputArgs) -> Result<(), Failure> {

@@ -101,7 +101,7 @@ const DELIVERIES: &[Case] = &[
             scenario.consume("failing", "--no-ack --invisible-duration 10s");
         },
         command: "doctor lag failing",
-        cause: "1 of 1 messages in flight are redeliveries",
+        cause: "1 of 1 message in flight is a redelivery",
     },
     Case {
         fault: "the receive rate limit is reached",

@@ -49,7 +49,7 @@ impl PeerService {
         if self.member.is_admitted() {
             return Ok(());
         }
-        Err(self.unavailable("is not admitted to the group with its current volume"))
+        Err(self.unavailable("is not admitted to the broker group with its current volume"))
     }
 
     /// Checks that an election message is addressed to this node and that the node may vote.
@@ -58,7 +58,7 @@ impl PeerService {
         if self.member.may_vote() {
             return Ok(());
         }
-        Err(self.unavailable("cannot vote until the group has confirmed its identity"))
+        Err(self.unavailable("cannot vote until the broker group has confirmed its identity"))
     }
 
     fn unavailable(&self, reason: &str) -> Status {

@@ -32,7 +32,7 @@ use self::wait::Wakeup;
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
 use crate::clients::ClientKind;
 use crate::dispatch::{DeliveryProgress, Demand, Dispatcher, FilterResults, Selector};
-use crate::node::Node;
+use crate::node::{Node, remote_consumers};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle,
 };
@@ -251,8 +251,6 @@ impl Receive {
         let ids = GroupTopic::new(group.id(), topic.id());
         check_unrestricted(&state, ids)?;
         let consumer = state.consumer_states.get(&ids);
-        let starts_at_latest =
-            group.start.is_some_and(|start| start.kind() == wire::start::Kind::Last);
         let is_lite = topic.is_lite();
         let one_lite_topic = is_lite
             && self.check_lite_consumer(node, caller)? != Some(ClientKind::LiteSimpleConsumer);
@@ -264,7 +262,7 @@ impl Receive {
             is_lite,
             is_subscribed: is_lite
                 || consumer.is_some_and(|consumer| consumer.subscriptions.contains(subscription)),
-            is_newer_topic: starts_at_latest && topic.record.created_ms >= group.created_ms,
+            is_newer_topic: remote_consumers::is_newer_topic(group, &topic.record),
             is_retry: consumer
                 .is_some_and(|consumer| consumer.by_attempt_id.contains_key(&self.attempt_hash)),
             one_lite_topic,
@@ -867,7 +865,7 @@ pub(super) mod tests {
     async fn group_starting_at_latest_consumes_all_of_a_newer_topic() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let start = Some(wire::Start { kind: wire::start::Kind::Last.into(), timestamp_ms: 0 });
+        let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
         let group = wire::CreateGroup { name: "last".to_owned(), start, ..Default::default() };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
         fill(&node, false, vec![NewMessage { message_id: "1".into(), ..Default::default() }]).await;

@@ -31,6 +31,8 @@ pub struct BrokerGroups<'a> {
     others: Vec<OtherBrokerGroup>,
     /// If the selected broker group is unknown, the name that the caller probably meant.
     similar_name: Option<String>,
+    /// The selected broker group, if it is certain that the cluster does not have it.
+    absent_name: Option<String>,
 }
 
 /// The responses of the broker groups that a request covers.
@@ -47,22 +49,37 @@ impl<'a> BrokerGroups<'a> {
     /// selects the broker group of `node`.
     pub async fn select(node: &'a Node, method: &'static str, selected: Option<&str>) -> Self {
         let is_local = |name: &str| name.is_empty() || name == node.config.broker_group;
-        let mut similar_name = None;
+        let (mut similar_name, mut absent_name) = (None, None);
         let others = match selected {
             None => node.all_other_broker_groups().await,
             Some(name) if is_local(name) => Vec::new(),
             Some(name) => {
-                let all = node.all_other_broker_groups().await;
+                let listed = node.query_name_servers().await;
+                let is_complete = listed.is_some() || node.config.name_servers.is_empty();
+                let all = node.with_remembered(listed.unwrap_or_default());
                 let mut known: Vec<_> = all.iter().map(|other| other.route.name.as_str()).collect();
                 known.push(&node.config.broker_group);
                 if !known.contains(&name) {
                     similar_name = names::suggestion(name, known).map(str::to_owned);
+                    absent_name = is_complete.then(|| name.to_owned());
                 }
                 let found = all.into_iter().find(|other| other.route.name == name);
                 vec![found.unwrap_or_else(|| OtherBrokerGroup::named(name.to_owned()))]
             }
         };
-        Self { node, method, includes_local: selected.is_none_or(is_local), others, similar_name }
+        let includes_local = selected.is_none_or(is_local);
+        Self { node, method, includes_local, others, similar_name, absent_name }
+    }
+
+    /// Fails with `NOT_FOUND` if the cluster does not have the selected broker group. The admin
+    /// client recognizes the beginning of the message.
+    pub fn check_exists(&self) -> Result<(), Status> {
+        let Some(name) = &self.absent_name else { return Ok(()) };
+        let remedy = match &self.similar_name {
+            Some(similar) => format!("did you mean {similar}?"),
+            None => "list all broker groups with `raftmq cluster status`".to_owned(),
+        };
+        Err(Status::not_found(format!("the cluster has no broker group {name}; {remedy}")))
     }
 
     /// Returns whether the request covers no broker group other than that of this node.

@@ -22,6 +22,9 @@ pub(super) enum Scope {
     AllOverHttp,
     /// The first broker group that has the resource, which then syncs the change if it is shared.
     Owner,
+    /// `Owner` for a topic that is synced between broker groups. `All` for any other topic, because
+    /// even an ordered topic has several owners if a forgotten broker group has returned.
+    TopicOwners,
     /// The only broker group. If there are several, the request is rejected for the given reason.
     Single(&'static str),
 }
@@ -40,22 +43,22 @@ pub(super) fn owner<R>(_: &R) -> Scope {
     Scope::Owner
 }
 
-/// A preview covers all broker groups. So does a change to a retry or dead-letter topic, because
-/// each broker group has its own and does not sync it.
-fn topic_change_scope(name: &str, is_preview: bool) -> Scope {
-    if is_preview || names::is_broker_managed_topic(name) { Scope::All } else { Scope::Owner }
+/// A preview covers all broker groups.
+fn topic_change_scope(is_preview: bool) -> Scope {
+    if is_preview { Scope::All } else { Scope::TopicOwners }
 }
 
 pub(super) fn update_topic_scope(request: &wire::UpdateTopicRequest) -> Scope {
-    topic_change_scope(&request.name, admin::topics::is_update_preview(request))
+    topic_change_scope(admin::topics::is_update_preview(request))
 }
 
 pub(super) fn delete_topic_scope(request: &wire::DeleteTopicRequest) -> Scope {
-    topic_change_scope(&request.name, !request.execute)
+    topic_change_scope(!request.execute)
 }
 
+/// Each broker group has its own retry and dead-letter topics.
 pub(super) fn undelete_topic_scope(request: &wire::UndeleteTopicRequest) -> Scope {
-    topic_change_scope(&request.name, false)
+    if names::is_broker_managed_topic(&request.name) { Scope::All } else { Scope::Owner }
 }
 
 pub(super) fn delete_group_scope(request: &wire::DeleteGroupRequest) -> Scope {
@@ -71,7 +74,11 @@ pub(super) fn dead_letters_scope(request: &wire::DeadLettersRequest) -> Scope {
 }
 
 pub(super) fn drain_scope(request: &wire::DrainBrokerGroupRequest) -> Scope {
-    if request.forget.is_empty() { Scope::Local } else { Scope::All }
+    if request.forget.is_empty() {
+        Scope::Single("a drain applies to one broker group")
+    } else {
+        Scope::All
+    }
 }
 
 /// Returns the error for a request that needs a broker group to be selected because of `reason`.

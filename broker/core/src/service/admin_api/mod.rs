@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER};
+use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER, UNSHARED_HEADER, UNSHARED_REASON};
 use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::{ClientKey, header, raftmq as wire};
 use raftmq_raft_store::Leadership;
@@ -34,6 +34,7 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 use self::fan_out::{BrokerGroups, Part, Parts};
 use self::merge::Scope;
 pub use self::server::AdminGrpcServer;
+use crate::admin::backups::USE_A_FOLLOWER;
 use crate::admission::audit;
 pub use crate::admission::audit::RequestJson;
 use crate::admission::memory::{ResponsePermit, response_budget_exceeded};
@@ -228,7 +229,10 @@ impl AdminService {
             let task = raftmq_env::task::spawn(async move {
                 let result = service.execute_within_budget(spec, request, permit).await;
                 let error = result.as_ref().err();
-                if error.is_none_or(|error| Some(error.code()) != service.expected) {
+                let is_expected = |error: &Status| {
+                    Some(error.code()) == service.expected || error.message() == USE_A_FOLLOWER
+                };
+                if !error.is_some_and(is_expected) {
                     audit_change(&access, &description, error.map(Status::message));
                 }
                 service.with_suggestion(&access, result).await
@@ -350,13 +354,67 @@ impl AdminService {
             let reserved = tokio::time::timeout(MEMORY_TIMEOUT, permit.reserve(reserved_bytes));
             reserved.await.map_err(exceeded)?;
         }
-        let mut response = self.execute_in_scope(&spec, request, permit.clone()).await?;
+        let is_selected = request.metadata().contains_key(BROKER_GROUP_HEADER);
+        let mut result = self.execute_in_scope(&spec, request, permit.clone()).await;
+        if self.is_unshared(&spec) {
+            result = Box::pin(self.report_unshared(result, is_selected)).await;
+        }
+        let mut response = result?;
         let bytes = response_bytes(response.get_ref());
         permit.resize_unless_small(bytes);
         response.extensions_mut().insert(permit);
         // Encoding copies the response.
         response.extensions_mut().insert(Arc::new(self.node.memory.working_permit(bytes)));
         Ok(response)
+    }
+
+    /// Returns whether a request relies on a metadata sync that the TLS settings rule out, so that
+    /// it covers only one broker group.
+    fn is_unshared<R, A>(&self, spec: &MethodSpec<R, A>) -> bool {
+        let is_shared = match &spec.syncs {
+            _ if spec.is_preview || matches!(spec.target, Target::HereIf(true)) => true,
+            Some((Kind::User, _)) => metadata_sync::shares_users(&self.node),
+            None if spec.name == "list_users" => metadata_sync::shares_users(&self.node),
+            Some(_) => self.node.trusts_broker_groups(),
+            None => true,
+        };
+        self.is_cluster_wide && !is_shared
+    }
+
+    /// Names the other broker groups in the result of a request for which [`Self::is_unshared`]
+    /// holds, unless the caller has selected one broker group.
+    async fn report_unshared<A>(
+        &self,
+        mut result: AdminResult<A>,
+        is_selected: bool,
+    ) -> AdminResult<A> {
+        if let Ok(response) = &mut result {
+            // No broker group will apply the change later.
+            response.metadata_mut().remove(MISSING_HEADER);
+        }
+        if is_selected || result.as_ref().is_err_and(|error| error.code() != Code::NotFound) {
+            return result;
+        }
+        let others = self.node.all_other_broker_groups().await.into_iter();
+        let mut names: Vec<_> = others.map(|other| other.route.name).collect();
+        names.retain(|name| !self.node.has_forgotten(name));
+        let names = names.join(",");
+        match result {
+            _ if names.is_empty() => result,
+            Ok(mut response) => {
+                let names = names.parse().map_err(|_| {
+                    Status::unknown(format!("the request did not cover {names}: {UNSHARED_REASON}"))
+                })?;
+                response.metadata_mut().insert(UNSHARED_HEADER, names);
+                Ok(response)
+            }
+            // `NOT_FOUND` would claim that the resource exists nowhere in the cluster.
+            Err(error) => Err(Status::failed_precondition(format!(
+                "broker group {}: {}; the request did not cover {names}: {UNSHARED_REASON}",
+                self.node.config.broker_group,
+                error.message()
+            ))),
+        }
     }
 
     /// Executes a request in the broker group that it selects, or else in those of its scope.
@@ -374,6 +432,9 @@ impl AdminService {
             (Target::Anywhere, _) | (Target::HereIf(true), None) => Scope::Local,
             // `Unavailable` makes the CLI try its next address, which may be in the target group.
             (Target::Here | Target::HereIf(true) | Target::Member(_), Some(target_group)) => {
+                if self.is_cluster_wide {
+                    BrokerGroups::select(node, spec.name, selected).await.check_exists()?;
+                }
                 let text = format!(
                     "this node is in broker group {local_group}; connect to a node of {target_group} (--admin)"
                 );
@@ -390,6 +451,9 @@ impl AdminService {
             return Box::pin(self.execute(spec, request, permit)).await;
         }
         let broker_groups = BrokerGroups::select(node, spec.name, selected).await;
+        if self.is_cluster_wide {
+            broker_groups.check_exists()?;
+        }
         if broker_groups.is_local_only() {
             return Box::pin(self.execute(spec, request, permit)).await;
         }
@@ -402,10 +466,18 @@ impl AdminService {
             (spec.forward)(leader, request)
         };
         let local: Part<'_, _> = Box::pin(self.execute(spec, request, permit));
+        let is_synced_topic = |(kind, name): &(Kind, String)| {
+            let state = node.state.read();
+            state.contains(*kind, name) && state.is_shared(*kind, name)
+        };
+        let has_one_owner = match scope {
+            Scope::TopicOwners => spec.syncs.as_ref().is_some_and(is_synced_topic),
+            _ => scope == Scope::Owner,
+        };
         match scope {
             Scope::Single(reason) => Err(merge::selection_required(reason)),
-            Scope::Local | Scope::Owner => broker_groups.first(local, &remote).await,
-            Scope::All | Scope::AllOverHttp => {
+            _ if has_one_owner => broker_groups.first(local, &remote).await,
+            _ => {
                 let Parts { found, missing } = broker_groups.all(local, &remote).await?;
                 let found = found.into_iter().map(|(name, part)| (name, part.into_inner()));
                 (spec.merge)(&message, Parts { found: found.collect(), missing }).map(Response::new)

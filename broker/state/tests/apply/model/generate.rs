@@ -499,8 +499,8 @@ fn create_topic(_: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
 fn create_group(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
     let mut start = wire::Start::default();
     start.set_kind(match rng.below(3) {
-        0 => wire::start::Kind::First,
-        1 => wire::start::Kind::Last,
+        0 => wire::start::Kind::Earliest,
+        1 => wire::start::Kind::Latest,
         _ => wire::start::Kind::Timestamp,
     });
     start.timestamp_ms = projected.time_ms + 10 - rng.below(200);

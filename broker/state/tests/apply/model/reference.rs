@@ -423,8 +423,8 @@ impl Model {
     fn init_cursors(&mut self, ids: ConsumerKey, from_first: bool) {
         let start = self.groups[&ids.0].start.filter(|_| !from_first).unwrap_or_default();
         let cursor = |queue: &Queue| match start.kind() {
-            wire::start::Kind::First => queue.min,
-            wire::start::Kind::Last => queue.max,
+            wire::start::Kind::Earliest => queue.min,
+            wire::start::Kind::Latest => queue.max,
             wire::start::Kind::Timestamp if start.timestamp_ms > self.time_ms => queue.max,
             wire::start::Kind::Timestamp => {
                 let mut cursor = queue.min;
