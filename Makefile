@@ -32,6 +32,6 @@ chaos: ## Run one failure drill: DRILL=kill-leader SEED=1, or no DRILL to list t
 bench: ## Compare RaftMQ with other brokers on an idle machine; SUITE=list lists the other suites
 	@benchmarks/run.sh $(SUITE)
 
-release: ## Build the release archives (docs/upgrades.md)
+release: ## Build the release archives (docs/guides/upgrade.md)
 	@ROCKSDB_COMPILE=1 scripts/setup.sh build
 	deploy/release.sh

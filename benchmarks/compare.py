@@ -1,6 +1,6 @@
-"""Compares RaftMQ with NATS JetStream, Apache RocketMQ and Apache Kafka. docs/performance.md describes the method.
+"""Compares RaftMQ with NATS JetStream, Apache RocketMQ and Apache Kafka. docs/internals/performance.md describes the method.
 
-The results and plots are written to target/bench. A complete run also publishes them in docs/performance.md.
+The results and plots are written to target/bench. A complete run also publishes them in docs/internals/performance.md.
 
 With --quick, it instead compares any number of RaftMQ binaries, using the first binary's own load generator.
 """
@@ -499,7 +499,7 @@ def main():
         report.plot(TARGET / "bench")
         if is_published := options.publish or is_complete(result):
             report.publish(ROOT / "docs")
-        log(f"the plots are in {TARGET / 'bench'}; docs/performance.md is {'updated' if is_published else 'unchanged'}")
+        log(f"the plots are in {TARGET / 'bench'}; docs/internals/performance.md is {'updated' if is_published else 'unchanged'}")
     if result["failures"]:
         sys.exit("\n".join(f"FAILED: {failure}" for failure in result["failures"]))
 

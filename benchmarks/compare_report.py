@@ -1,4 +1,4 @@
-"""Converts a result of compare.py to tables and plots, and writes them into docs/performance.md."""
+"""Converts a result of compare.py to tables and plots, and writes them into docs/internals/performance.md."""
 
 import json
 import statistics
@@ -238,7 +238,7 @@ class Report:
         return table(["workload", "µs per message", per_core, "bytes written per message", "memory, MiB"], rows)
 
     def sections(self):
-        """Returns the text of each generated section of docs/performance.md."""
+        """Returns the text of each generated section of docs/internals/performance.md."""
         return {
             "setup": self.setup(), **{group: self.sends(group) for group in GROUPS}, "ratios": self.ratios(),
             "end-to-end": self.end_to_end(), "cost": self.cost(), "sizing": self.sizing(), "targets": self.targets(),
@@ -309,4 +309,4 @@ class Report:
     def publish(self, docs):
         replace_sections(self.sections())
         self.plot(docs / "images")
-        save(self.result, docs / "performance.json")
+        save(self.result, docs / "internals" / "performance.json")

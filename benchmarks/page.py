@@ -1,10 +1,10 @@
-"""Rewrites the generated sections of docs/performance.md."""
+"""Rewrites the generated sections of docs/internals/performance.md."""
 
 import re
 import sys
 from pathlib import Path
 
-PAGE = Path(__file__).resolve().parent.parent / "docs/performance.md"
+PAGE = Path(__file__).resolve().parent.parent / "docs/internals/performance.md"
 
 
 def replace_sections(sections):

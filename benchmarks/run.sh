@@ -16,7 +16,7 @@ list) ## this list
     echo "make bench SUITE=name"
     list_cases benchmarks/run.sh
     ;;
-compare) ## the default: NATS, RocketMQ and Kafka, written to docs/performance.md; OPTIONS=--help lists the options
+compare) ## the default: NATS, RocketMQ and Kafka, written to docs/internals/performance.md; OPTIONS=--help lists the options
     read -r -a options <<< "${OPTIONS:-}"
     scripts/setup.sh matplotlib
     if ! [[ ${OPTIONS:-} =~ --help|--render ]]; then
@@ -30,11 +30,11 @@ quick) ## BINARIES="old new" compares RaftMQ binaries in about a minute, with th
     read -r -a options <<< "${BINARIES:?set it to the paths of the binaries} ${OPTIONS:-}"
     exec python3 benchmarks/compare.py --quick "${options[@]}"
     ;;
-throughput) ## send and receive rates of the native client, written to docs/performance.md
+throughput) ## send and receive rates of the native client, written to docs/internals/performance.md
     prepare
     benchmarks/throughput.sh
     ;;
-scale) ## sends under background load, written to docs/performance.md; ROWS="topics backlog" selects rows
+scale) ## sends under background load, written to docs/internals/performance.md; ROWS="topics backlog" selects rows
     prepare
     read -r -a rows <<< "${ROWS:-}"
     python3 benchmarks/scale.py "${rows[@]}"

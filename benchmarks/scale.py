@@ -1,4 +1,4 @@
-"""Measures small sends under background load, and writes the tables into docs/performance.md.
+"""Measures small sends under background load, and writes the tables into docs/internals/performance.md.
 
 The optional arguments are row names (see `raftmq bench scale --help`), `large-log` or `replaced-node`. With arguments,
 only those rows are measured, and the results are only printed. Each row starts fresh release brokers on loopback, one
@@ -146,7 +146,7 @@ def backlog_rate(lines, verb):
 
 
 def missed(lines):
-    """Yields a message for each target in docs/performance.md that was missed."""
+    """Yields a message for each target in docs/internals/performance.md that was missed."""
     for row in lines:
         if "beside" in row:
             if row["rate_ratio"] < 0.85:
@@ -201,7 +201,7 @@ print(text)
 if failures:
     sys.exit("\n".join(failures))
 if not wanted:
-    page = ROOT / "docs" / "performance.md"
+    page = ROOT / "docs" / "internals" / "performance.md"
     # Replaces the previous tables, up to the next heading.
     page.write_text(re.sub(r"\| background load .*?\n(?=\n#)", lambda _: text, page.read_text(), flags=re.DOTALL))
 if misses := list(missed(lines)):

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the throughput benchmarks and writes the results to docs/performance.md.
+# Runs the throughput benchmarks and writes the results to docs/internals/performance.md.
 #
 # Each result is compared with baselines from the same run: an echo server (the same gRPC stack,
 # without storage) and the raw disk. Only the ratios are comparable across machines. Each

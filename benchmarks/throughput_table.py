@@ -1,4 +1,4 @@
-"""Converts the JSON results of benchmarks/throughput.sh to tables, and writes them into docs/performance.md."""
+"""Converts the JSON results of benchmarks/throughput.sh to tables, and writes them into docs/internals/performance.md."""
 
 import json
 import os

@@ -241,7 +241,7 @@ part_groups() {
         for client in $clients; do await "$client sends to $group" has_messages "$client-normal" "$group"; done
     done
     # The Go gRPC client keeps sending to a draining group, and can hang after the group is removed
-    # (docs/scaling.md).
+    # (docs/guides/scaling.md).
     touch stop-go-normal
     timeout 10m kubectl --namespace "$namespace" exec admin -- raftmq cluster drain-broker-group broker-a
     touch stop-go-fifo

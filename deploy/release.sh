@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # release.sh: builds the release archives in target/release-VERSION, with checksums and a CycloneDX
 # SBOM. It builds for x86-64 and arm64, and skips an architecture whose toolchain is missing.
-# docs/upgrades.md describes the release procedure.
+# docs/guides/upgrade.md describes the release procedure.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 fail() { echo "release.sh: $*" >&2; exit 1; }
 version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 grep -q "^## $version (20" CHANGELOG.md || fail "CHANGELOG.md has no section \"## $version (DATE)\""
-[ -f "broker/state/tests/released/$version.tar.gz" ] || fail "missing test data broker/state/tests/released/$version.tar.gz; see docs/upgrades.md"
+[ -f "broker/state/tests/released/$version.tar.gz" ] || fail "missing test data broker/state/tests/released/$version.tar.gz; see docs/guides/upgrade.md"
 [ -z "$(git status --porcelain)" ] || fail "the working tree has uncommitted changes"
 
 # Exported because sbom.py also reads it.

@@ -16,7 +16,7 @@ tests:
           - exp_labels: {severity: critical, cluster: c, broker_group: a}
             exp_annotations:
               summary: "Broker group a has no leader and cannot serve sends or receives."
-              runbook_url: docs/runbooks.md#raftmqnoleader
+              runbook_url: docs/guides/runbooks.md#raftmqnoleader
   - interval: 1m
     input_series:
       - {series: 'raftmq_raft_is_leader{cluster="c", broker_group="a", node_id="1"}', values: '1x20'}
@@ -29,7 +29,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a}
             exp_annotations:
               summary: "More than one node of broker group a claims to be the leader."
-              runbook_url: docs/runbooks.md#raftmqmultipleleaders
+              runbook_url: docs/guides/runbooks.md#raftmqmultipleleaders
   - interval: 1m
     input_series:
       - {series: 'raftmq_raft_term{cluster="c", broker_group="a", node_id="1"}', values: '1x20'}
@@ -50,11 +50,11 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a}
             exp_annotations:
               summary: "Only 2 members of broker group a are reachable; one more failure may cost it its quorum."
-              runbook_url: docs/runbooks.md#raftmqmembermissing
+              runbook_url: docs/guides/runbooks.md#raftmqmembermissing
           - exp_labels: {severity: warning, cluster: c, broker_group: b}
             exp_annotations:
               summary: "Only 2 members of broker group b are reachable; one more failure may cost it its quorum."
-              runbook_url: docs/runbooks.md#raftmqmembermissing
+              runbook_url: docs/guides/runbooks.md#raftmqmembermissing
   # Broker group b goes down. Only one node has lost contact with broker group c.
   - interval: 1m
     input_series:
@@ -71,7 +71,7 @@ tests:
           - exp_labels: {severity: critical, cluster: c, broker_group: b}
             exp_annotations:
               summary: "Broker group b is down, so its messages cannot be consumed."
-              runbook_url: docs/runbooks.md#raftmqbrokergroupdown
+              runbook_url: docs/guides/runbooks.md#raftmqbrokergroupdown
   # Broker group b was drained.
   - interval: 1m
     input_series:
@@ -88,7 +88,7 @@ tests:
           - exp_labels: {severity: critical, cluster: c, broker_group: a}
             exp_annotations:
               summary: "No node of broker group a is scraped any more."
-              runbook_url: docs/runbooks.md#raftmqbrokergroupmissing
+              runbook_url: docs/guides/runbooks.md#raftmqbrokergroupmissing
   - interval: 1m
     input_series: []
     alert_rule_test:
@@ -98,7 +98,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "No broker is scraped at all."
-              runbook_url: docs/runbooks.md#raftmqbrokergroupmissing
+              runbook_url: docs/guides/runbooks.md#raftmqbrokergroupmissing
   - interval: 1m
     input_series:
       - {series: 'raftmq_raft_follower_lag{cluster="c", broker_group="a", node_id="1", follower_id="2"}', values: '0x20'}
@@ -111,7 +111,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, follower_id: "3"}
             exp_annotations:
               summary: "Node 3 of broker group a is 20000 log entries behind its leader."
-              runbook_url: docs/runbooks.md#raftmqmemberlagging
+              runbook_url: docs/guides/runbooks.md#raftmqmemberlagging
   - interval: 1m
     input_series:
       - {series: 'raftmq_raft_commit_index{cluster="c", broker_group="a", node_id="1"}', values: '50000x20'}
@@ -124,7 +124,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, node_id: "1"}
             exp_annotations:
               summary: "Node 1 of broker group a has 20000 committed entries that are not applied yet."
-              runbook_url: docs/runbooks.md#raftmqapplybehind
+              runbook_url: docs/guides/runbooks.md#raftmqapplybehind
   - interval: 1m
     input_series:
       - {series: 'raftmq_raft_term{cluster="c", broker_group="a", node_id="1"}', values: '1x10 1+1x10'}
@@ -136,7 +136,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a}
             exp_annotations:
               summary: "Broker group a had 9 elections in ten minutes."
-              runbook_url: docs/runbooks.md#raftmqleaderflapping
+              runbook_url: docs/guides/runbooks.md#raftmqleaderflapping
   - interval: 1m
     input_series:
       - {series: 'raftmq_healthy{cluster="c", broker_group="a", node_id="1"}', values: '1x20'}
@@ -149,7 +149,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, node_id: "2"}
             exp_annotations:
               summary: "Node 2 of broker group a is unhealthy."
-              runbook_url: docs/runbooks.md#raftmqnodeunhealthy
+              runbook_url: docs/guides/runbooks.md#raftmqnodeunhealthy
   # A single restart does not fire the alert.
   - interval: 1m
     input_series:
@@ -163,7 +163,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, node_id: "2"}
             exp_annotations:
               summary: "Node 2 of broker group a restarted 3 times in 15 minutes."
-              runbook_url: docs/runbooks.md#raftmqrestartloop
+              runbook_url: docs/guides/runbooks.md#raftmqrestartloop
   - interval: 1m
     input_series:
       - {series: 'raftmq_time_seconds{cluster="c", broker_group="a", node_id="1"}', values: '0+60x20'}
@@ -176,7 +176,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, node_id: "2"}
             exp_annotations:
               summary: "The clock of node 2 of broker group a differs from the Prometheus clock by 30 s."
-              runbook_url: docs/runbooks.md#raftmqclockskew
+              runbook_url: docs/guides/runbooks.md#raftmqclockskew
   # A rolling upgrade takes less than an hour.
   - interval: 5m
     input_series:
@@ -194,11 +194,11 @@ tests:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
               summary: "The brokers of cluster c have been running 2 different versions for an hour."
-              runbook_url: docs/runbooks.md#raftmqversionskew
+              runbook_url: docs/guides/runbooks.md#raftmqversionskew
           - exp_labels: {severity: warning, cluster: d}
             exp_annotations:
               summary: "The brokers of cluster d have been running 2 different versions for an hour."
-              runbook_url: docs/runbooks.md#raftmqversionskew
+              runbook_url: docs/guides/runbooks.md#raftmqversionskew
   - interval: 1m
     input_series:
       - {series: 'raftmq_flush_sync{cluster="c", broker_group="a", node_id="1"}', values: '1x20'}
@@ -211,7 +211,7 @@ tests:
           - exp_labels: {severity: info, cluster: c, broker_group: a, node_id: "2"}
             exp_annotations:
               summary: "Node 2 of broker group a acknowledges messages before flushing them to disk."
-              runbook_url: docs/runbooks.md#raftmqflushasync
+              runbook_url: docs/guides/runbooks.md#raftmqflushasync
   - interval: 1m
     input_series:
       - {series: 'raftmq_backup_age_seconds{cluster="c", broker_group="a", node_id="1"}', values: '172000+60x40'}
@@ -224,7 +224,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a}
             exp_annotations:
               summary: "The newest backup of broker group a is 2d 0h 16m 40s old."
-              runbook_url: docs/runbooks.md#raftmqbackupold
+              runbook_url: docs/guides/runbooks.md#raftmqbackupold
   - interval: 1m
     input_series:
       - {series: 'raftmq_certificate_expiry_seconds{job="j", instance="x", file="tls.crt"}', values: '1210200x30'}
@@ -237,7 +237,7 @@ tests:
           - exp_labels: {severity: warning, job: j, instance: x, file: tls.crt}
             exp_annotations:
               summary: "x: the certificate in tls.crt expires in 13d 23h 50m 0s."
-              runbook_url: docs/runbooks.md#raftmqcertificateexpiring
+              runbook_url: docs/guides/runbooks.md#raftmqcertificateexpiring
   - interval: 1m
     input_series:
       - {series: 'raftmq_log_flush_seconds_bucket{job="j", instance="x", le="0.1"}', values: '0+100x10 1000+0x20'}
@@ -251,7 +251,7 @@ tests:
           - exp_labels: {severity: warning, job: j, instance: x}
             exp_annotations:
               summary: "x: the p99 flush latency is 0.25 s, which delays sends."
-              runbook_url: docs/runbooks.md#raftmqflushslow
+              runbook_url: docs/guides/runbooks.md#raftmqflushslow
   - interval: 1m
     input_series:
       - {series: 'raftmq_log_oldest_unflushed_seconds{job="j", instance="x"}', values: '0x5 3x5'}
@@ -263,7 +263,7 @@ tests:
           - exp_labels: {severity: critical, job: j, instance: x}
             exp_annotations:
               summary: "x: commit log writes are stalled on the disk."
-              runbook_url: docs/runbooks.md#raftmqdiskstall
+              runbook_url: docs/guides/runbooks.md#raftmqdiskstall
   # The reserve is 1 GiB of a 10 GiB disk.
   - interval: 1m
     input_series:
@@ -277,7 +277,7 @@ tests:
           - exp_labels: {severity: critical, cluster: c, broker_group: a, node_id: "1"}
             exp_annotations:
               summary: "The disk of node 1 of broker group a is nearly full; sends are being rejected or soon will be."
-              runbook_url: docs/runbooks.md#raftmqdiskfull
+              runbook_url: docs/guides/runbooks.md#raftmqdiskfull
   # Free space shrinks by 300 MiB per hour.
   - interval: 1m
     input_series:
@@ -291,7 +291,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, node_id: "1"}
             exp_annotations:
               summary: "At the current rate, the disk of node 1 of broker group a will be nearly full in 19 hours, and sends will be rejected."
-              runbook_url: docs/runbooks.md#raftmqdiskfillingup
+              runbook_url: docs/guides/runbooks.md#raftmqdiskfillingup
   - interval: 1m
     input_series:
       - {series: 'raftmq_log_corrupt_segments_total{job="j", instance="x"}', values: '0x5 1x5'}
@@ -307,11 +307,11 @@ tests:
           - exp_labels: {severity: warning, job: j, instance: x}
             exp_annotations:
               summary: "x detected corruption in its commit log, and repairs it if the broker group has other nodes."
-              runbook_url: docs/runbooks.md#raftmqlogcorrupt
+              runbook_url: docs/guides/runbooks.md#raftmqlogcorrupt
           - exp_labels: {severity: warning, job: j, instance: new}
             exp_annotations:
               summary: "new detected corruption in its commit log, and repairs it if the broker group has other nodes."
-              runbook_url: docs/runbooks.md#raftmqlogcorrupt
+              runbook_url: docs/guides/runbooks.md#raftmqlogcorrupt
   - interval: 1m
     input_series:
       - {series: 'raftmq_state_differs{job="j", instance="x"}', values: '0x5 1x5'}
@@ -324,11 +324,11 @@ tests:
           - exp_labels: {severity: critical, job: j, instance: x}
             exp_annotations:
               summary: "The state store of x has diverged from its peers, or was rebuilt."
-              runbook_url: docs/runbooks.md#raftmqstatediffers
+              runbook_url: docs/guides/runbooks.md#raftmqstatediffers
           - exp_labels: {severity: critical, job: j, instance: y}
             exp_annotations:
               summary: "The state store of y has diverged from its peers, or was rebuilt."
-              runbook_url: docs/runbooks.md#raftmqstatediffers
+              runbook_url: docs/guides/runbooks.md#raftmqstatediffers
   - interval: 1m
     input_series:
       - {series: 'raftmq_unreadable_messages_total{job="j", instance="x"}', values: '0x5 1x5'}
@@ -340,7 +340,7 @@ tests:
           - exp_labels: {severity: critical, job: j, instance: x}
             exp_annotations:
               summary: "x failed to read stored messages."
-              runbook_url: docs/runbooks.md#raftmqunreadablemessages
+              runbook_url: docs/guides/runbooks.md#raftmqunreadablemessages
   - interval: 1m
     input_series:
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", node_id="a", member_id="1", consumer_group="g", topic="t"}', values: '5000x20 5000+100x40'}
@@ -352,7 +352,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
             exp_annotations:
               summary: "The lag of consumer group g on topic t is growing: 7900 messages."
-              runbook_url: docs/runbooks.md#raftmqconsumerlaggrowing
+              runbook_url: docs/guides/runbooks.md#raftmqconsumerlaggrowing
   - interval: 1m
     input_series:
       - {series: 'rocketmq_consumer_lag_latency_milliseconds{cluster="c", node_id="a", member_id="1", consumer_group="g", topic="t"}', values: '0+60000x90'}
@@ -364,7 +364,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
             exp_annotations:
               summary: "Consumer group g has not acknowledged the oldest message of topic t for an hour."
-              runbook_url: docs/runbooks.md#raftmqconsumerstuck
+              runbook_url: docs/guides/runbooks.md#raftmqconsumerstuck
   - interval: 1m
     input_series:
       - {series: 'rocketmq_consumer_lag_messages{cluster="c", node_id="a", member_id="1", consumer_group="g", topic="t"}', values: '7x40'}
@@ -385,7 +385,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
             exp_annotations:
               summary: "7 messages of topic t are waiting for consumer group g, which has no consumer."
-              runbook_url: docs/runbooks.md#raftmqgroupwithoutconsumers
+              runbook_url: docs/guides/runbooks.md#raftmqgroupwithoutconsumers
   - interval: 1m
     input_series:
       - {series: 'rocketmq_send_to_dlq_messages_total{cluster="c", node_id="a", member_id="1", consumer_group="g", topic="t"}', values: '3x12 4x15'}
@@ -398,11 +398,11 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
             exp_annotations:
               summary: "Consumer group g dead-lettered messages of topic t."
-              runbook_url: docs/runbooks.md#raftmqdeadletters
+              runbook_url: docs/guides/runbooks.md#raftmqdeadletters
           - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: first, topic: t}
             exp_annotations:
               summary: "Consumer group first dead-lettered messages of topic t."
-              runbook_url: docs/runbooks.md#raftmqdeadletters
+              runbook_url: docs/guides/runbooks.md#raftmqdeadletters
       - {eval_time: 25m, alertname: RaftmqDeadLetters, exp_alerts: []}
   # Node 2 becomes the leader later, and reports the same count.
   - interval: 1m
@@ -417,7 +417,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, consumer_group: g, topic: t}
             exp_annotations:
               summary: "Messages of topic t expired before consumer group g consumed them."
-              runbook_url: docs/runbooks.md#raftmqmessagesexpired
+              runbook_url: docs/guides/runbooks.md#raftmqmessagesexpired
       - {eval_time: 25m, alertname: RaftmqMessagesExpired, exp_alerts: []}
   - interval: 1m
     input_series:
@@ -430,7 +430,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a}
             exp_annotations:
               summary: "Delayed messages in broker group a are 240 s overdue."
-              runbook_url: docs/runbooks.md#raftmqtimerslate
+              runbook_url: docs/guides/runbooks.md#raftmqtimerslate
   - interval: 1m
     input_series:
       - {series: 'raftmq_half_message_age_seconds{cluster="c", broker_group="a", node_id="1", topic="t"}', values: '0+60x10'}
@@ -442,7 +442,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, broker_group: a, topic: t}
             exp_annotations:
               summary: "A transaction on topic t has been unresolved for 480 s."
-              runbook_url: docs/runbooks.md#raftmqhalfmessagesstuck
+              runbook_url: docs/guides/runbooks.md#raftmqhalfmessagesstuck
   - interval: 1m
     input_series:
       - {series: 'raftmq_metrics_truncated{cluster="c", broker_group="a", node_id="1", metric="rocketmq_consumer_lag_messages"}', values: '0x20 1x20'}
@@ -455,7 +455,7 @@ tests:
           - exp_labels: {severity: info, cluster: c, broker_group: a, metric: rocketmq_consumer_lag_messages}
             exp_annotations:
               summary: "rocketmq_consumer_lag_messages of broker group a has reached its series limit; alerts may miss some topics or consumer groups."
-              runbook_url: docs/runbooks.md#raftmqmetricstruncated
+              runbook_url: docs/guides/runbooks.md#raftmqmetricstruncated
   - interval: 1m
     input_series:
       - {series: 'rocketmq_rpc_latency_milliseconds_count{job="j", request_code="send_message", response_code="ok"}', values: '0+950x150'}
@@ -468,7 +468,7 @@ tests:
           - exp_labels: {severity: critical, job: j}
             exp_annotations:
               summary: "5% of the sends to j failed in the last hour."
-              runbook_url: docs/runbooks.md#raftmqerrorbudget
+              runbook_url: docs/guides/runbooks.md#raftmqerrorbudget
   # Remoting clients send batches.
   - interval: 1m
     input_series:
@@ -481,7 +481,7 @@ tests:
           - exp_labels: {severity: critical, job: j}
             exp_annotations:
               summary: "5% of the sends to j failed in the last hour."
-              runbook_url: docs/runbooks.md#raftmqerrorbudget
+              runbook_url: docs/guides/runbooks.md#raftmqerrorbudget
   # The failures follow a period without any sends.
   - interval: 1m
     input_series:
@@ -494,7 +494,7 @@ tests:
           - exp_labels: {severity: critical, job: j}
             exp_annotations:
               summary: "5% of the sends to j failed in the last hour."
-              runbook_url: docs/runbooks.md#raftmqerrorbudget
+              runbook_url: docs/guides/runbooks.md#raftmqerrorbudget
   - interval: 1m
     input_series:
       - {series: 'raftmq_requests_rejected_total{job="j", instance="x", cause="polls"}', values: '0x10 0+120x20'}
@@ -507,7 +507,7 @@ tests:
           - exp_labels: {severity: warning, job: j, instance: x, cause: polls}
             exp_annotations:
               summary: "x is rejecting 2 requests per second (cause: polls)."
-              runbook_url: docs/runbooks.md#raftmqrequestsrejected
+              runbook_url: docs/guides/runbooks.md#raftmqrequestsrejected
   - interval: 1m
     input_series:
       - {series: 'raftmq_requests_without_leader_total{job="j", instance="x"}', values: '0x5 4x5'}
@@ -519,7 +519,7 @@ tests:
           - exp_labels: {severity: warning, job: j, instance: x}
             exp_annotations:
               summary: "Requests on x timed out waiting for a leader."
-              runbook_url: docs/runbooks.md#raftmqrequestswithoutleader
+              runbook_url: docs/guides/runbooks.md#raftmqrequestswithoutleader
   - interval: 1m
     input_series:
       - {series: 'raftmq_connections_refused_total{job="j", instance="x", port="clients", reason="too_many_connections"}', values: '0x5 0+60x15'}
@@ -532,7 +532,7 @@ tests:
           - exp_labels: {severity: warning, job: j, instance: x, port: clients}
             exp_annotations:
               summary: "x has too many connections on its clients port, and is closing some."
-              runbook_url: docs/runbooks.md#raftmqconnectionsrefused
+              runbook_url: docs/guides/runbooks.md#raftmqconnectionsrefused
   - interval: 1m
     input_series:
       - {series: 'raftmq_namesrv_broker_groups{job="j", instance="x"}', values: '1x5 0x15'}
@@ -544,4 +544,4 @@ tests:
           - exp_labels: {severity: critical, job: j, instance: x}
             exp_annotations:
               summary: "No broker group is registered with name server x, so new clients cannot get routes."
-              runbook_url: docs/runbooks.md#raftmqnameserverwithoutroutes
+              runbook_url: docs/guides/runbooks.md#raftmqnameserverwithoutroutes

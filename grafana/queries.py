@@ -3,7 +3,7 @@
 
     queries.py sources REPOSITORY   checks that every queried metric occurs in the source code, that stat panels use
                                     instant queries, and that every alert has a runbook_url, a section in
-                                    docs/runbooks.md, a firing test and a non-firing test
+                                    docs/guides/runbooks.md, a firing test and a non-firing test
     queries.py run DIRECTORY URL    runs every query on the Prometheus server at URL, over real series
     queries.py down DIRECTORY URL   checks that the stat panels show a failure after all brokers have stopped
 """
@@ -143,20 +143,20 @@ def check_alerts(repository):
     rules = (repository / "grafana/alerts.yml").read_text()
     alerts = re.findall(r"- alert: (\w+)", rules)
     tests = (repository / "grafana/alerts_test.yml").read_text()
-    runbooks = (repository / "docs/runbooks.md").read_text()
+    runbooks = (repository / "docs/guides/runbooks.md").read_text()
     sections = dict(re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", runbooks, re.DOTALL | re.MULTILINE))
     for alert in alerts:
-        if f"runbook_url: docs/runbooks.md#{alert.lower()}\n" not in rules:
+        if f"runbook_url: docs/guides/runbooks.md#{alert.lower()}\n" not in rules:
             wrong.append(f"alerts.yml: no runbook_url for {alert}")
         if "\n    raftmq " not in sections.get(alert, ""):
-            wrong.append(f"docs/runbooks.md: no section with a raftmq command for {alert}")
+            wrong.append(f"docs/guides/runbooks.md: no section with a raftmq command for {alert}")
         if f"alertname: {alert}, exp_alerts: []" not in tests:
             wrong.append(f"alerts_test.yml: no non-firing test for {alert}")
         if not re.search(rf"alertname: {alert}\n\s+exp_alerts:\n\s+- exp_labels", tests):
             wrong.append(f"alerts_test.yml: no firing test for {alert}")
     for section in sections.keys() - set(alerts):
         if section.startswith("Raftmq"):
-            wrong.append(f"docs/runbooks.md: section for unknown alert {section}")
+            wrong.append(f"docs/guides/runbooks.md: section for unknown alert {section}")
     return wrong
 
 

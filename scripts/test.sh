@@ -7,7 +7,7 @@ source "$(dirname "$0")/common.sh"
 check_format() {
     cargo fmt --all --check
     git apply --check chaos-tests/planted-bugs.patch \
-        || fail "chaos-tests/planted-bugs.patch no longer applies; see docs/planted-bugs.md"
+        || fail "chaos-tests/planted-bugs.patch no longer applies; see docs/internals/planted-bugs.md"
 }
 
 clippy() {

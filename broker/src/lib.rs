@@ -11,7 +11,7 @@
 //! | `raftmq-state` | applies commands deterministically on every replica |
 //! | `raftmq-raft-store` | replicates and stores the log |
 //!
-//! All tasks run on the Tokio runtime that starts the broker. `docs/message-path.md` follows one
+//! All tasks run on the Tokio runtime that starts the broker. `docs/internals/message-path.md` follows one
 //! message through the code.
 
 mod broker;

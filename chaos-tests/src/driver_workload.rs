@@ -231,7 +231,7 @@ impl Consumer {
     pub fn operations(&self) -> Vec<ExternalOperation> {
         let mut events = self.driver.events(&self.id);
         if self.driver.client == Client::RemotingGo {
-            // This client redelivers messages after a broker restart (docs/clients.md) and reports
+            // This client redelivers messages after a broker restart (docs/reference/compatibility.md) and reports
             // every delivery as attempt 1, so drop the duplicates.
             let mut seen = HashSet::new();
             events.retain(|event| {

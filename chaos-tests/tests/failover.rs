@@ -4,7 +4,7 @@
 //! A *cell* combines the node's role, the kind of failure and the kind of address that brokers
 //! advertise. Each cell has its own cluster. The test fails if an acknowledged message is lost, or
 //! if a send fails that the client could have retried on another node. It writes the measurements
-//! of each cell as a Markdown table, which `docs/failover.md` publishes.
+//! of each cell as a Markdown table, which `docs/internals/failover.md` publishes.
 //!
 //! Environment variables restrict a run:
 //!
@@ -106,7 +106,7 @@ impl Cell {
     }
 
     /// Returns the number of sends that may fail, or `None` if the client cannot avoid failures.
-    /// `docs/clients.md` cites the client code behind each exception.
+    /// `docs/reference/compatibility.md` cites the client code behind each exception.
     fn failed_sends_max(self, client: Client, mode: SendMode) -> Option<usize> {
         use SendMode::{Ordered, Plain};
         match (self.role, mode, client) {

@@ -123,7 +123,7 @@ async fn wait_for_reports(copy: &Process, copied: usize, count: usize) -> anyhow
     .await
 }
 
-/// Follows the steps of `docs/migrate-from-rocketmq.md` while one migration runs. The consumer
+/// Follows the steps of `docs/guides/migrate.md` while one migration runs. The consumer
 /// group has the same name as the topic.
 async fn cut_over(
     directory: &Path,

@@ -1,4 +1,4 @@
-//! Builds and runs the unmodified Spring Boot example in `docs/examples/spring-boot`.
+//! Builds and runs the unmodified Spring Boot example in `examples/spring-boot`.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::site::ServerPlacement;
 use raftmq_chaos_tests::{eventually, paths};
 
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/spring-boot");
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/spring-boot");
 /// The time allowed for the application to start and to resolve its transaction, which the broker
 /// checks after 6 s.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(90);

@@ -368,12 +368,12 @@ ten. An unknown key in the file is an error, and an unknown `RAFTMQ_*` variable 
 
     #[test]
     fn settings_page_matches_the_help_text() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/settings.md");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/settings.md");
         let tables = [table::<BrokerSettings>("Broker"), table::<NamesrvSettings>("Name server")];
         let page = format!("{SETTINGS_PAGE_INTRO}{}", tables.concat());
         if std::fs::read_to_string(&path).unwrap_or_default() != page {
             std::fs::write(&path, page).unwrap();
-            panic!("docs/settings.md was out of date and has been regenerated; commit it");
+            panic!("docs/reference/settings.md was out of date and has been regenerated; commit it");
         }
     }
 

@@ -44,7 +44,7 @@ const TLS_HINT: &str = "RAFTMQ_TLS_CA, RAFTMQ_TLS_CERTIFICATE and RAFTMQ_TLS_KEY
 /// The hint for a TLS handshake in which one side rejects the other side's certificate.
 pub const CERTIFICATE_HINT: &str = "renew the certificate if it has expired; otherwise make the other \
                                side trust its CA (RAFTMQ_TLS_CA for clients, tls_ca for nodes); \
-                               see docs/security.md";
+                               see docs/guides/tls.md";
 
 /// Returns the hint for a connection error `cause` that concerns TLS or a certificate, and `hint`
 /// otherwise.

@@ -28,9 +28,9 @@ broker:
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     # There is no CPU limit, because a throttled leader misses heartbeats and loses its leadership.
-    # A broker sizes its budgets to the memory limit, up to 4 GiB (docs/limits.md).
+    # A broker sizes its budgets to the memory limit, up to 4 GiB (docs/reference/limits.md).
     limits: {memory: 1Gi}
-  # Environment variables, including the settings in docs/settings.md. A value is a string, or the
+  # Environment variables, including the settings in docs/reference/settings.md. A value is a string, or the
   # source of one:
   #   RAFTMQ_RETENTION: 24h
   #   RUST_LOG: debug
@@ -167,7 +167,7 @@ monitoring:
   podMonitor: false
   rules: false
   dashboards: false
-  # The URL at which your team can read docs/runbooks.md. Each alert's runbook_url is this URL and
+  # The URL at which your team can read docs/guides/runbooks.md. Each alert's runbook_url is this URL and
   # the anchor of a section. If it is empty, runbook_url is a path in the source tree.
   runbookUrl: ""
   # The labels by which Prometheus selects these resources, such as {release: prometheus}.

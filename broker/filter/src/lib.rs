@@ -5,7 +5,7 @@
 //! - `*` or an empty expression matches every message.
 //! - A tag expression such as `a || b` matches messages that have one of the tags.
 //! - A SQL92 condition such as `price > 10 AND region = 'eu'` matches messages whose properties
-//!   make it true. `docs/filters.md` specifies the grammar and the evaluation rules.
+//!   make it true. `docs/concepts/filters.md` specifies the grammar and the evaluation rules.
 //!
 //! Matching has two stages. [`Filter::may_match`] tests only the tag hash from the queue index, so
 //! most messages that fail a tag filter are skipped without being read. [`Filter::matches_message`]

@@ -1,7 +1,7 @@
 //! State machine commands and their encoding in the body of a log entry.
 //!
 //! One entry holds a batch of commands that were proposed at about the same time. All integers are
-//! little-endian. `docs/formats.md` also documents these layouts.
+//! little-endian. `docs/internals/formats.md` also documents these layouts.
 //!
 //! An entry body is a 16-byte header followed by the commands:
 //!
@@ -52,7 +52,7 @@ use raftmq_proto::raftmq as wire;
 const VERSION: u8 = 2;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
-/// group has reached the command's level (docs/formats.md).
+/// group has reached the command's level (docs/internals/formats.md).
 const LAST_KINDS: [u8; 1] = [40];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;

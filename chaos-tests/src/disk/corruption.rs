@@ -40,7 +40,7 @@ pub fn newest_segment(data: &Path) -> anyhow::Result<PathBuf> {
 pub fn frames_end(segment: &Path) -> anyhow::Result<u64> {
     let bytes = std::fs::read(segment)?;
     let mut end = SEGMENT_HEADER_BYTES as usize;
-    // `docs/formats.md` has the layout of the frame header.
+    // `docs/internals/formats.md` has the layout of the frame header.
     while let Some(header) = bytes.get(end..end + FRAME_HEADER_BYTES)
         && header[4..6] == *b"RM"
     {
@@ -79,7 +79,7 @@ pub fn truncate_tail(data: &Path, random: &mut impl Rng) -> anyhow::Result<Strin
     Ok(format!("truncated {cut_bytes} of {length} flushed bytes from {}", file.display()))
 }
 
-/// Reads the flushed length of the active `segment` from the flush checkpoint (`docs/formats.md`).
+/// Reads the flushed length of the active `segment` from the flush checkpoint (`docs/internals/formats.md`).
 /// Fails if the segment contains no flushed frame.
 fn flushed_bytes(data: &Path, segment: &Path) -> anyhow::Result<u64> {
     let mut offset = [0_u8; 8];

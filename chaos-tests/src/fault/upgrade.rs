@@ -1,4 +1,4 @@
-//! Rolling upgrades and downgrades, following the procedure in `docs/upgrades.md`.
+//! Rolling upgrades and downgrades, following the procedure in `docs/guides/upgrade.md`.
 
 use std::path::Path;
 use std::process::Command;

@@ -5,7 +5,7 @@
 //! executes JSON commands and reports each received message as an event.
 //!
 //! Scenarios run concurrently on a shared cluster of three brokers, and each uses separate topics
-//! and groups. Most clients use one driver process for all scenarios. `docs/clients.md` must have a
+//! and groups. Most clients use one driver process for all scenarios. `docs/reference/compatibility.md` must have a
 //! table row for each scenario, which a test checks.
 //!
 //! If `SECOND_BROKER_GROUP` is set, the shared cluster has a second broker group. The remoting
@@ -61,7 +61,7 @@ const MEASURED: [&str; 5] = [
     "dead_followers_queues_recover_after_a_route_refresh",
 ];
 
-/// The scenarios that are skipped for a client, with the reason that `docs/clients.md` shows.
+/// The scenarios that are skipped for a client, with the reason that `docs/reference/compatibility.md` shows.
 const UNSUPPORTED: [(Client, &str, &[&str]); 21] = [
     (Client::Rust, "no push consumer", &["failed_messages_are_retried_then_dead_lettered"]),
     (Client::Rust, "no push consumer", &["dead_lettering_unblocks_a_message_group"]),
@@ -248,10 +248,10 @@ fn main() -> anyhow::Result<()> {
     conclusion.exit()
 }
 
-/// Checks that `docs/clients.md` has a line ending with each of `row_suffixes`. Its table has a
+/// Checks that `docs/reference/compatibility.md` has a line ending with each of `row_suffixes`. Its table has a
 /// column for each client, and gives the reason for every skipped scenario.
 fn ensure_documented(row_suffixes: &[String]) -> anyhow::Result<()> {
-    let page = include_str!("../../../docs/clients.md");
+    let page = include_str!("../../../docs/reference/compatibility.md");
     for suffix in row_suffixes {
         ensure!(
             page.lines().any(|line| line.ends_with(suffix.as_str())),

@@ -148,7 +148,7 @@ fn every_served_request_has_a_sequence() -> anyhow::Result<()> {
 fn documentation_lists_the_intended_differences() -> anyhow::Result<()> {
     const BEGIN: &str = "Edit that file instead of this list. -->\n\n";
     const END: &str = "\n<!-- End of the generated list. -->";
-    let path = root().join("docs/clients.md");
+    let path = root().join("docs/reference/compatibility.md");
     let page = read(&path)?;
     let (before, rest) = page.split_once(BEGIN).context("the list has no start marker")?;
     let (_, after) = rest.split_once(END).context("the list has no end marker")?;
@@ -159,7 +159,7 @@ fn documentation_lists_the_intended_differences() -> anyhow::Result<()> {
     }
     ensure!(
         page == generated,
-        "the section \"What differs\" of docs/clients.md is stale; regenerate it with: \
+        "the section \"What differs\" of docs/reference/compatibility.md is stale; regenerate it with: \
          UPDATE_DOCS=1 cargo test --workspace --test differential"
     );
     Ok(())

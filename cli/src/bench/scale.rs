@@ -116,7 +116,7 @@ pub struct ScaleArgs {
     beside: Vec<BackgroundLoad>,
 
     /// Number of topics, groups, clients or messages in each load, instead of the defaults listed
-    /// in docs/performance.md
+    /// in docs/internals/performance.md
     #[arg(long, value_name = "COUNT")]
     count: Option<usize>,
 

@@ -30,7 +30,7 @@ Examples:
 
 `create` makes one backup of each broker group. Later backups in the same location are incremental.
 A restore creates a new broker group with one node, to which you add the others; select the broker
-group with --broker-group if the location has several. See docs/backup.md.";
+group with --broker-group if the location has several. See docs/guides/backup.md.";
 
 /// Back up a running cluster, and verify or restore backups.
 #[derive(Args)]

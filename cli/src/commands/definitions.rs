@@ -17,7 +17,7 @@ Examples:
   raftmq export
   raftmq export --file definitions.toml
 
-The file contains no secret keys. docs/definitions.md describes its format.";
+The file contains no secret keys. docs/guides/definitions.md describes its format.";
 
 const APPLY_HELP: &str = "\
 Examples:
@@ -26,7 +26,7 @@ Examples:
   raftmq export | raftmq apply --file -
 
 Resources that the file does not list are left alone. A key that is omitted has its default value,
-and the listed policies of a user replace its current policies. See docs/definitions.md.";
+and the listed policies of a user replace its current policies. See docs/guides/definitions.md.";
 
 /// The first lines of an exported file.
 const HEADER: &str = "\

@@ -88,7 +88,7 @@ pub(super) async fn check(collector: &Collector, topic: Option<&str>) -> Report 
         findings.push(Finding::new(
             "the broker groups do not authenticate each other, so they share no users, and with \
              require_auth no topics or consumer groups",
-            "set tls_ca on all servers, without allow_plaintext=all (docs/security.md); until \
+            "set tls_ca on all servers, without allow_plaintext=all (docs/guides/tls.md); until \
              then, repeat each change for every broker group with --broker-group",
         ));
     }

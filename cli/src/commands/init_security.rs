@@ -193,7 +193,7 @@ Give each broker its certificate and key, ca.crt and bootstrap-user, and add the
   require_auth = true
   bootstrap_user = \"@bootstrap-user\"
 Name servers need only the first three, with their own certificate and key.
-To secure a running cluster, follow docs/security.md.
+To secure a running cluster, follow docs/guides/tls.md.
 
 Operators:
   raftmq profile create production --use --endpoint {endpoint} \

@@ -18,7 +18,7 @@ Examples:
   raftmq migrate --from rocketmq:9876 --to raftmq:9876 orders        one topic
   raftmq migrate --from raftmq:9876 --to rocketmq:9876 --once        migrate back, then exit
 
-Move a topic's consumers first, then its producers: see docs/migrate-from-rocketmq.md.";
+Move a topic's consumers first, then its producers: see docs/guides/migrate.md.";
 
 /// The interval between progress reports, each of which also copies the consumer offsets.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

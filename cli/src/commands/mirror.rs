@@ -18,10 +18,10 @@ Examples:
   raftmq mirror east:9876 west:9876                    all topics, until stopped
   raftmq mirror east:9876 west:9876 orders payments    two topics
 
-To switch over, move the clients to the other cluster: see docs/mirror.md.";
+To switch over, move the clients to the other cluster: see docs/guides/mirror.md.";
 
 /// The features that are not mirrored, printed at startup. Keep the list in sync with
-/// `docs/mirror.md`.
+/// `docs/guides/mirror.md`.
 const NOT_COPIED: &str = "compacted topics, lite topics, dead letters, users, policies, rate limits, retention, backoff, topic permissions and pauses";
 
 /// Discovery of new topics, queues and groups runs once per this many reports, and at least once

@@ -338,7 +338,7 @@ fn skipped_admin_checks(cause: &AdminError) -> SkippedCheck {
         what: format!("versions, settings, disks and replication of the nodes: {cause}"),
         how: "pass their admin ports with --admin, or also run `raftmq doctor` on a broker's \
               machine. With TLS this needs an admin certificate, and with authentication a user \
-              with Get permission on the cluster (docs/security.md)"
+              with Get permission on the cluster (docs/guides/tls.md)"
             .to_owned(),
     }
 }

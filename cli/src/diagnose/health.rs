@@ -134,7 +134,7 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         } else {
             "start the unreachable nodes, or repair the network between the nodes; if a majority \
              is permanently lost, stop the others and run `raftmq cluster recover` \
-             (docs/backup.md#recover-from-quorum-loss)"
+             (docs/guides/backup.md#recover-from-quorum-loss)"
         };
         findings.push(Finding::new(status::no_leader_text(broker_group), fix));
     }
@@ -152,7 +152,7 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
                 format!(
                     "start the node; if its machine or disk is lost, start it on any machine with \
                      node_id {node_id} and an empty data directory \
-                     (docs/operator-commands.md#replace-a-lost-machine)"
+                     (docs/guides/operate.md#replace-a-lost-machine)"
                 )
             } else {
                 "start the node with its data directory".to_owned()
@@ -240,7 +240,7 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
                 broker_group.broker_group
             ),
             "once you no longer need to roll back, remove feature_level from the node's \
-             configuration and restart it (docs/upgrades.md)",
+             configuration and restart it (docs/guides/upgrade.md)",
         ));
     }
     let keys: BTreeSet<&String> =
@@ -390,7 +390,7 @@ fn check_certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<
                     output::time_ms(expiry_ms)
                 ),
                 "replace the certificate and its key; the node reloads them within a minute \
-                 (docs/security.md)",
+                 (docs/guides/tls.md)",
             )
         })
     };
@@ -409,7 +409,7 @@ fn check_client_port_certificates(observations: &Observations) -> Vec<Finding> {
                     output::time_ms(expiry_ms)
                 ),
                 "replace the certificate and its key; the server reloads them within a minute \
-                 (docs/security.md)",
+                 (docs/guides/tls.md)",
             )
         })
     };

@@ -1,4 +1,4 @@
-//! Executes the examples in all `--help` texts, and the commands in `docs/runbooks.md`, against a
+//! Executes the examples in all `--help` texts, and the commands in `docs/guides/runbooks.md`, against a
 //! real cluster.
 //!
 //! An example must succeed unless `OUTCOMES` says otherwise. The examples of a page run in order,
@@ -71,7 +71,7 @@ users = { root = { super = true, secret_key_file = 'secret.txt' }, app.secret_ke
 
 #[test]
 fn examples_in_help_texts_and_runbooks_work() {
-    let runbooks = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/runbooks.md");
+    let runbooks = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/runbooks.md");
     let mut examples = runbook_commands(&fs::read_to_string(runbooks).unwrap());
     let runbook_count = examples.len();
     help_examples(&[], &mut examples);

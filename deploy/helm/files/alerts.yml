@@ -1,4 +1,4 @@
-# RaftMQ alerts. Each has a runbook in docs/runbooks.md and a test in alerts_test.yml.
+# RaftMQ alerts. Each has a runbook in docs/guides/runbooks.md and a test in alerts_test.yml.
 #
 # The thresholds assume the defaults: three nodes, and an election within two seconds. The `for`
 # durations are long enough that a rolling restart triggers no alert. Only the leader reports the
@@ -15,14 +15,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Broker group {{ $labels.broker_group }} has no leader and cannot serve sends or receives."
-          runbook_url: docs/runbooks.md#raftmqnoleader
+          runbook_url: docs/guides/runbooks.md#raftmqnoleader
       - alert: RaftmqMultipleLeaders
         expr: sum by (cluster, broker_group) (max by (cluster, broker_group, node_id) (raftmq_raft_is_leader)) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "More than one node of broker group {{ $labels.broker_group }} claims to be the leader."
-          runbook_url: docs/runbooks.md#raftmqmultipleleaders
+          runbook_url: docs/guides/runbooks.md#raftmqmultipleleaders
       - alert: RaftmqMemberMissing
         # The second condition covers a node that Prometheus can reach but the leader cannot.
         expr: |
@@ -34,7 +34,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Only {{ $value }} members of broker group {{ $labels.broker_group }} are reachable; one more failure may cost it its quorum."
-          runbook_url: docs/runbooks.md#raftmqmembermissing
+          runbook_url: docs/guides/runbooks.md#raftmqmembermissing
       - alert: RaftmqBrokerGroupDown
         # Each node reports all broker groups of its cluster, so this alert also covers a broker
         # group that Prometheus has never scraped, and it does not end after a day.
@@ -46,7 +46,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Broker group {{ $labels.broker_group }} is down, so its messages cannot be consumed."
-          runbook_url: docs/runbooks.md#raftmqbrokergroupdown
+          runbook_url: docs/guides/runbooks.md#raftmqbrokergroupdown
       - alert: RaftmqBrokerGroupMissing
         # Drained broker groups are excluded, because they may be removed on purpose.
         expr: |
@@ -58,68 +58,68 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ with $labels.broker_group }}No node of broker group {{ . }} is scraped any more.{{ else }}No broker is scraped at all.{{ end }}"
-          runbook_url: docs/runbooks.md#raftmqbrokergroupmissing
+          runbook_url: docs/guides/runbooks.md#raftmqbrokergroupmissing
       - alert: RaftmqMemberLagging
         expr: max by (cluster, broker_group, follower_id) (raftmq_raft_follower_lag) > 10000
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.follower_id }} of broker group {{ $labels.broker_group }} is {{ $value }} log entries behind its leader."
-          runbook_url: docs/runbooks.md#raftmqmemberlagging
+          runbook_url: docs/guides/runbooks.md#raftmqmemberlagging
       - alert: RaftmqApplyBehind
         expr: max by (cluster, broker_group, node_id) (raftmq_raft_commit_index - raftmq_raft_applied_index) > 10000
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} has {{ $value }} committed entries that are not applied yet."
-          runbook_url: docs/runbooks.md#raftmqapplybehind
+          runbook_url: docs/guides/runbooks.md#raftmqapplybehind
       - alert: RaftmqLeaderFlapping
         expr: max by (cluster, broker_group) (max_over_time(raftmq_raft_term[10m]) - min_over_time(raftmq_raft_term[10m])) > 5
         labels: {severity: warning}
         annotations:
           summary: "Broker group {{ $labels.broker_group }} had {{ $value }} elections in ten minutes."
-          runbook_url: docs/runbooks.md#raftmqleaderflapping
+          runbook_url: docs/guides/runbooks.md#raftmqleaderflapping
       - alert: RaftmqNodeUnhealthy
         expr: max by (cluster, broker_group, node_id) (raftmq_healthy) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} is unhealthy."
-          runbook_url: docs/runbooks.md#raftmqnodeunhealthy
+          runbook_url: docs/guides/runbooks.md#raftmqnodeunhealthy
       - alert: RaftmqRestartLoop
         expr: max by (cluster, broker_group, node_id) (resets(raftmq_uptime_seconds[15m])) >= 3
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} restarted {{ $value }} times in 15 minutes."
-          runbook_url: docs/runbooks.md#raftmqrestartloop
+          runbook_url: docs/guides/runbooks.md#raftmqrestartloop
       - alert: RaftmqClockSkew
         expr: max by (cluster, broker_group, node_id) (abs(timestamp(raftmq_time_seconds) - raftmq_time_seconds)) > 5
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "The clock of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} differs from the Prometheus clock by {{ $value | printf \"%.0f\" }} s."
-          runbook_url: docs/runbooks.md#raftmqclockskew
+          runbook_url: docs/guides/runbooks.md#raftmqclockskew
       - alert: RaftmqVersionSkew
         expr: count by (cluster) (count by (cluster, version) (raftmq_build_info)) > 1
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "The brokers of cluster {{ $labels.cluster }} have been running {{ $value }} different versions for an hour."
-          runbook_url: docs/runbooks.md#raftmqversionskew
+          runbook_url: docs/guides/runbooks.md#raftmqversionskew
       - alert: RaftmqFlushAsync
         expr: min by (cluster, broker_group, node_id) (raftmq_flush_sync) == 0
         for: 1m
         labels: {severity: info}
         annotations:
           summary: "Node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} acknowledges messages before flushing them to disk."
-          runbook_url: docs/runbooks.md#raftmqflushasync
+          runbook_url: docs/guides/runbooks.md#raftmqflushasync
       - alert: RaftmqBackupOld
         expr: min by (cluster, broker_group) (raftmq_backup_age_seconds) > 2 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The newest backup of broker group {{ $labels.broker_group }} is {{ $value | humanizeDuration }} old."
-          runbook_url: docs/runbooks.md#raftmqbackupold
+          runbook_url: docs/guides/runbooks.md#raftmqbackupold
   - name: raftmq-certificates
     rules:
       - alert: RaftmqCertificateExpiring
@@ -127,7 +127,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the certificate in {{ $labels.file }} expires in {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbooks.md#raftmqcertificateexpiring
+          runbook_url: docs/guides/runbooks.md#raftmqcertificateexpiring
   - name: raftmq-disk
     rules:
       - alert: RaftmqFlushSlow
@@ -136,20 +136,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the p99 flush latency is {{ $value | printf \"%.2f\" }} s, which delays sends."
-          runbook_url: docs/runbooks.md#raftmqflushslow
+          runbook_url: docs/guides/runbooks.md#raftmqflushslow
       - alert: RaftmqDiskStall
         expr: max by (job, instance) (raftmq_log_oldest_unflushed_seconds) > 1 or sum by (job, instance) (increase(raftmq_disk_stalls_total[5m])) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: commit log writes are stalled on the disk."
-          runbook_url: docs/runbooks.md#raftmqdiskstall
+          runbook_url: docs/guides/runbooks.md#raftmqdiskstall
       - alert: RaftmqDiskFull
         expr: min by (cluster, broker_group, node_id) (raftmq_disk_free_bytes / (raftmq_disk_reserve_bytes > 0)) < 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The disk of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} is nearly full; sends are being rejected or soon will be."
-          runbook_url: docs/runbooks.md#raftmqdiskfull
+          runbook_url: docs/guides/runbooks.md#raftmqdiskfull
       - alert: RaftmqDiskFillingUp
         expr: |
           min by (cluster, broker_group, node_id) (
@@ -160,7 +160,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At the current rate, the disk of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} will be nearly full in {{ $value | printf \"%.0f\" }} hours, and sends will be rejected."
-          runbook_url: docs/runbooks.md#raftmqdiskfillingup
+          runbook_url: docs/guides/runbooks.md#raftmqdiskfillingup
       - alert: RaftmqLogCorrupt
         # Corruption is often detected at startup. If the process has a new address, its series
         # starts above zero and increase() misses it.
@@ -173,7 +173,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} detected corruption in its commit log, and repairs it if the broker group has other nodes."
-          runbook_url: docs/runbooks.md#raftmqlogcorrupt
+          runbook_url: docs/guides/runbooks.md#raftmqlogcorrupt
       - alert: RaftmqStateDiffers
         # The counter catches a rebuild that starts and finishes between two scrapes.
         expr: |
@@ -182,13 +182,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The state store of {{ $labels.instance }} has diverged from its peers, or was rebuilt."
-          runbook_url: docs/runbooks.md#raftmqstatediffers
+          runbook_url: docs/guides/runbooks.md#raftmqstatediffers
       - alert: RaftmqUnreadableMessages
         expr: sum by (job, instance) (increase(raftmq_unreadable_messages_total[10m])) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} failed to read stored messages."
-          runbook_url: docs/runbooks.md#raftmqunreadablemessages
+          runbook_url: docs/guides/runbooks.md#raftmqunreadablemessages
   - name: raftmq-messages
     rules:
       - alert: RaftmqConsumerLagGrowing
@@ -201,7 +201,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The lag of consumer group {{ $labels.consumer_group }} on topic {{ $labels.topic }} is growing: {{ $value }} messages."
-          runbook_url: docs/runbooks.md#raftmqconsumerlaggrowing
+          runbook_url: docs/guides/runbooks.md#raftmqconsumerlaggrowing
       - alert: RaftmqConsumerStuck
         expr: |
           max by (cluster, broker_group, consumer_group, topic) (
@@ -211,7 +211,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Consumer group {{ $labels.consumer_group }} has not acknowledged the oldest message of topic {{ $labels.topic }} for an hour."
-          runbook_url: docs/runbooks.md#raftmqconsumerstuck
+          runbook_url: docs/guides/runbooks.md#raftmqconsumerstuck
       - alert: RaftmqGroupWithoutConsumers
         expr: |
           max by (cluster, broker_group, consumer_group, topic) (label_replace(
@@ -224,7 +224,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} messages of topic {{ $labels.topic }} are waiting for consumer group {{ $labels.consumer_group }}, which has no consumer."
-          runbook_url: docs/runbooks.md#raftmqgroupwithoutconsumers
+          runbook_url: docs/guides/runbooks.md#raftmqgroupwithoutconsumers
       - alert: RaftmqDeadLetters
         # The series starts with the first dead letter, which increase() misses.
         expr: |
@@ -236,34 +236,34 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Consumer group {{ $labels.consumer_group }} dead-lettered messages of topic {{ $labels.topic }}."
-          runbook_url: docs/runbooks.md#raftmqdeadletters
+          runbook_url: docs/guides/runbooks.md#raftmqdeadletters
       - alert: RaftmqMessagesExpired
         expr: sum by (cluster, broker_group, consumer_group, topic) (increase(raftmq_expired_unconsumed_messages_total[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Messages of topic {{ $labels.topic }} expired before consumer group {{ $labels.consumer_group }} consumed them."
-          runbook_url: docs/runbooks.md#raftmqmessagesexpired
+          runbook_url: docs/guides/runbooks.md#raftmqmessagesexpired
       - alert: RaftmqTimersLate
         expr: max by (cluster, broker_group) (raftmq_timer_lag_seconds) > 5
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "Delayed messages in broker group {{ $labels.broker_group }} are {{ $value }} s overdue."
-          runbook_url: docs/runbooks.md#raftmqtimerslate
+          runbook_url: docs/guides/runbooks.md#raftmqtimerslate
       - alert: RaftmqHalfMessagesStuck
         expr: max by (cluster, broker_group, topic) (raftmq_half_message_age_seconds) > 300
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "A transaction on topic {{ $labels.topic }} has been unresolved for {{ $value }} s."
-          runbook_url: docs/runbooks.md#raftmqhalfmessagesstuck
+          runbook_url: docs/guides/runbooks.md#raftmqhalfmessagesstuck
       - alert: RaftmqMetricsTruncated
         expr: max by (cluster, broker_group, metric) (raftmq_metrics_truncated) == 1
         for: 15m
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.metric }} of broker group {{ $labels.broker_group }} has reached its series limit; alerts may miss some topics or consumer groups."
-          runbook_url: docs/runbooks.md#raftmqmetricstruncated
+          runbook_url: docs/guides/runbooks.md#raftmqmetricstruncated
   - name: raftmq-clients
     rules:
       # The fraction of sends that failed with a server-side error. It is absent while there are no
@@ -280,31 +280,31 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the sends to {{ $labels.job }} failed in the last hour."
-          runbook_url: docs/runbooks.md#raftmqerrorbudget
+          runbook_url: docs/guides/runbooks.md#raftmqerrorbudget
       - alert: RaftmqRequestsRejected
         expr: sum by (job, instance, cause) (rate(raftmq_requests_rejected_total{cause!~"send_rate|disk_full"}[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is rejecting {{ $value }} requests per second (cause: {{ $labels.cause }})."
-          runbook_url: docs/runbooks.md#raftmqrequestsrejected
+          runbook_url: docs/guides/runbooks.md#raftmqrequestsrejected
       - alert: RaftmqRequestsWithoutLeader
         expr: sum by (job, instance) (increase(raftmq_requests_without_leader_total[5m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Requests on {{ $labels.instance }} timed out waiting for a leader."
-          runbook_url: docs/runbooks.md#raftmqrequestswithoutleader
+          runbook_url: docs/guides/runbooks.md#raftmqrequestswithoutleader
       - alert: RaftmqConnectionsRefused
         expr: sum by (job, instance, port) (rate(raftmq_connections_refused_total{reason="too_many_connections"}[5m])) > 0 or sum by (job, instance, port) (rate(raftmq_accept_errors_total[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has too many connections on its {{ $labels.port }} port, and is closing some."
-          runbook_url: docs/runbooks.md#raftmqconnectionsrefused
+          runbook_url: docs/guides/runbooks.md#raftmqconnectionsrefused
       - alert: RaftmqNameServerWithoutRoutes
         expr: max by (job, instance) (raftmq_namesrv_broker_groups) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "No broker group is registered with name server {{ $labels.instance }}, so new clients cannot get routes."
-          runbook_url: docs/runbooks.md#raftmqnameserverwithoutroutes
+          runbook_url: docs/guides/runbooks.md#raftmqnameserverwithoutroutes

@@ -272,7 +272,7 @@ impl TieredStorage {
             } else {
                 Err(io::Error::other(format!(
                     "this node does not see {name} with {bytes} bytes; mount the object store or \
-                     restore the object (docs/tiered-storage.md)"
+                     restore the object (docs/guides/tiered-storage.md)"
                 )))
             }
         };

@@ -1,6 +1,6 @@
 //! The sizes of a node's budgets and caches, which are derived from the memory that it may use.
 //!
-//! `docs/limits.md` explains how they add up.
+//! `docs/reference/limits.md` explains how they add up.
 
 /// The memory that does not depend on the limit: the program, RocksDB, the tail of the log, the
 /// entry cache and the queues of the proposer and the log writer.

@@ -2,7 +2,7 @@
 //!
 //! It uses three-valued logic: true, false and unknown ([`Value::Null`]). Operands are evaluated
 //! from left to right with short-circuiting. A property is a string that is coerced to the type of
-//! the other operand, according to the table in `docs/filters.md`.
+//! the other operand, according to the table in `docs/concepts/filters.md`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;

@@ -2,7 +2,7 @@
 //!
 //! A condition is compiled once with [`Expression::parse`] and then evaluated on many messages. The
 //! lexer produces tokens, the parser builds and type-checks a syntax tree, and the evaluator
-//! applies it to a [`Properties`] source. `docs/filters.md` specifies the grammar and the
+//! applies it to a [`Properties`] source. `docs/concepts/filters.md` specifies the grammar and the
 //! evaluation rules.
 //!
 //! Invariants:

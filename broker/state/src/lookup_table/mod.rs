@@ -12,7 +12,7 @@
 //!   added to the filter before its first lookup. Filters never affect a result or a write.
 //!
 //! The hash has a seed that clients do not know, so they cannot direct their names to one shard.
-//! `docs/formats.md` specifies the encoding.
+//! `docs/internals/formats.md` specifies the encoding.
 
 mod bloom;
 

@@ -1,4 +1,4 @@
-//! Compatibility with released versions (see `docs/upgrades.md`). This version must open each
+//! Compatibility with released versions (see `docs/guides/upgrade.md`). This version must open each
 //! archived data directory, and replaying its log must produce the same state.
 
 use std::collections::HashMap;
@@ -73,7 +73,7 @@ async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
 async fn released_data_opens_and_replays_to_same_state_hash() {
     let files = std::fs::read_dir(archive_dir()).into_iter().flatten();
     let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    assert!(!archives.is_empty(), "no release archives found; see docs/upgrades.md");
+    assert!(!archives.is_empty(), "no release archives found; see docs/guides/upgrade.md");
     for archive in archives {
         println!("{}", archive.display());
         let directory = tempfile::tempdir().unwrap();
@@ -95,7 +95,7 @@ async fn released_data_opens_and_replays_to_same_state_hash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "archives the data of this version; see docs/upgrades.md"]
+#[ignore = "archives the data of this version; see docs/guides/upgrade.md"]
 async fn write_data_fixture_for_this_release() {
     let directory = tempfile::tempdir().unwrap();
     let (group, state) = start(directory.path()).await;
