@@ -677,6 +677,8 @@ impl RouteTable {
             definitions: entry.route.definitions,
             is_draining: entry.route.is_draining,
             cluster_id: entry.route.cluster_id,
+            leader_id: entry.route.leader_id,
+            topic_count: entry.topics.all.len() as u64,
         });
         let mut groups = groups.collect::<Vec<_>>();
         if groups.is_empty() {

@@ -395,15 +395,29 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         request: Request<v2::QueryAssignmentRequest>,
     ) -> GrpcResult<v2::QueryAssignmentResponse> {
         let shape = shape(&request);
+        let metadata = request.metadata().clone();
         self.handle_unary("query_assignment", request, async |caller, request| {
             let names = [&request.topic, &request.group]
                 .map(|resource| qualified_name(&caller, resource.as_ref()));
             let subject = Resources::topic_and_group(&names[0], &names[1]);
             self.service.node.authorize(&caller.access, subject)?;
             raftmq_core::service::validate_names(subject)?;
-            let topic = request.topic.unwrap_or_default();
+            let topic = request.topic.clone().unwrap_or_default();
             let (group, found) = self.route(&caller, &topic).await?;
-            let assignments = route::assignments(&group, &found, &topic, shape);
+            // A push consumer asks the brokers of its route in turn, and receives only from those
+            // in the latest response. Every broker must therefore list all broker groups.
+            let request = v2::QueryAssignmentRequest { endpoints: None, ..request };
+            let request = Request::from_parts(metadata, Default::default(), request);
+            let mut assignments = self.service.node.cluster_assignments(&request).await;
+            let mut lists_own_group = false;
+            for queue in assignments.iter_mut().filter_map(|one| one.message_queue.as_mut()) {
+                queue.topic = Some(topic.clone());
+                let broker = queue.broker.as_ref().map_or("", |broker| &broker.name);
+                lists_own_group |= route::broker_group_of(broker) == group.broker_group;
+            }
+            if !lists_own_group {
+                assignments.extend(route::assignments(&group, &found, &topic, shape));
+            }
             Ok(v2::QueryAssignmentResponse { status: Some(codes::ok()), assignments })
         })
         .await

@@ -107,6 +107,36 @@ fn metadata_propagates_to_every_broker_group() {
 }
 
 #[test]
+fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
+    use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+    use raftmq_proto::v2::{QueryAssignmentRequest, Resource};
+
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.run_b();
+    broker_groups.a.ok("topic create t");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let assigned_by = |cluster: &Cluster| -> Vec<String> {
+        let named = |name: &str| Some(Resource { name: name.to_owned(), ..Default::default() });
+        let request =
+            QueryAssignmentRequest { topic: named("t"), group: named("g"), endpoints: None };
+        let mut request = tonic::Request::new(request);
+        request.metadata_mut().insert("x-mq-client-id", "consumer".parse().unwrap());
+        let response = runtime.block_on(async {
+            let address = format!("http://{}", cluster.nodes[0].client());
+            let channel = tonic::transport::Endpoint::from_shared(address).unwrap().connect_lazy();
+            MessagingServiceClient::new(channel).query_assignment(request).await.unwrap()
+        });
+        let assignments = response.into_inner().assignments.into_iter();
+        assignments.map(|one| one.message_queue.unwrap().broker.unwrap().name).collect()
+    };
+    for cluster in [&broker_groups.a, &broker_groups.b] {
+        eventually("both are assigned", || (assigned_by(cluster) == ["a-1", "b-1"]).then_some(()));
+    }
+    broker_groups.name_servers.nodes[0].kill();
+    assert_eq!(assigned_by(&broker_groups.b), ["b-1"]);
+}
+
+#[test]
 fn fault_in_one_group_is_diagnosed_through_another_group() {
     let mut broker_groups = BrokerGroups::start();
     let other = broker_groups.b.add(2);

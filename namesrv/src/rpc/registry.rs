@@ -133,6 +133,7 @@ impl NameServer for Registry {
             cluster_id: table.cluster_id(&query.cluster, now),
             silent_broker_groups: table.unreachable_groups_of(&query.cluster, now),
             incomplete: String::new(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
         });
         self.table.responses.respond(&request, response)
     }

@@ -6,10 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::{join_all, try_join};
 use futures::stream::FuturesUnordered;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
+use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_proto::{names, v2};
+use raftmq_raft_store::status_text;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -150,6 +156,73 @@ impl Node {
         best
     }
 
+    /// Returns the assignments of all broker groups, from the first name server that has some. The
+    /// list is empty if the cluster has no other broker group, or no name server responds.
+    pub async fn cluster_assignments(
+        &self,
+        request: &tonic::Request<v2::QueryAssignmentRequest>,
+    ) -> Vec<v2::Assignment> {
+        if !self.state.read().has_other_groups {
+            return Vec::new();
+        }
+        let mut responses = FuturesUnordered::new();
+        for address in &self.config.name_servers {
+            let Some(channel) = self.peers.name_server_channel(address) else { continue };
+            let mut query = request_with_timeout(NAME_SERVER_TIMEOUT, request.get_ref().clone());
+            // These headers determine the topic and the layout of the addresses.
+            for name in [names::NAMESPACE_HEADER, "x-mq-language", "x-mq-client-version"] {
+                if let Some(value) = request.metadata().get(name) {
+                    query.metadata_mut().insert(name, value.clone());
+                }
+            }
+            responses.push(async move {
+                MessagingServiceClient::new(channel).query_assignment(query).await
+            });
+        }
+        while let Some(response) = responses.next().await {
+            let assignments = response.map(|response| response.into_inner().assignments);
+            if let Some(assignments) = assignments.ok().filter(|list| !list.is_empty()) {
+                return assignments;
+            }
+        }
+        Vec::new()
+    }
+
+    /// Queries all name servers concurrently for what they know about this cluster.
+    pub async fn name_server_statuses(&self) -> Vec<wire::NameServerStatus> {
+        let statuses = self.config.name_servers.iter().map(|address| async move {
+            let status = self.name_server_status(address).await.unwrap_or_else(|unreachable| {
+                wire::NameServerStatus { unreachable, ..Default::default() }
+            });
+            wire::NameServerStatus { address: address.clone(), ..status }
+        });
+        join_all(statuses).await
+    }
+
+    async fn name_server_status(&self, address: &str) -> Result<wire::NameServerStatus, String> {
+        let channel = self.peers.name_server_channel(address).ok_or("the address is invalid")?;
+        let (cluster, started_at) = (&self.config.cluster, Instant::now());
+        let (mut registry, mut discovery) =
+            (NameServerClient::new(channel.clone()), DiscoveryClient::new(channel));
+        let request = wire::ListClusterRequest { cluster: cluster.clone(), ..Default::default() };
+        let responses =
+            try_join(registry.list_cluster(request), discovery.discover(wire::DiscoverRequest {}));
+        let (listed, discovered) = tokio::time::timeout(NAME_SERVER_TIMEOUT, responses)
+            .await
+            .map_err(|_| format!("no response within {} ms", NAME_SERVER_TIMEOUT.as_millis()))?
+            .map_err(|status| status_text(&status).to_owned())?;
+        let (listed, mut nodes) = (listed.into_inner(), discovered.into_inner().nodes);
+        nodes.retain(|node| node.cluster == *cluster);
+        Ok(wire::NameServerStatus {
+            version: listed.version,
+            response_ms: started_at.elapsed().as_secs_f64() * 1e3,
+            broker_groups: listed.broker_groups,
+            silent_broker_groups: listed.silent_broker_groups,
+            nodes,
+            ..Default::default()
+        })
+    }
+
     /// Proposes an ID for a cluster that has none and returns the winning ID, or 0 if no name
     /// server responds. All broker groups try the name servers in sorted order, so the same name
     /// server decides.
@@ -195,7 +268,7 @@ impl Node {
     /// Returns whether this broker group may cooperate with other groups. With access control
     /// enabled this requires mutual TLS, because otherwise any process could register with a name
     /// server as a broker group.
-    pub(crate) fn trusts_broker_groups(&self) -> bool {
+    pub fn trusts_broker_groups(&self) -> bool {
         !self.config.require_auth || self.config.authenticates_peers()
     }
 
