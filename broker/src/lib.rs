@@ -11,8 +11,8 @@
 //! | `raftmq-state` | applies commands deterministically on every replica |
 //! | `raftmq-raft-store` | replicates and stores the log |
 //!
-//! All tasks run on the Tokio runtime that starts the broker. `docs/internals/message-path.md` follows one
-//! message through the code.
+//! All tasks run on the Tokio runtime that starts the broker. `docs/internals/message-path.md`
+//! follows one message through the code.
 
 mod broker;
 mod fatal;

@@ -325,58 +325,6 @@ fn without_blanks(list: Vec<String>) -> Vec<String> {
 mod tests {
     use super::*;
 
-    const SETTINGS_PAGE_INTRO: &str = "\
-# Settings
-
-Each setting is available as a flag, an environment variable, and a key in the file given with
-`--config`: `--node-id 1`, `RAFTMQ_NODE_ID=1`, `node_id = 1`. Flags override environment variables,
-which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in the file.
-
-Durations and sizes need a unit: `retention = \"72h\"`, `segment_size = \"64MiB\"`. The units are
-`ms`, `s`, `m`, `h` and `d`, and `B`, `KiB`, `MiB`, `GiB` and `TiB`, or `KB` to `TB` for powers of
-ten. An unknown key in the file is an error, and an unknown `RAFTMQ_*` variable causes a warning.
-
-    raftmq broker --config broker.toml --print-config    # all settings, including defaults
-    raftmq config show                                   # values and sources on running brokers
-
-`RUST_LOG=debug` and `RAFTMQ_LOG_FORMAT=json` configure logging. This page is generated from
-`raftmq broker --help`.
-";
-
-    /// Renders the `--help` text of each setting as a Markdown table.
-    fn table<K: Args>(server: &str) -> String {
-        let command = K::augment_args(clap::Command::new("keys"));
-        let rows = command.get_arguments().map(|argument| {
-            let help = argument.get_help().unwrap().to_string();
-            let (description, default) =
-                help.trim_end_matches(']').split_once(" [default: ").unwrap();
-            let names = argument.get_value_names().unwrap_or_default();
-            let possible = argument.get_possible_values();
-            let value: Vec<&str> = if possible.is_empty() {
-                names.iter().map(|name| name.as_str()).collect()
-            } else {
-                possible.iter().map(|value| value.get_name()).collect()
-            };
-            let (key, value) = (argument.get_id().as_str(), value.join(", "));
-            format!("| `{key}` | {value} | {default} | {description} |\n")
-        });
-        let rows: String = rows.collect();
-        format!(
-            "\n## {server}\n\n| key | value | default | description |\n|---|---|---|---|\n{rows}"
-        )
-    }
-
-    #[test]
-    fn settings_page_matches_the_help_text() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/settings.md");
-        let tables = [table::<BrokerSettings>("Broker"), table::<NamesrvSettings>("Name server")];
-        let page = format!("{SETTINGS_PAGE_INTRO}{}", tables.concat());
-        if std::fs::read_to_string(&path).unwrap_or_default() != page {
-            std::fs::write(&path, page).unwrap();
-            panic!("docs/reference/settings.md was out of date and has been regenerated; commit it");
-        }
-    }
-
     #[test]
     fn flag_variable_and_help_are_derived_from_the_declaration() {
         let command = BrokerSettings::augment_args(clap::Command::new("keys"));

@@ -130,6 +130,12 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("value", LABEL_BYTES_MAX, Code::BadRequest),
     ("peer_address", LABEL_BYTES_MAX, Code::BadRequest),
     ("snapshot_id", LABEL_BYTES_MAX, Code::BadRequest),
+    ("scan.tags", EXPRESSION_BYTES_MAX, Code::IllegalFilterExpression),
+    ("scan.sql", EXPRESSION_BYTES_MAX, Code::IllegalFilterExpression),
+    ("scan.body_contains", 1 << 10, Code::BadRequest),
+    ("scan.original_topic", RESERVED_TOPIC_LEN_MAX, Code::IllegalTopic),
+    // A cursor has about 50 bytes for each broker group.
+    ("scan.cursor", 16 << 10, Code::BadRequest),
     // Broker group registrations with a name server.
     ("cluster", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_name", LABEL_BYTES_MAX, Code::BadRequest),
@@ -141,7 +147,8 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("ordered_topic", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     // Console requests.
     ("search", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
-    ("after", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
+    // The longest cursor is a user name with a client ID.
+    ("after", USER_LEN_MAX + 1 + LABEL_BYTES_MAX, Code::BadRequest),
     ("receipt_handles", HANDLE_BYTES_MAX, Code::InvalidReceiptHandle),
 ];
 
@@ -172,6 +179,7 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     ("source_ips", 64, Code::BadRequest),
     ("receipt_handles", 1024, Code::BadRequest),
     ("ranges", 1024, Code::BadRequest),
+    ("offsets", 1000, Code::BadRequest),
     ("properties", USER_PROPERTIES_MAX, Code::MessagePropertiesTooLarge),
 ];
 

@@ -1,153 +1,253 @@
-// The consumer group list and detail pages.
+// The consumer group list and the page of a consumer group.
 
-import { change, get, path } from './api.js';
-import { action, ask, askToDelete, command, danger, duration, figures, h, link, live, lost, note, notPreviewed, number, option, pages, plots, queueName, rate, ROWS_MAX, table } from './view.js';
-import { t } from './words.js';
+import { get, inBrokerGroup, path, send } from './api.js';
+import { COUNT, DURATION, historyCard } from './chart.js';
+import { command, commandIn, option } from './command.js';
+import { confirmDelete, formDialog, missingFromPreview } from './dialog.js';
+import { h, href, link } from './dom.js';
+import { ago, duration, NONE, number, queueName, rate, time, timeZone } from './format.js';
+import { groupStatus, lagScale, lagTone } from './health.js';
+import { t } from './i18n.js';
+import { impactPreview } from './impact.js';
+import { remoteTable, table } from './table.js';
+import { action, badge, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, status, tiles } from './ui.js';
 
-function create() {
-  ask({
-    title: t('Create a consumer group'),
-    fields: {
-      name: { label: t('Name'), hint: t('Letters, digits and % | - _') },
-      attempts: { label: t('Maximum delivery attempts before dead-lettering'), type: 'number', value: 17, min: 1, max: 1000 },
-      fifo: { label: t('Deliver each message group in order'), type: 'checkbox' },
+const CLIENT_TYPES = { PUSH_CONSUMER: t('Push consumer'), SIMPLE_CONSUMER: t('Simple consumer'), PULL_CONSUMER: t('Pull consumer'), REMOTING: t('Remoting client') };
+
+const attemptsField = (value) => ({
+  label: t('Maximum delivery attempts'), type: 'number', value, min: 1, max: 1000, hint: t('A message becomes a dead letter after its last attempt fails.'),
+});
+
+const createGroup = () => formDialog({
+  title: t('Create consumer group'),
+  fields: {
+    name: { label: t('Name'), hint: t('Letters, digits and % | - _') },
+    attempts: attemptsField(17),
+    fifo: { label: t('Deliver each message group in order'), type: 'checkbox' },
+  },
+  command: ({ name, attempts, fifo }) => command('group', 'create', name || 'NAME', '--max-attempts', attempts, fifo && '--fifo'),
+  success: t('Consumer group created'),
+  run: async ({ name, attempts, fifo }) => {
+    await send('POST', 'v1/groups', { name, max_attempts: Number(attempts), fifo: Boolean(fifo) });
+    return href(['groups', name]);
+  },
+});
+
+const editGroup = (group) => formDialog({
+  title: t('Edit consumer group'),
+  submit: t('Save'),
+  fields: {
+    rate: {
+      label: t('Receive rate limit (messages/s)'), type: 'number', min: 0, value: group.receive_rate_max || '', optional: true, placeholder: t('Unlimited'),
+      hint: t('Applies to each broker group.'),
     },
-    typed: ({ name, attempts, fifo }) => command('group', 'create', name || 'NAME', '--max-attempts', attempts, ...(fifo ? ['--fifo'] : [])),
-    run: async ({ name, attempts, fifo }) => {
-      await change('POST', 'v1/groups', { name, max_attempts: Number(attempts), fifo: fifo === 'on' });
-      return `#/groups/${encodeURIComponent(name)}`;
-    },
-  });
+    attempts: attemptsField(group.max_attempts),
+  },
+  command: (values) => command('group', 'update', group.name, '--max-receive-rate', Number(values.rate), '--max-attempts', values.attempts),
+  success: t('Consumer group updated'),
+  run: async (values) => void await send('PATCH', path`v1/groups/${group.name}`, { receive_rate_max: Number(values.rate), max_attempts: Number(values.attempts) }),
+});
+
+const setPaused = (name, paused) => formDialog({
+  title: paused ? t('Pause delivery') : t('Resume delivery'),
+  description: paused ? t('The consumers of {0} receive no messages until you resume delivery.', name) : t('The consumers of {0} continue where they stopped.', name),
+  command: () => command('group', 'update', name, '--paused', paused),
+  success: paused ? t('Delivery paused') : t('Delivery resumed'),
+  run: async () => void await send('PATCH', path`v1/groups/${name}`, { paused }),
+});
+
+function resetPreview(response) {
+  const moved = (sign) => number(response.queues.reduce((sum, queue) => sum + Math.max(0, sign * (queue.to_offset - queue.from_offset)), 0));
+  return [missingFromPreview(response), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', moved(1), moved(-1))), table({
+    label: t('Offsets'),
+    rows: response.queues,
+    pageSize: 8,
+    empty: t('No offset changes.'),
+    columns: [
+      { title: t('Queue'), cell: queueName },
+      { title: t('Current offset'), numeric: true, cell: (it) => number(it.from_offset) },
+      { title: t('New offset'), numeric: true, cell: (it) => number(it.to_offset) },
+      { title: t('Deliveries canceled'), numeric: true, cell: (it) => number(it.inflight_count) },
+    ],
+  })];
 }
 
-function limits(group) {
-  ask({
-    title: t('Edit limits'),
-    fields: {
-      rate: { label: t('Receive rate limit in messages per second (0: unlimited)'), type: 'number', min: 0, value: group.receive_rate_max },
-      attempts: { label: t('Maximum delivery attempts before dead-lettering'), type: 'number', min: 1, max: 1000, value: group.max_attempts },
-    },
-    typed: (values) => command('group', 'update', group.name, '--max-receive-rate', values.rate, '--max-attempts', values.attempts),
-    run: async (values) => void await change('PATCH', path`v1/groups/${group.name}`, { receive_rate_max: Number(values.rate), max_attempts: Number(values.attempts) }),
-  });
-}
-
-function setPaused(name, paused) {
-  ask({
-    title: paused ? t('Pause delivery') : t('Resume delivery'),
-    typed: () => command('group', 'update', name, '--paused', String(paused)),
-    run: async () => void await change('PATCH', path`v1/groups/${name}`, { paused }),
-  });
-}
-
-function reset(group, topics) {
-  const place = ({ to, at, offset }) => ({ first: 'earliest', last: 'latest', time: at && new Date(at).toISOString(), offset: `offset:${offset}` })[to];
-  const fields = ({ topic, lite_topic, queue, to, at, offset }) => ({
+function resetOffsets(name, progress) {
+  const isLite = ({ topic }) => progress.some((it) => it.topic === topic && it.lite_topic_count > 0);
+  const target = ({ to, at, offset }) => ({ time: at ? new Date(at).toISOString() : 'TIME', offset: `offset:${offset}` })[to] ?? to;
+  const queues = new Map(progress.filter((it) => !it.lite_topic_count).map((it) => [`queue ${queueName(it)}`, it]));
+  const reset = ({ topic, lite_topic, queue, to, at, offset }, execute) => send('POST', inBrokerGroup(path`v1/groups/${name}/offsets`, queues.get(queue)?.broker_group), {
     topic,
     lite_topic,
-    queue_id: queue === '' ? undefined : Number(queue),
+    queue_id: queues.get(queue)?.queue_id,
     ...(to === 'offset' ? { offset: Number(offset) }
       : { position: to === 'time' ? { kind: 'TIMESTAMP', timestamp_ms: new Date(at).getTime() } : { kind: to.toUpperCase() } }),
+    execute,
   });
-  const send = async (values, execute) => {
-    if ({ time: values.at, offset: values.offset }[values.to] === '') throw new Error(t('The time or offset is missing.'));
-    return change('POST', path`v1/groups/${group}/offsets`, { ...fields(values), execute });
-  };
-  ask({
-    title: t('Reset offsets'),
-    about: t('The group resumes at the new offset. Earlier messages are skipped, and later messages are redelivered.'),
+  formDialog({
+    title: t('Reset the offsets of {0}', name),
+    submit: t('Reset offsets'),
+    tone: 'warning',
+    description: t('The consumer group resumes at the new position. It skips earlier messages, and receives later ones again.'),
     fields: {
-      topic: { label: t('Topic'), options: Object.fromEntries(topics.map((topic) => [topic, topic])) },
-      lite_topic: { label: t('Lite topic (only for topics of type lite)'), optional: true },
-      queue: { label: t('Queue (leave empty for all queues)'), type: 'number', min: 0, optional: true },
-      to: { label: t('To'), options: { first: t('the first message'), last: t('the end'), time: t('a time'), offset: t('an offset') } },
-      at: { label: t('Time (when resetting to a time)'), type: 'datetime-local', step: 1, optional: true },
-      offset: { label: t('Offset (when resetting to an offset)'), type: 'number', min: 0, value: 0, optional: true },
+      topic: { label: t('Topic'), options: Object.fromEntries(progress.map(({ topic }) => [topic, topic])), half: true },
+      lite_topic: { label: t('Lite topic'), optional: true, half: true, when: isLite },
+      queue: {
+        label: t('Queue'), options: { '': t('All queues'), ...Object.fromEntries([...queues].map(([key, it]) => [key, queueName(it)])) }, optional: true,
+        half: true, when: (values) => !isLite(values),
+      },
+      to: { label: t('Reset to'), options: { earliest: t('Earliest message'), latest: t('Latest (skip the backlog)'), time: t('Point in time'), offset: t('Specific offset') }, half: true },
+      at: { label: t('Time ({0})', timeZone()), type: 'datetime-local', step: 1, half: true, when: ({ to }) => to === 'time' },
+      offset: { label: t('Offset'), type: 'number', min: 0, value: 0, half: true, when: ({ to }) => to === 'offset' },
     },
-    typed: (values) => command('group', 'reset-offset', group, '--topic', values.topic, '--to', place(values) || 'TIME', ...option('--lite-topic', values.lite_topic), ...option('--queue', values.queue)),
-    preview: async (values) => {
-      const answer = await send(values, false);
-      const { queues } = answer;
-      const moved = (sign) => number(queues.reduce((sum, queue) => sum + Math.max(0, sign * (queue.to_offset - queue.from_offset)), 0));
-      return [notPreviewed(answer), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', moved(1), moved(-1))), table(t('Offsets'), [t('Queue'), `>${t('From')}`, `>${t('To')}`, `>${t('In flight, forgotten')}`],
-        queues.map((queue) => [queueName(queue), number(queue.from_offset), number(queue.to_offset), number(queue.inflight_count)]), t('None.'))];
-    },
-    run: async (values) => void await send(values, true),
+    command: (values) => commandIn(queues.get(values.queue)?.broker_group, 'group', 'reset-offset', name, '--topic', values.topic, '--to', target(values),
+      ...option('--lite-topic', values.lite_topic), ...option('--queue', queues.get(values.queue)?.queue_id)),
+    preview: async (values) => resetPreview(await reset(values, false)),
+    success: t('Offsets reset'),
+    run: async (values) => void await reset(values, true),
   });
 }
 
-const remove = (name) => askToDelete(t('Delete the consumer group'), name, command('group', 'delete', name, '--execute'), async () => {
-  await change('DELETE', path`v1/groups/${name}`, { execute: true });
-  return '#/groups';
-}, async () => lost(await change('DELETE', path`v1/groups/${name}`), t('The offsets and pending retries of the consumer group will be deleted. This cannot be undone.')));
+const deleteGroup = (name) => confirmDelete({
+  title: t('Delete consumer group {0}', name),
+  submit: t('Delete consumer group'),
+  name,
+  command: command('group', 'delete', name, '--execute'),
+  preview: async () => impactPreview(await send('DELETE', path`v1/groups/${name}`), t('The offsets and pending retries of the consumer group will be deleted. This cannot be undone.')),
+  success: t('Consumer group deleted'),
+  run: async () => {
+    await send('DELETE', path`v1/groups/${name}`, { execute: true });
+    return '#/groups';
+  },
+});
 
 /** Returns the number of unconsumed messages in a queue. */
-const behind = (queue) => queue.ready_count + queue.inflight_count + queue.held_count;
+const queueLag = (queue) => queue.ready_count + queue.inflight_count + queue.held_count;
+const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
+const highest = (items, value) => items.reduce((most, it) => Math.max(most, value(it)), 0);
+const lagOf = (progress) => ({ lag_count: sum(progress, queueLag), lag_ms: highest(progress, (it) => it.lag_ms) });
+const oldest = ({ lag_ms }) => (lag_ms ? duration(lag_ms) : NONE);
 
-function one(name) {
-  // Errors are ignored, because the summary reports them.
-  const past = () => get(path`v1/groups/${name}/lag`).catch(() => ({ samples: [] }));
-  const summary = ({ group, progress, clients, filters, refused, expired, unreadable_topics }) => {
-    const topics = [...new Set(progress.map((queue) => queue.topic))];
-    const several = filters.filter(({ expressions }) => expressions.length > 1);
-    const total = progress.reduce((sum, queue) => sum + behind(queue), 0);
-    return [
-      refused && note(refused, 'bad'),
-      group.paused && note(t('Delivery to this group is paused.'), 'bad'),
-      unreadable_topics.map((topic) => note(t('The permission of {0} does not allow receiving.', topic), 'bad')),
-      total > 0 && !clients.some((client) => client.alive) && note(t('Messages are waiting, but no consumer is connected.'), 'bad'),
-      expired.map(({ topic, count, last_ms_ago }) => note([
-        t('{0} messages of {1} expired before this group consumed them, most recently {2} ago.', number(count), topic, duration(last_ms_ago)), ' ',
-        link(t('Increase the retention'), 'topics', topic)], 'bad')),
-      several.map(({ topic, expressions }) => note(t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')))),
-      h('p', { class: 'row' }, topics.length > 0 && danger(t('Reset offsets'), () => reset(name, topics)),
-        action(group.paused ? t('Resume delivery') : t('Pause delivery'), () => setPaused(name, !group.paused)),
-        action(t('Edit limits'), () => limits(group)), link(t('Dead letters'), 'dead-letters', name),
-        danger(t('Delete the consumer group'), () => remove(name))),
-      figures({
-        [t('Lag')]: number(total),
-        [t('Oldest message')]: duration(progress.reduce((most, queue) => Math.max(most, queue.lag_ms), 0)),
-        [t('Delivery attempts')]: t('at most {0}', group.max_attempts),
-        [t('Rate limit')]: group.receive_rate_max ? rate(group.receive_rate_max) : '–',
-      }),
-    ];
-  };
-  const details = ({ progress, clients }) => {
-    // If the table will be truncated, it shows the queues with the highest lag.
-    if (progress.length > ROWS_MAX) progress.sort((one, other) => behind(other) - behind(one));
-    return [
-      h('h2', {}, t('Members')),
-      table(t('Members'), [t('Client'), t('Address'), t('Language'), t('Version'), t('Kind'), `>${t('In flight')}`, t('Last seen')],
-        clients.map((client) => [client.client_id, client.address, client.language, client.version, client.client_type, number(client.kept_count),
-          client.alive ? t('connected') : t('{0} ago', duration(client.last_seen_ms_ago))]),
-        t('No consumer is connected. Start a consumer with this group.')),
-      h('h2', {}, t('Queues')),
-      table(t('Queues'), [t('Topic'), t('Queue'), `>${t('Next offset')}`, `>${t('Ready')}`, `>${t('In flight')}`, `>${t('Again')}`, `>${t('Held back')}`, `>${t('Oldest message')}`],
-        progress.map((queue) => [link(queue.topic, 'topics', queue.topic), queue.lite_topic_count ? t('{0} lite topics', number(queue.lite_topic_count)) : queueName(queue),
-          number(queue.next_offset), number(queue.ready_count), number(queue.inflight_count), number(queue.retry_count), number(queue.held_count), duration(queue.lag_ms)]),
-        t('This group has not consumed from any topic yet.')),
-    ];
-  };
-  // The summary and the details refresh at the same time, so they share one request.
-  let asking;
-  const load = () => (asking ??= get(path`v1/groups/${name}`).finally(() => { asking = undefined; }));
+function summary({ group, progress, clients, filters, refused, expired, unreadable_topics }) {
+  const [lag, connected] = [lagOf(progress), clients.filter((it) => it.alive).length];
   return [
-    h('h1', {}, name), live(load, summary).box,
-    plots(past, [t('Lag'), 'count_svg', 'lag_count', number], [t('Oldest message'), 'age_svg', 'lag_ms', duration]),
-    live(() => load().catch(() => null), (answer) => answer && details(answer)).box,
+    refused && notice(refused, 'danger'),
+    expired.map(({ topic, count, last_ms_ago }) => notice([
+      t('Messages of {0} that expired before this group consumed them: {1}, most recently {2}.', topic, number(count), ago(last_ms_ago)), ' ',
+      link(t('Increase the retention'), 'topics', topic)], 'danger')),
+    group.paused && notice(t('Delivery to this group is paused.'), 'warning'),
+    unreadable_topics.map((topic) => notice(t('The permission of {0} does not allow receiving.', topic), 'warning')),
+    lag.lag_count > 0 && connected === 0 && notice(t('Messages are waiting, but no consumer is connected.'), 'warning'),
+    filters.filter((it) => it.expressions.length > 1).map(({ topic, expressions }) => notice(
+      t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')), 'warning')),
+    tiles([
+      { label: t('Lag'), value: number(lag.lag_count), hint: t('Unconsumed messages'), tone: lagTone(lag) },
+      { label: t('Time lag'), value: durationValue(lag.lag_ms), hint: t('Oldest unconsumed message'), tone: lagTone(lag) },
+      { label: t('In flight'), value: number(sum(progress, (it) => it.inflight_count)), hint: t('Not yet acknowledged') },
+      { label: t('Retrying'), value: number(sum(progress, (it) => it.retry_count)), hint: t('Delivered more than once') },
+      { label: t('Members'), value: number(connected), hint: t('Connected now') },
+    ]),
   ];
 }
 
-export function groups([name]) {
-  if (name) return one(name);
-  const row = (group) => [
-    link(group.name, 'groups', group.name), group.paused ? t('paused') : t('active'), number(group.topic_count), number(group.lag_count), duration(group.lag_ms),
-    number(group.inflight_count), number(group.received_per_second),
-  ];
-  const headings = [t('Group'), t('State'), `>${t('Topics')}`, `>${t('Lag')}`, `>${t('Oldest message')}`, `>${t('In flight')}`, `>${t('Received per second')}`];
-  return [
-    h('h1', {}, t('Consumer groups')), action(t('Create a consumer group'), create),
-    pages({ NAME: t('Name'), COUNT: t('Lag'), RATE: t('Received per second') }, (wanted) => get('v1/groups', wanted),
-      (answer) => table(t('Consumer groups'), headings, answer.groups.map(row), t('No group matches. Create one, or shorten the search.'))),
-  ];
+const configuration = ({ group, progress }) => card({ title: t('Configuration') }, keyValues([
+  [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
+  [t('Delivery order'), group.fifo ? t('In order within a message group') : t('Unordered')],
+  [t('Maximum attempts'), group.max_attempts],
+  [t('Receive rate limit'), group.receive_rate_max ? t('{0} per broker group', rate(group.receive_rate_max)) : t('Unlimited')],
+  [t('Created'), time(group.created_ms)],
+]));
+
+const isPush = (client) => client.client_type.includes('PUSH');
+
+const members = ({ clients }) => card({ title: t('Members'), flush: true }, table({
+  label: t('Members'),
+  rows: clients,
+  sort: { column: 0 },
+  pageSize: 10,
+  empty: { icon: 'client', text: t('No consumer is connected. Start a consumer with this group.') },
+  columns: [
+    { title: t('Client'), class: 'mono', cell: (it) => it.client_id, sort: (it) => it.client_id },
+    { title: t('Status'), cell: (it) => (it.alive ? status(t('Connected'), 'ok') : status(t('Last seen {0}', ago(it.last_seen_ms_ago)))) },
+    { title: t('Address'), class: 'mono', cell: (it) => it.address || NONE, sort: (it) => it.address },
+    { title: t('Type'), cell: (it) => CLIENT_TYPES[it.client_type] ?? it.client_type, sort: (it) => it.client_type },
+    { title: t('SDK version'), cell: (it) => `${it.language === 'OTHER' ? '' : it.language} ${it.version}`.trim() || NONE, sort: (it) => `${it.language} ${it.version}` },
+    clients.some(isPush) && { title: t('In flight'), help: t('Counted only for push consumers'), numeric: true, cell: (it) => (isPush(it) ? number(it.kept_count) : NONE) },
+  ],
+}));
+
+function queues({ progress }) {
+  const most = lagScale(highest(progress, queueLag));
+  const count = (title, field) => ({ title, numeric: true, class: 'wide-only', cell: (it) => number(it[field]), sort: (it) => it[field] });
+  return card({ title: t('Queues'), flush: true }, table({
+    label: t('Queues'),
+    rows: progress,
+    // The first page of a long table shows the queues that matter.
+    sort: progress.length > 16 ? { column: 2, descending: true } : { column: 0 },
+    pageSize: 16,
+    empty: t('This group has not consumed from any topic yet.'),
+    columns: [
+      { title: t('Topic'), cell: (it) => link(it.topic, 'topics', it.topic), sort: (it) => `${it.topic} ${queueName(it)}` },
+      { title: t('Queue'), cell: (it) => (it.lite_topic_count ? t('{0} lite topics', number(it.lite_topic_count)) : queueName(it)), sort: queueName },
+      { title: t('Lag'), numeric: true, cell: (it) => meter(number(queueLag(it)), queueLag(it), most, lagTone(it)), sort: queueLag },
+      { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: (it) => it.lag_ms },
+      count(t('Ready'), 'ready_count'), count(t('In flight'), 'inflight_count'), count(t('Retrying'), 'retry_count'),
+      count(t('Deferred'), 'held_count'), count(t('Next offset'), 'next_offset'),
+    ],
+  }));
 }
+
+function groupPage(name, query) {
+  const header = ({ group, progress } = {}) => pageHeader({
+    title: name,
+    breadcrumbs: [link(t('Consumer groups'), 'groups')],
+    badges: group && [groupStatus({ ...group, ...lagOf(progress), topic_count: progress.length }), group.fifo && badge(t('FIFO'), 'accent')],
+    actions: group && [
+      linkButton(t('Dead letters'), href(['dead-letters', name]), { icon: 'dead-letter' }),
+      action(group.paused ? t('Resume') : t('Pause'), () => setPaused(name, !group.paused), { icon: group.paused ? 'play' : 'pause' }),
+      progress.length > 0 && action(t('Reset offsets'), () => resetOffsets(name, progress), { kind: 'danger', icon: 'redo' }),
+      menu(name, [
+        { text: t('Edit'), icon: 'edit', onclick: () => editGroup(group) },
+        { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteGroup(name) },
+      ], { small: false }),
+    ],
+  });
+  const charts = [
+    { kind: COUNT, series: [{ field: 'lag_count', label: t('Lag'), color: 1 }] },
+    { kind: DURATION, series: [{ field: 'lag_ms', label: t('Time lag'), color: 3 }] },
+  ];
+  return livePage(() => get(path`v1/groups/${name}`), header, (slot) => [
+    slot(summary),
+    h('div', { class: 'split' }, historyCard({ title: t('Lag'), charts, query, load: (range) => get(path`v1/groups/${name}/lag`, range) }), slot(configuration)),
+    slot((data) => [members(data), queues(data)]),
+  ]);
+}
+
+async function loadGroups(parameters) {
+  // The user may lack the permission to list dead letters.
+  const [page, { queues: deadLetters }] = await Promise.all([get('v1/groups', parameters), get('v1/dead-letters').catch(() => ({}))]);
+  const count = ({ name }) => deadLetters && sum(deadLetters.filter((it) => it.group === name), (it) => it.count);
+  return { rows: page.groups.map((it) => ({ ...it, dead_letter_count: count(it) })), total: page.total_count };
+}
+
+const deadLetterCount = ({ name, dead_letter_count: count }) => (count ? h('a', { href: href(['dead-letters', name]) }, badge(number(count), 'warning')) : count ?? NONE);
+
+export const groupsPage = ([name], query) => (name ? groupPage(name, query) : [
+  pageHeader({ title: t('Consumer groups'), actions: action(t('Create consumer group'), createGroup, { kind: 'primary', icon: 'plus' }) }),
+  remoteTable({
+    label: t('Consumer groups'),
+    query,
+    load: loadGroups,
+    empty: { icon: 'group', title: t('No consumer groups yet'), text: t('A consumer group records which messages an application has consumed.') },
+    columns: [
+      { title: t('Name'), cell: (it) => link(it.name, 'groups', it.name), sort: 'NAME' },
+      { title: t('Status'), cell: groupStatus },
+      { title: t('Topics'), numeric: true, class: 'wide-only', cell: (it) => number(it.topic_count), sort: 'TOPICS' },
+      { title: t('Lag'), numeric: true, cell: (it) => number(it.lag_count), sort: 'COUNT' },
+      { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: 'AGE' },
+      { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => number(it.inflight_count), sort: 'INFLIGHT' },
+      { title: t('Dead letters'), numeric: true, class: 'wide-only', cell: deadLetterCount },
+      { title: t('Consumed'), numeric: true, class: 'wide-only', cell: (it) => rate(it.received_per_second), sort: 'RATE' },
+    ],
+  }),
+]);

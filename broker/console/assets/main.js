@@ -1,122 +1,154 @@
 // The console's entry point: routing, the session and the page layout.
 
-import { change, forgetMissing, get, missing, request } from './api.js';
-import { nodes, users } from './cluster.js';
-import { groups } from './groups.js';
-import { messages } from './messages.js';
-import { overview } from './overview.js';
-import { reference } from './reference.js';
-import { topics } from './topics.js';
-import { h, note, problem, RETRY_MS, session } from './view.js';
-import { deadLetters, waiting } from './waiting.js';
-import { chooseLanguage, language, t } from './words.js';
+import { clearMissing, get, missingBrokerGroups, request, session } from './api.js';
+import { clientsPage } from './clients.js';
+import { deadLettersPage } from './dead-letters.js';
+import { closeDrawer, toasts } from './dialog.js';
+import { fill, h } from './dom.js';
+import { groupsPage } from './groups.js';
+import { language, t } from './i18n.js';
+import { icon } from './icons.js';
+import { messagesPage } from './messages.js';
+import { nameServersPage } from './name-servers.js';
+import { nodesPage } from './nodes.js';
+import { overviewPage } from './overview.js';
+import { pendingPage } from './pending.js';
+import { referencePage } from './reference.js';
+import { settingsPage } from './settings.js';
+import { applyTheme, brand, preferences, signInPage } from './sign-in.js';
+import { topicsPage } from './topics.js';
+import { button, emptyState, errorNotice, linkButton, notice, pageHeader, RETRY_MS } from './ui.js';
+import { usersPage } from './users.js';
 
-/** The title and render function of each page, keyed by the first path segment after `#/`. */
-const PAGES = {
-  '': [t('Overview'), overview],
-  topics: [t('Topics'), topics],
-  groups: [t('Consumer groups'), groups],
-  messages: [t('Messages'), messages],
-  'dead-letters': [t('Dead letters'), deadLetters],
-  pending: [t('Pending'), waiting],
-  nodes: [t('Nodes'), nodes],
-  users: [t('Users'), users],
-  api: ['API', reference],
+/** The sections of the sidebar. A page's `id` is the first path segment after `#/`. */
+const SECTIONS = [
+  [null, [{ id: '', title: t('Overview'), icon: 'overview', render: overviewPage }]],
+  [t('Messaging'), [
+    { id: 'topics', title: t('Topics'), icon: 'topic', render: topicsPage },
+    { id: 'groups', title: t('Consumer groups'), icon: 'group', render: groupsPage },
+    { id: 'messages', title: t('Messages'), icon: 'message', render: messagesPage },
+    { id: 'dead-letters', title: t('Dead letters'), icon: 'dead-letter', render: deadLettersPage },
+    { id: 'pending', title: t('Pending'), icon: 'clock', render: pendingPage },
+    { id: 'clients', title: t('Clients'), icon: 'client', render: clientsPage },
+  ]],
+  [t('Cluster'), [
+    { id: 'nodes', title: t('Nodes'), icon: 'node', render: nodesPage },
+    { id: 'name-servers', title: t('Name servers'), icon: 'name-server', render: nameServersPage },
+    { id: 'settings', title: t('Node settings'), icon: 'settings', render: settingsPage },
+  ]],
+  [t('Administration'), [
+    { id: 'users', title: t('Users'), icon: 'user', render: usersPage },
+    { id: 'api', title: t('HTTP API'), icon: 'code', render: referencePage },
+  ]],
+];
+
+const NOT_FOUND = {
+  title: t('Page not found'),
+  render: () => [pageHeader({ title: t('Page not found') }), emptyState({ icon: 'search', action: linkButton(t('Overview'), '#/') })],
 };
 
-const main = h('main', { id: 'main', tabindex: -1 });
-/** Shows a notice if the last change did not reach every broker group. */
-const told = h('div', { 'aria-live': 'polite' });
-
+const content = h('div', { class: 'page' });
+/** Names the broker groups that the last change did not reach. */
+const changeNotices = h('div', { class: 'stack', 'aria-live': 'polite' });
 /** Names the broker groups that the page does not cover. */
-const partial = h('div', { 'aria-live': 'polite' });
+const coverageNotices = h('div', { class: 'stack', 'aria-live': 'polite' });
+const main = h('main', { tabindex: -1 });
 
 /** Decodes a path segment. Invalid escapes are kept, because users may type `%DLQ%billing` unencoded. */
-function decode(part) {
+function decode(segment) {
   try {
-    return decodeURIComponent(part);
+    return decodeURIComponent(segment);
   } catch {
-    return part;
+    return segment;
   }
+}
+
+function setMenuOpen(isOpen) {
+  const toggle = document.querySelector('.menu-toggle');
+  fill(toggle, icon(isOpen ? 'close' : 'menu')).setAttribute('aria-expanded', isOpen);
 }
 
 /** Renders the page that the URL fragment selects, such as `#/topics/orders?x=y`. */
-function show() {
-  forgetMissing();
+function renderPage() {
+  if (!main.isConnected) return;
   const [path, query] = location.hash.slice(2).split('?');
-  const [page, ...rest] = path.split('/').map(decode);
-  const [title, draw] = PAGES[page] ?? PAGES[''];
-  document.title = [...rest, title, session.cluster].filter(Boolean).join(' – ');
-  document.querySelectorAll('nav a').forEach((it) => it.setAttribute('aria-current', it.hash === `#/${page}` ? 'page' : 'false'));
+  const [id, ...segments] = path.split('/').map(decode);
+  const page = SECTIONS.flatMap(([, pages]) => pages).find((it) => it.id === id) ?? NOT_FOUND;
+  // The overview and the node list show a missing broker group themselves.
+  coverageNotices.hidden = ['', 'nodes'].includes(id);
+  clearMissing();
+  closeDrawer();
+  setMenuOpen(false);
+  document.title = [...segments, page.title, session.cluster, 'RaftMQ'].filter(Boolean).join(' · ');
+  document.querySelectorAll('.sidebar nav a').forEach((it) => it.setAttribute('aria-current', it.hash === `#/${id}` ? 'page' : 'false'));
   try {
-    main.replaceChildren(...[draw(rest, new URLSearchParams(query))].flat(Infinity).filter(Boolean));
+    fill(content, page.render(segments, new URLSearchParams(query)));
   } catch (error) {
-    main.replaceChildren(problem(error));
+    fill(content, errorNotice(error));
   }
 }
 
-function frame() {
-  const other = language === 'zh' ? ['en', 'English'] : ['zh', '中文'];
-  const pages = Object.entries(PAGES).map(([page, [title]]) => h('a', { href: `#/${page}` }, title));
-  const signOut = async () => {
-    await request('DELETE', 'v1/session');
-    location.reload();
-  };
-  document.body.replaceChildren(
-    h('header', {},
-      h('strong', {}, session.cluster), h('nav', { 'aria-label': t('Pages') }, pages),
-      session.user && h('span', {}, session.user, ' ', h('button', { type: 'button', onclick: signOut }, t('Sign out'))),
-      h('button', { type: 'button', lang: other[0], onclick: () => chooseLanguage(other[0]) }, other[1])),
-    session.may_change ? '' : note(
-      t('Access control is off, so this console only shows statistics. Set require_auth = true to view messages and make changes. If only this machine can reach the port, open the console as localhost.')),
-    told, partial, main);
+async function signOut() {
+  await request('DELETE', 'v1/session');
+  location.reload();
 }
 
-function signIn() {
-  const field = (name, type, label) => h('div', { class: 'field' },
-    h('label', { for: name }, label), h('input', { id: name, name, type, required: true, autocomplete: type === 'password' ? 'current-password' : 'username' }));
-  const failure = h('div', { 'aria-live': 'polite' });
-  const submit = async (event) => {
-    event.preventDefault();
-    try {
-      await change('POST', 'v1/session', Object.fromEntries(new FormData(event.target)));
-      await start();
-    } catch (error) {
-      failure.replaceChildren(problem(error));
-    }
-  };
-  document.querySelectorAll('dialog').forEach((dialog) => dialog.close());
-  document.body.replaceChildren(h('main', {},
-    h('h1', {}, t('Sign in')),
-    !isSecureContext && h('div', { class: 'note bad' }, h('p', {}, t('This connection is not encrypted: others may read your secret key.'), ' ',
-      h('a', { href: `https://${location.host}/${location.hash}` }, t('Use TLS')))),
-    h('form', { onsubmit: submit }, field('access_key', 'text', t('Access key')), field('secret_key', 'password', t('Secret key')),
-      failure, h('button', { class: 'main' }, t('Sign in'))),
-    h('p', { class: 'quiet' }, t('No user yet? Run this command on a broker host:')), h('code', { class: 'command' }, 'raftmq user create admin --super')));
+function sidebar() {
+  const section = ([title, pages]) => [
+    title && h('p', {}, title),
+    pages.map((page) => h('a', { href: `#/${page.id}`, onclick: () => setMenuOpen(false) }, icon(page.icon), page.title)),
+  ];
+  const toggle = button(t('Menu'), () => setMenuOpen(toggle.ariaExpanded !== 'true'), { kind: 'ghost menu-toggle', iconOnly: true });
+  return h('header', { class: 'sidebar' },
+    button(t('Skip to content'), () => main.focus(), { kind: 'primary skip' }),
+    h('div', { class: 'sidebar-top' }, h('a', { class: 'brand', href: '#/' }, brand()), h('span', { class: 'cluster-name' }, session.cluster), toggle),
+    h('div', { class: 'sidebar-body' },
+      h('div', { class: 'cluster' }, h('strong', {}, session.cluster), h('span', {}, t('Connected to {0}', `${session.broker_group}-${session.node_id}`))),
+      h('nav', { 'aria-label': t('Pages') }, SECTIONS.map(section)),
+      h('div', { class: 'sidebar-footer' },
+        session.user && h('div', { class: 'row' }, icon('user'), h('span', { class: 'grow' }, session.user),
+          button(t('Sign out'), signOut, { kind: 'ghost', small: true, icon: 'sign-out', iconOnly: true })),
+        h('div', { class: 'row' }, h('span', { class: 'grow small' }, `v${session.version}`), preferences()))));
 }
 
 async function start() {
   Object.assign(session, await get('v1/session'));
-  frame();
-  show();
+  const readOnly = !session.may_change && notice(
+    t('Access control is off, so this console only shows statistics. Set require_auth = true to view messages and make changes. If only this machine can reach the port, open the console as localhost.'));
+  fill(document.body, sidebar(), fill(main, readOnly, changeNotices, coverageNotices, content), toasts);
+  renderPage();
 }
 
-document.documentElement.lang = language;
+function showSignIn() {
+  if (document.querySelector('.sign-in')) return;
+  document.title = `${t('Sign in')} · RaftMQ`;
+  fill(document.body, signInPage(start)).querySelector('input').focus();
+}
+
+const connect = () => start().catch((error) => {
+  if (error.status === 401) return showSignIn();
+  fill(document.body, h('main', { class: 'sign-in' }, h('h1', { class: 'brand' }, brand()), errorNotice(error)));
+  if (!(error.status < 500)) setTimeout(connect, RETRY_MS);
+});
+
 addEventListener('hashchange', () => {
-  show();
+  document.querySelector('dialog.modal')?.close();
+  renderPage();
+  scrollTo(0, 0);
   main.focus({ preventScroll: true });
 });
-addEventListener('signed-out', signIn);
-addEventListener('changed', ({ detail: failed }) => told.replaceChildren(...(failed.length
-  ? failed.map(({ name, reason }) => note(t('Broker group {0} has not applied the change: {1}', name, reason), 'bad')) : [])));
-addEventListener('covered', () => {
-  const texts = missing().map(({ name, reason }) => t('This page is incomplete, because broker group {0} is missing: {1}', name, reason));
+addEventListener('rerender', () => {
+  renderPage();
+  main.focus({ preventScroll: true });
+});
+addEventListener('signed-out', showSignIn);
+addEventListener('changed', ({ detail: missing }) => fill(changeNotices,
+  missing.map(({ name, reason }) => notice(t('Broker group {0} has not applied the change: {1}', name, reason), 'danger'))));
+addEventListener('coverage', () => {
+  const texts = missingBrokerGroups().map(({ name, reason }) => t('This page is incomplete, because broker group {0} is missing: {1}', name, reason));
   // An unchanged notice is not rendered again, because screen readers would repeat it.
-  if (partial.textContent !== texts.join('')) partial.replaceChildren(...texts.map((text) => note(text, 'bad')));
+  if (coverageNotices.textContent !== texts.join('')) fill(coverageNotices, texts.map((text) => notice(text, 'danger')));
 });
-const open = () => start().catch((error) => {
-  if (error.status === 401) return signIn();
-  document.body.replaceChildren(h('main', {}, problem(error)));
-  if (!(error.status < 500)) setTimeout(open, RETRY_MS);
-});
-open();
+document.documentElement.lang = language === 'zh' ? 'zh-CN' : 'en';
+applyTheme();
+connect();

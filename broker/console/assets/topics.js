@@ -1,177 +1,220 @@
-// The topic list and detail pages.
+// The topic list and the page of a topic.
 
-import { change, get, path, request } from './api.js';
-import { action, ask, askToDelete, command, danger, duration, figures, h, link, live, lost, note, number, option, pages, queueName, rate, table, time } from './view.js';
-import { t } from './words.js';
+import { get, path, send } from './api.js';
+import { throughputCard } from './chart.js';
+import { command, option } from './command.js';
+import { confirmDelete, formDialog } from './dialog.js';
+import { h, href, link } from './dom.js';
+import { bytes, DAY_MS, duration, HOUR_MS, MINUTE_MS, NONE, number, queueName, rate, time } from './format.js';
+import { groupStatus, lagScale, lagTone } from './health.js';
+import { t } from './i18n.js';
+import { impactPreview } from './impact.js';
+import { sendDialog } from './send-message.js';
+import { remoteTable, table } from './table.js';
+import { action, badge, card, durationValue, keyValues, linkButton, livePage, menu, meter, notice, pageHeader, rateValue, tiles } from './ui.js';
 
-const MINUTE_MS = 60_000;
-
-/** The message types for each value of the CLI's `--type` option. */
+/** The description and the message types for each value of the CLI's `--type` option. */
 const TYPES = {
-  normal: ['NORMAL'],
-  fifo: ['FIFO'],
-  delay: ['DELAY'],
-  transaction: ['TRANSACTION'],
-  priority: ['PRIORITY'],
-  lite: ['LITE'],
-  compacted: ['NORMAL'],
-  mixed: ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION'],
+  normal: [t('Normal: unordered'), ['NORMAL']],
+  fifo: [t('FIFO: ordered within a message group'), ['FIFO']],
+  delay: [t('Delay: delivered at a later time'), ['DELAY']],
+  transaction: [t('Transaction: delivered after a commit'), ['TRANSACTION']],
+  priority: [t('Priority: higher priorities first'), ['PRIORITY']],
+  lite: [t('Lite: contains lite topics'), ['LITE']],
+  compacted: [t('Compacted: newest message per key'), ['NORMAL']],
+  mixed: [t('Mixed: normal, FIFO, delay and transaction'), ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION']],
 };
+const TYPE_NAMES = { NORMAL: t('Normal'), FIFO: t('FIFO'), DELAY: t('Delay'), TRANSACTION: t('Transaction'), PRIORITY: t('Priority'), LITE: t('Lite') };
 
-const TYPE_NAMES = { NORMAL: t('normal'), FIFO: t('FIFO'), DELAY: t('delay'), TRANSACTION: t('transaction'), PRIORITY: t('priority'), LITE: t('lite') };
-const typeOf = (topic) => (topic.compacted ? t('compacted') : topic.message_types.map((type) => TYPE_NAMES[type] ?? type).join(', '));
-
-/** The value of the CLI's `--permission` option and the label for each topic permission. */
+/** The label and the value of the CLI's `--permission` option for each topic permission. */
 const PERMISSIONS = {
-  READ_WRITE: ['read-write', t('read and write')],
-  READ_ONLY: ['read-only', t('read-only')],
-  WRITE_ONLY: ['write-only', t('write-only')],
-  NO_ACCESS: ['none', t('no access')],
+  READ_WRITE: [t('Read and write'), 'read-write'],
+  READ_ONLY: [t('Read-only'), 'read-only'],
+  WRITE_ONLY: [t('Write-only'), 'write-only'],
+  NO_ACCESS: [t('No access'), 'none'],
 };
-const permissionOf = (topic) => PERMISSIONS[topic.permission]?.[1] ?? topic.permission;
 
-export function createTopic() {
-  ask({
-    title: t('Create a topic'),
-    fields: {
-      name: { label: t('Name'), hint: t('Letters, digits and % | - _') },
-      type: {
-        label: t('Messages'),
-        options: {
-          normal: t('normal (unordered)'), fifo: t('FIFO (ordered within a message group)'), delay: t('delayed'), transaction: t('transactional'),
-          priority: t('prioritized'), lite: t('lite (for lite topics)'), compacted: t('compacted (newest message per key)'),
-          mixed: t('mixed (normal, FIFO, delayed and transactional)'),
-        },
-      },
-      queues: { label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024 },
-    },
-    typed: ({ name, type, queues }) => command('topic', 'create', name || 'NAME', '--type', type, '--queues', queues),
-    run: async ({ name, type, queues }) => {
-      await change('POST', 'v1/topics', { name, message_types: TYPES[type], queue_count: Number(queues), compacted: type === 'compacted' });
-      return `#/topics/${encodeURIComponent(name)}`;
-    },
-  });
+const labels = (choices) => Object.fromEntries(Object.entries(choices).map(([value, [label]]) => [value, label]));
+
+function typeBadge({ name, compacted, message_types: types }) {
+  if (name.startsWith('%DLQ%')) return badge(t('Dead letters'));
+  if (compacted) return badge(t('Compacted'), 'accent');
+  return types.length > 1 ? badge(t('Mixed'), 'accent') : badge(TYPE_NAMES[types[0]], types[0] !== 'NORMAL' && 'accent');
 }
 
-function sendMessage({ name: topic, message_types: types }) {
-  const split = (text, by) => text.split(by).filter(Boolean);
-  const query = ({ tag, keys, properties, delay_s, message_group, priority, lite_topic }) => [
-    ...Object.entries({ tag, message_group, priority, lite_topic, delay_ms: delay_s && 1000 * delay_s }).filter(([, value]) => value),
-    ...split(keys, ' ').map((key) => ['keys', key]),
-    ...split(properties, /\r?\n/).map((line) => line.split('=')).map(([name, ...value]) => [`properties.${name}`, value.join('=')]),
-  ];
-  /** Returns a type-specific form field, if the topic accepts that message type. */
-  const forType = (type, name, field) => types.includes(type) && { [name]: { ...field, optional: types.length > 1 } };
-  ask({
-    title: t('Send a message'),
-    fields: {
-      body: { label: t('Body'), type: 'textarea' },
-      tag: { label: t('Tag'), optional: true },
-      keys: { label: t('Keys (space-separated)'), optional: true },
-      properties: { label: t('Properties (one name=value per line)'), type: 'textarea', rows: 2, optional: true },
-      ...forType('FIFO', 'message_group', { label: t('Message group') }),
-      ...forType('DELAY', 'delay_s', { label: t('Delay in seconds'), type: 'number', min: 1 }),
-      ...forType('PRIORITY', 'priority', { label: t('Priority'), type: 'number', min: 0 }),
-      ...forType('LITE', 'lite_topic', { label: t('Lite topic') }),
-    },
-    typed: ({ body, tag, keys, properties, message_group, priority, lite_topic, delay_s }) => command('message', 'send', ...option('--tag', tag),
-      ...split(keys, ' ').flatMap((it) => option('--key', it)), ...split(properties, /\r?\n/).flatMap((it) => option('--property', it)),
-      ...option('--message-group', message_group), ...option('--priority', priority), ...option('--lite-topic', lite_topic),
-      ...option('--delay', delay_s && `${delay_s}s`), ...(body.startsWith('-') ? ['--'] : []), topic, body),
-    run: async (values) => {
-      const sent = await request('POST', `${path`v1/topics/${topic}/messages`}?${new URLSearchParams(query(values))}`, values.body);
-      return `#/messages?${new URLSearchParams({ topic, by: 'id', what: sent.message_id })}`;
-    },
-  });
-}
+const permissionBadge = ({ permission }) => permission !== 'READ_WRITE' && badge(PERMISSIONS[permission][0], 'warning');
 
-function update(topic) {
-  // Only changed values are sent, because lite and dead-letter topics reject a queue count, and
-  // compacted topics reject a retention time.
-  const unlike = (value, before) => (value === before ? undefined : value);
-  const changed = ({ rate: most, queues, minutes, permission }) => ({
-    permission: unlike(permission, topic.permission),
-    send_rate_max: Number(most),
-    queue_count: unlike(Number(queues), topic.queue_count),
-    retention_ms: unlike(Math.round(minutes * MINUTE_MS), topic.retention_ms),
-  });
-  const isSplit = topic.compacted || topic.message_types.join() === 'FIFO';
-  ask({
-    title: t('Edit the topic'),
-    fields: {
-      rate: { label: t('Send rate limit in messages per second (0: unlimited)'), type: 'number', min: 0, value: topic.send_rate_max },
-      queues: {
-        label: t('Queues (can only be increased)'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count,
-        hint: isSplit && t('Each new queue takes half of the message groups or keys of an older one. Double the number to spread them evenly.'),
-      },
-      minutes: {
-        label: t('Retention in minutes (0: use the broker setting)'), type: 'number', min: 0, step: 'any', value: topic.retention_ms / MINUTE_MS,
-      },
-      permission: {
-        label: t('Permission'), value: topic.permission,
-        options: Object.fromEntries(Object.entries(PERMISSIONS).map(([key, [, label]]) => [key, label])),
-      },
-    },
-    typed: (values) => {
-      const { send_rate_max: most, queue_count: queues, retention_ms: kept_ms, permission } = changed(values);
-      const kept = kept_ms === undefined ? undefined : `${kept_ms}ms`;
-      return command('topic', 'update', topic.name, '--max-send-rate', most, ...option('--queues', queues), ...option('--retention', kept),
-        ...option('--permission', PERMISSIONS[permission]?.[0]));
-    },
-    needsPreview: (values) => changed(values).retention_ms > 0,
-    preview: async (values) => {
-      const answer = await change('PATCH', path`v1/topics/${topic.name}`, changed(values));
-      if (!answer.impact) return t('The retention does not become shorter, so no message is lost.');
-      return lost(answer, t('Messages that will expire immediately: {0}', number(answer.impact.message_count)));
-    },
-    run: async (values) => void await change('PATCH', path`v1/topics/${topic.name}`, { ...changed(values), execute: true }),
-  });
-}
-
-const remove = (name) => askToDelete(t('Delete the topic'), name, command('topic', 'delete', name, '--execute'), async () => {
-  await change('DELETE', path`v1/topics/${name}`, { execute: true });
-  return '#/topics';
-}, async () => {
-  const answer = await change('DELETE', path`v1/topics/${name}`);
-  return lost(answer, t('Messages that will be deleted: {0}. The command raftmq topic undelete restores the topic within 24 hours.', number(answer.impact.message_count)));
+export const createTopic = () => formDialog({
+  title: t('Create topic'),
+  fields: {
+    name: { label: t('Name'), hint: t('Letters, digits and % | - _') },
+    type: { label: t('Type'), options: labels(TYPES) },
+    queues: { label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024, hint: t('The number of queues in each broker group. It can only be increased later.') },
+  },
+  command: ({ name, type, queues }) => command('topic', 'create', name || 'NAME', '--type', type, '--queues', queues),
+  success: t('Topic created'),
+  run: async ({ name, type, queues }) => {
+    await send('POST', 'v1/topics', { name, message_types: TYPES[type][1], queue_count: Number(queues), compacted: type === 'compacted' });
+    return href(['topics', name]);
+  },
 });
 
-function one(name) {
-  const draw = ([{ topic, queues, groups, refused }, listed]) => [
-    refused && note(refused, 'bad'),
-    h('p', { class: 'row' }, action(t('Send a message'), () => sendMessage(topic)),
-      h('a', { href: `#/messages?topic=${encodeURIComponent(name)}` }, t('View messages')),
-      action(t('Edit the topic'), () => update(topic)), danger(t('Delete the topic'), () => remove(name))),
-    figures({
-      [t('Messages')]: number(queues.reduce((sum, queue) => sum + (queue.message_count ?? queue.max_offset - queue.min_offset), 0)),
-      [t('Sent')]: listed ? rate(listed.sent_per_second) : '–',
-      [t('Type')]: typeOf(topic),
-      [t('Permission')]: permissionOf(topic),
-      [t('Retention')]: topic.retention_ms ? duration(topic.retention_ms) : '–',
-      [t('Rate limit')]: topic.send_rate_max ? rate(topic.send_rate_max) : '–',
-      [t('Created')]: time(topic.created_ms),
-    }),
-    h('h2', {}, t('Consumer groups')),
-    groups.length ? h('ul', {}, groups.map((group) => h('li', {}, link(group, 'groups', group)))) : h('p', { class: 'quiet' }, t('No consumer group has consumed from this topic.')),
-    h('h2', {}, t('Queues')),
-    table(t('Queues'), [t('Queue'), `>${t('First offset')}`, `>${t('Next offset')}`],
-      queues.map((queue) => [queueName(queue), number(queue.min_offset), number(queue.max_offset)]), t('None.')),
-  ];
-  // Only the topic list includes rates, and the user may lack permission to read it.
-  const row = () => get('v1/topics', { search: name, after: name.slice(0, -1) }).then((page) => page.topics.find((it) => it.name === name), () => null);
-  return [h('h1', {}, name), live(() => Promise.all([get(path`v1/topics/${name}`), row()]), draw).box];
+function editTopic(topic) {
+  // Only changed values are sent, because lite and dead-letter topics reject a queue count.
+  const ifChanged = (value, before) => (value === before ? undefined : value);
+  const changes = ({ rate: limit, queues, retention, unit, permission }) => ({
+    permission: ifChanged(permission, topic.permission),
+    send_rate_max: Number(limit),
+    queue_count: ifChanged(Number(queues), topic.queue_count),
+    retention_ms: topic.compacted ? undefined : ifChanged(Math.round(retention * unit), topic.retention_ms),
+  });
+  const unitMs = topic.retention_ms ? [DAY_MS, HOUR_MS].find((it) => topic.retention_ms % it === 0) ?? MINUTE_MS : HOUR_MS;
+  const isKeyed = topic.compacted || topic.message_types.join() === 'FIFO';
+  const url = path`v1/topics/${topic.name}`;
+  formDialog({
+    title: t('Edit topic'),
+    submit: t('Save'),
+    fields: {
+      retention: {
+        label: t('Retention'), type: 'number', min: 0, step: 'any', value: topic.retention_ms / unitMs || '', optional: true, placeholder: t('Broker default'),
+        half: true, when: () => !topic.compacted,
+      },
+      unit: { label: t('Unit'), options: { [MINUTE_MS]: t('Minutes'), [HOUR_MS]: t('Hours'), [DAY_MS]: t('Days') }, value: unitMs, half: true, when: () => !topic.compacted },
+      rate: {
+        label: t('Send rate limit (messages/s)'), type: 'number', min: 0, value: topic.send_rate_max || '', optional: true, placeholder: t('Unlimited'),
+        hint: t('Applies to each broker group.'), half: true,
+      },
+      permission: { label: t('Permission'), value: topic.permission, options: labels(PERMISSIONS), half: true },
+      queues: {
+        label: t('Queues'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count,
+        hint: isKeyed ? t('Each new queue takes half of the message groups or keys of an older one. Double the number to spread them evenly.')
+          : t('The number of queues in each broker group. It can only be increased.'),
+      },
+    },
+    command: (values) => {
+      const { send_rate_max, queue_count, retention_ms, permission } = changes(values);
+      const suffix = { [MINUTE_MS]: 'm', [HOUR_MS]: 'h', [DAY_MS]: 'd' }[values.unit];
+      const retention = Number.isInteger(Number(values.retention)) ? `${Number(values.retention)}${suffix}` : `${retention_ms}ms`;
+      return command('topic', 'update', topic.name, '--max-send-rate', send_rate_max, ...option('--queues', queue_count),
+        ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]));
+    },
+    needsPreview: (values) => changes(values).retention_ms > 0,
+    preview: async (values) => {
+      const response = await send('PATCH', url, changes(values));
+      if (!response.impact) return t('The retention does not become shorter, so no message is lost.');
+      return impactPreview(response, t('Messages that will expire immediately: {0}', number(response.impact.message_count)));
+    },
+    success: t('Topic updated'),
+    run: async (values) => void await send('PATCH', url, { ...changes(values), execute: true }),
+  });
 }
 
-export function topics([name]) {
-  if (name) return one(name);
-  const row = (topic) => [
-    link(topic.name, 'topics', topic.name), typeOf(topic), permissionOf(topic), number(topic.queue_count), number(topic.message_count),
-    number(topic.sent_per_second), number(topic.group_count),
-  ];
-  const headings = [t('Topic'), t('Type'), t('Permission'), `>${t('Queues')}`, `>${t('Messages')}`, `>${t('Sent per second')}`, `>${t('Consumer groups')}`];
-  return [
-    h('h1', {}, t('Topics')), action(t('Create a topic'), createTopic),
-    pages({ NAME: t('Name'), COUNT: t('Messages'), RATE: t('Sent per second') }, (wanted) => get('v1/topics', wanted),
-      (answer) => table(t('Topics'), headings, answer.topics.map(row), t('No topic matches. Create one, or shorten the search.'))),
-  ];
+const deleteTopic = (name) => confirmDelete({
+  title: t('Delete topic {0}', name),
+  submit: t('Delete topic'),
+  name,
+  command: command('topic', 'delete', name, '--execute'),
+  preview: async () => {
+    const response = await send('DELETE', path`v1/topics/${name}`);
+    return impactPreview(response, t('Messages that will be deleted: {0}. The command raftmq topic undelete restores the topic within 24 hours.', number(response.impact.message_count)));
+  },
+  success: t('Topic deleted'),
+  run: async () => {
+    await send('DELETE', path`v1/topics/${name}`, { execute: true });
+    return '#/topics';
+  },
+});
+
+const messageCount = (queue) => queue.message_count ?? queue.max_offset - queue.min_offset;
+
+function figures([{ queues, refused }, stats]) {
+  const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key') }[stats.retention_source];
+  const [mostLagging] = stats.groups;
+  return [refused && notice(refused, 'danger'), tiles([
+    { label: t('Messages'), value: number(queues.reduce((sum, queue) => sum + messageCount(queue), 0)), hint: t('Currently stored') },
+    { label: t('Produced'), value: rateValue(stats.sent_per_second), hint: t('Last 10 seconds') },
+    { label: t('Consumed'), value: rateValue(stats.received_per_second), hint: t('By all consumer groups') },
+    { label: t('Highest lag'), value: mostLagging ? number(mostLagging.lag_count) : NONE, hint: mostLagging?.lag_count > 0 && mostLagging.name, tone: mostLagging && lagTone(mostLagging) },
+    { label: t('Retention'), value: stats.retention_ms ? durationValue(stats.retention_ms) : t('Unlimited'), hint: source },
+  ])];
 }
+
+const configuration = ([{ topic }, stats]) => card({ title: t('Configuration') }, keyValues([
+  [t('Type'), topic.compacted ? t('Compacted') : topic.message_types.map((it) => TYPE_NAMES[it]).join(', ')],
+  [t('Permission'), PERMISSIONS[topic.permission][0]],
+  [t('Queues'), topic.total_queue_count > topic.queue_count ? t('{0} ({1} per broker group)', topic.total_queue_count, topic.queue_count) : topic.queue_count],
+  topic.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', number(topic.lite_topic_count), number(topic.lite_topics_max))],
+  [t('Send rate limit'), topic.send_rate_max ? t('{0} per broker group', rate(topic.send_rate_max)) : t('Unlimited')],
+  [t('Log size limit'), stats.retention_bytes ? t('{0} for all topics of a broker group', bytes(stats.retention_bytes)) : t('Unlimited')],
+  [t('Created'), time(topic.created_ms)],
+]));
+
+function consumerGroups([, { groups }]) {
+  const most = lagScale(groups[0]?.lag_count);
+  return card({ title: t('Consumer groups'), flush: true }, table({
+    label: t('Consumer groups'),
+    rows: groups,
+    sort: { column: 2, descending: true },
+    pageSize: 10,
+    empty: { icon: 'group', text: t('No consumer group has consumed from this topic.') },
+    columns: [
+      { title: t('Name'), cell: ({ name }) => link(name, 'groups', name), sort: (it) => it.name },
+      { title: t('Status'), cell: groupStatus },
+      { title: t('Lag'), numeric: true, cell: (it) => meter(number(it.lag_count), it.lag_count, most, lagTone(it)), sort: (it) => it.lag_count },
+      { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: (it) => (it.lag_count ? duration(it.lag_ms) : NONE), sort: (it) => it.lag_ms },
+      { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => number(it.inflight_count), sort: (it) => it.inflight_count },
+    ],
+  }));
+}
+
+const queueTable = ([{ queues }]) => card({ title: t('Queues'), flush: true }, table({
+  label: t('Queues'),
+  rows: queues,
+  sort: { column: 0 },
+  pageSize: 16,
+  columns: [
+    { title: t('Queue'), cell: queueName, sort: queueName },
+    { title: t('Messages'), numeric: true, cell: (it) => number(messageCount(it)), sort: messageCount },
+    { title: t('First offset'), numeric: true, class: 'wide-only', cell: (it) => number(it.min_offset), sort: (it) => it.min_offset },
+    { title: t('Next offset'), numeric: true, cell: (it) => number(it.max_offset), sort: (it) => it.max_offset },
+  ],
+}));
+
+function topicPage(name, query) {
+  const header = ([{ topic }] = [{}]) => pageHeader({
+    title: name,
+    breadcrumbs: [link(t('Topics'), 'topics')],
+    badges: topic && [topic.message_types.join() === 'NORMAL' && !topic.compacted ? null : typeBadge(topic), permissionBadge(topic)],
+    actions: topic && [
+      action(t('Send message'), () => sendDialog(topic), { kind: 'primary', icon: 'send' }),
+      linkButton(t('View messages'), href(['messages'], { topic: name }), { icon: 'message' }),
+      menu(name, [
+        { text: t('Edit'), icon: 'edit', onclick: () => editTopic(topic) },
+        { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteTopic(name) },
+      ], { small: false }),
+    ],
+  });
+  return livePage(() => Promise.all([get(path`v1/topics/${name}`), get(path`v1/topics/${name}/stats`)]), header, (slot) => [
+    slot(figures),
+    throughputCard((range) => get(path`v1/topics/${name}/traffic`, range), query),
+    slot((data) => [h('div', { class: 'split' }, consumerGroups(data), configuration(data)), queueTable(data)]),
+  ]);
+}
+
+export const topicsPage = ([name], query) => (name ? topicPage(name, query) : [
+  pageHeader({ title: t('Topics'), actions: action(t('Create topic'), createTopic, { kind: 'primary', icon: 'plus' }) }),
+  remoteTable({
+    label: t('Topics'),
+    query,
+    load: (parameters) => get('v1/topics', parameters).then((page) => ({ rows: page.topics, total: page.total_count })),
+    empty: { icon: 'topic', title: t('No topics yet'), text: t('Create a topic, so that producers can send messages to it.') },
+    columns: [
+      { title: t('Name'), cell: (it) => link(it.name, 'topics', it.name), sort: 'NAME' },
+      { title: t('Type'), class: 'wide-only', cell: (it) => [typeBadge(it), ' ', permissionBadge(it)] },
+      { title: t('Queues'), numeric: true, class: 'wide-only', cell: (it) => number(it.queue_count), sort: 'QUEUES' },
+      { title: t('Consumer groups'), numeric: true, class: 'wide-only', cell: (it) => number(it.group_count), sort: 'GROUPS' },
+      { title: t('Messages'), numeric: true, cell: (it) => number(it.message_count), sort: 'COUNT' },
+      { title: t('Produced'), numeric: true, cell: (it) => rate(it.sent_per_second), sort: 'RATE' },
+    ],
+  }),
+]);

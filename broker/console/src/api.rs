@@ -284,7 +284,7 @@ fn find_invalid_field(input: &MessageDescriptor, mut fields: Map<String, Value>)
     })
 }
 
-/// Sets the field `name` from a path or query parameter. `stored.from_ms` sets a nested field.
+/// Sets the field `name` from a path or query parameter. `scan.from_ms` sets a nested field.
 /// `properties.color` sets a map entry, as does `properties[color]`, which clients generated from
 /// the OpenAPI document use. For a repeated field, each value is appended.
 fn set_field(
@@ -531,8 +531,8 @@ mod tests {
             (&send["tag"], &send["keys"], &send["properties"], &send["delay_ms"]),
             (&json!("a b"), &json!(["1", "2"]), &json!({ "color": "red", "a.b": "[" }), &json!(5))
         );
-        let find = fields("Admin/FindMessages", "stored.from_ms=7&local=true").unwrap();
-        assert_eq!((&find["stored"]["from_ms"], &find["local"]), (&json!(7), &json!(true)));
+        let find = fields("Admin/FindMessages", "scan.from_ms=7&local=true").unwrap();
+        assert_eq!((&find["scan"]["from_ms"], &find["local"]), (&json!(7), &json!(true)));
         assert_eq!(fields("Console/Send", "delayMs=5").unwrap()["delay_ms"], 5);
         let error = fields("Admin/ListUsers", "nonsense=1").unwrap_err();
         assert!(error.contains("nonsense"), "{error}");

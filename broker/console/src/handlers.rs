@@ -7,17 +7,19 @@ use std::time::Duration;
 use futures::TryFutureExt;
 use raftmq_proto::raftmq::console_part_client::ConsolePartClient;
 use raftmq_proto::raftmq::console_part_server::ConsolePart;
+use raftmq_proto::raftmq::get_series_request::Subject;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use tonic::{Request, Response, Status};
 
 use crate::error::to_status;
 use crate::part::{LEADER_TIMEOUT, PartHandler};
-use crate::{Console, merge, plot, stats};
+use crate::series::{self, Kind, RANGE_MAX_MS, Resampled};
+use crate::{Console, clients, health, merge, stats};
 use raftmq_core::admin::{run_blocking, validate_limit};
 use raftmq_core::consume::Ack;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
-use raftmq_core::request::{AuthContext, RequestContext, Resources};
+use raftmq_core::request::{AuthContext, RequestContext, RequestName, Resources};
 use raftmq_core::service::admin_api;
 use raftmq_core::service::admin_api::AdminResult;
 use raftmq_core::service::admin_api::fan_out::{BrokerGroups, Part};
@@ -26,6 +28,11 @@ use raftmq_grpc as grpc;
 /// The default number of items in a page.
 pub(super) const COUNT_DEFAULT: u32 = 50;
 pub(super) const COUNT_MAX: u32 = 100;
+/// The maximum number of consumer groups in the statistics of a topic.
+const TOPIC_GROUPS_MAX: usize = 1000;
+/// The default length of the time range of a history.
+const RANGE_DEFAULT_MS: u64 = 900_000;
+const RANGE_MIN_MS: u64 = 60_000;
 /// The maximum encoded size of another broker group's part of a response.
 const PART_BYTES_MAX: usize = 64 << 20;
 /// The timeout for sending, receiving, acknowledging and recalling messages. It must exceed the 20
@@ -128,6 +135,68 @@ macro_rules! fan_out {
     }};
 }
 
+/// The merged series of all broker groups that have responded.
+struct History {
+    from_ms: u64,
+    to_ms: u64,
+    resampled: Resampled,
+    missing_broker_groups: Vec<wire::MissingBrokerGroup>,
+}
+
+impl History {
+    fn into_traffic(self) -> wire::TrafficHistory {
+        let Self { from_ms, to_ms, resampled, missing_broker_groups } = self;
+        let sample = |(time_ms, rates): (u64, Option<[f64; 2]>)| wire::TrafficSample {
+            time_ms,
+            sent_per_second: rates.map(|[sent, _]| sent),
+            received_per_second: rates.map(|[_, received]| received),
+        };
+        let (samples, step_ms) =
+            (resampled.steps.into_iter().map(sample).collect(), resampled.step_ms);
+        wire::TrafficHistory { samples, from_ms, to_ms, step_ms, missing_broker_groups }
+    }
+
+    fn into_lag(self) -> wire::LagHistory {
+        let Self { from_ms, to_ms, resampled, missing_broker_groups } = self;
+        let sample = |(time_ms, lag): (u64, Option<[f64; 2]>)| wire::LagSample {
+            time_ms,
+            lag_count: lag.map(|[count, _]| count as u64),
+            lag_ms: lag.map(|[_, age_ms]| age_ms as u64),
+        };
+        let (samples, step_ms) =
+            (resampled.steps.into_iter().map(sample).collect(), resampled.step_ms);
+        wire::LagHistory { samples, from_ms, to_ms, step_ms, missing_broker_groups }
+    }
+}
+
+impl ConsoleHandler {
+    /// Authorizes a request for the last `range_ms` of a series, and merges the broker groups.
+    async fn history(&self, subject: Option<Subject>, range_ms: u64) -> Result<History, Status> {
+        let (method, resources, kind) = match &subject {
+            None => ("cluster_status", Resources::default(), Kind::Rates),
+            Some(Subject::Topic(name)) => ("describe_topic", Resources::topic(name), Kind::Rates),
+            Some(Subject::Group(name)) => ("describe_group", Resources::group(name), Kind::Lag),
+        };
+        self.authorize(resources)?;
+        let range_ms = if range_ms == 0 { RANGE_DEFAULT_MS } else { range_ms };
+        if !(RANGE_MIN_MS..=RANGE_MAX_MS).contains(&range_ms) {
+            return Err(Status::invalid_argument(format!(
+                "range_ms {range_ms} must be between {RANGE_MIN_MS} (1 minute) and {RANGE_MAX_MS} \
+                 (24 hours)"
+            )));
+        }
+        let (broker_groups, local) =
+            (self.broker_groups(method).await, self.local(REQUEST_TIMEOUT));
+        let to_ms = now_ms();
+        let from_ms = to_ms.saturating_sub(range_ms);
+        let request = wire::GetSeriesRequest { subject, from_ms };
+        let parts = fan_out!(broker_groups.all, local.get_series(request))?;
+        let spans: Vec<_> = parts.found.iter().map(|(_, part)| part.spans.as_slice()).collect();
+        let resampled = series::resample(&spans, from_ms, to_ms, kind);
+        Ok(History { from_ms, to_ms, resampled, missing_broker_groups: parts.missing })
+    }
+}
+
 #[tonic::async_trait]
 impl wire::console_server::Console for ConsoleHandler {
     async fn get_overview(
@@ -135,34 +204,73 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::GetOverviewRequest>,
     ) -> AdminResult<wire::Overview> {
         self.authorize(Resources::default())?;
-        let (request, broker_groups) =
-            (request.into_inner(), self.broker_groups("cluster_status").await);
-        let local = self.local(LEADER_TIMEOUT);
-        Ok(Response::new(merge::overview(fan_out!(
-            broker_groups.all,
-            local.get_overview(request)
-        )?)))
+        let (request, local) = (request.into_inner(), self.local(LEADER_TIMEOUT));
+        let parts = async {
+            let broker_groups = self.broker_groups("cluster_status").await;
+            fan_out!(broker_groups.all, local.get_overview(request))
+        };
+        let (parts, name_servers) = tokio::join!(parts, self.node().name_server_statuses());
+        let overview = merge::overview(parts?);
+        Ok(Response::new(health::assess(
+            overview,
+            name_servers,
+            self.node().trusts_broker_groups(),
+        )))
     }
 
     async fn get_traffic_history(
         &self,
         request: Request<wire::GetTrafficHistoryRequest>,
     ) -> AdminResult<wire::TrafficHistory> {
+        Ok(Response::new(self.history(None, request.get_ref().range_ms).await?.into_traffic()))
+    }
+
+    async fn get_topic_traffic_history(
+        &self,
+        request: Request<wire::GetTopicTrafficHistoryRequest>,
+    ) -> AdminResult<wire::TrafficHistory> {
+        let wire::GetTopicTrafficHistoryRequest { topic, range_ms } = request.into_inner();
+        let history = self.history(Some(Subject::Topic(topic)), range_ms).await?;
+        Ok(Response::new(history.into_traffic()))
+    }
+
+    async fn get_topic_stats(
+        &self,
+        request: Request<wire::GetTopicStatsRequest>,
+    ) -> AdminResult<wire::TopicStats> {
+        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
+        self.authorize(Resources::topic(&request.topic))?;
+        let broker_groups = self.broker_groups("describe_topic").await;
+        let mut stats =
+            merge::topic_stats(fan_out!(broker_groups.all, local.get_topic_stats(request))?);
+        let access =
+            AuthContext { request: RequestName::Method("describe_group"), ..self.access.clone() };
+        stats
+            .groups
+            .retain(|group| self.node().is_authorized(&access, Resources::group(&group.name)));
+        stats.groups.truncate(TOPIC_GROUPS_MAX);
+        Ok(Response::new(stats))
+    }
+
+    async fn list_clients(
+        &self,
+        request: Request<wire::ListClientsRequest>,
+    ) -> AdminResult<wire::ListClientsResponse> {
         self.authorize(Resources::default())?;
-        let (request, broker_groups) =
-            (request.into_inner(), self.broker_groups("cluster_status").await);
-        let local = self.local(REQUEST_TIMEOUT);
-        let history =
-            merge::traffic(fan_out!(broker_groups.all, local.get_traffic_history(request))?);
-        let drawn = run_blocking(self.node(), move |_| {
-            let samples = history.samples.iter();
-            let sent = samples.clone().map(|sample| (sample.time_ms, sample.sent_per_second));
-            let received = samples.map(|sample| (sample.time_ms, sample.received_per_second));
-            let sent_svg = plot::draw(sent, &plot::COUNT, now_ms())?;
-            let received_svg = plot::draw(received, &plot::COUNT, now_ms())?;
-            Ok(wire::TrafficHistory { sent_svg, received_svg, ..history })
-        });
-        drawn.await.map(Response::new)
+        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
+        let filter = clients::filter(&request)?;
+        let broker_groups = self.broker_groups("cluster_status").await;
+        let parts = fan_out!(broker_groups.all, local.list_clients(request))?;
+        Ok(Response::new(clients::merge(parts, &filter)))
+    }
+
+    async fn list_name_servers(
+        &self,
+        _: Request<wire::ListNameServersRequest>,
+    ) -> AdminResult<wire::ListNameServersResponse> {
+        self.authorize(Resources::default())?;
+        let name_servers = self.node().name_server_statuses().await;
+        Ok(Response::new(wire::ListNameServersResponse { name_servers }))
     }
 
     async fn page_topics(
@@ -172,7 +280,7 @@ impl wire::console_server::Console for ConsoleHandler {
         self.authorize(Resources::default())?;
         let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
         let (count, broker_groups) =
-            (page_size(&request)?, self.broker_groups("list_topics").await);
+            (page_size(&request, stats::topic_key)?, self.broker_groups("list_topics").await);
         // The rows of a single broker group are paged in place, because there may be millions.
         let (snapshot, parts) = if broker_groups.is_local_only() {
             (Some(local.snapshot().await?), None)
@@ -196,7 +304,7 @@ impl wire::console_server::Console for ConsoleHandler {
         self.authorize(Resources::default())?;
         let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
         let (count, broker_groups) =
-            (page_size(&request)?, self.broker_groups("list_groups").await);
+            (page_size(&request, stats::group_key)?, self.broker_groups("list_groups").await);
         // The rows of a single broker group are paged in place, because there may be millions.
         let (snapshot, parts) = if broker_groups.is_local_only() {
             (Some(local.snapshot().await?), None)
@@ -217,19 +325,8 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::GetLagHistoryRequest>,
     ) -> AdminResult<wire::LagHistory> {
-        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
-        self.authorize(Resources::group(&request.group))?;
-        let broker_groups = self.broker_groups("describe_group").await;
-        let history = merge::lags(fan_out!(broker_groups.all, local.get_lag_history(request))?);
-        let drawn = run_blocking(self.node(), move |_| {
-            let samples = history.samples.iter();
-            let counts = samples.clone().map(|sample| (sample.time_ms, sample.lag_count as f64));
-            let ages = samples.map(|sample| (sample.time_ms, sample.lag_ms as f64));
-            let count_svg = plot::draw(counts, &plot::COUNT, now_ms())?;
-            let age_svg = plot::draw(ages, &plot::TIME, now_ms())?;
-            Ok(wire::LagHistory { count_svg, age_svg, ..history })
-        });
-        drawn.await.map(Response::new)
+        let wire::GetLagHistoryRequest { group, range_ms } = request.into_inner();
+        Ok(Response::new(self.history(Some(Subject::Group(group)), range_ms).await?.into_lag()))
     }
 
     async fn list_delayed(
@@ -312,10 +409,15 @@ impl wire::console_server::Console for ConsoleHandler {
 }
 
 /// Validates a request for a page of topics or consumer groups, and returns the size of the page.
-fn page_size(request: &wire::PageRequest) -> Result<u32, Status> {
-    if !request.after.is_empty() && request.order() != wire::page_request::Order::Name {
+fn page_size<T: Default>(request: &wire::PageRequest, key: stats::Key<T>) -> Result<u32, Status> {
+    let order = request.order();
+    if key(&T::default(), order).1.is_none() {
+        let text = format!("this list has no order {}; see /v1/openapi.json", order.as_str_name());
+        return Err(Status::invalid_argument(text));
+    }
+    if !request.after.is_empty() && (order != wire::page_request::Order::Name || request.reverse) {
         return Err(Status::invalid_argument(
-            "`after` requires the order NAME; use `from` instead",
+            "`after` requires the order NAME without `reverse`; use `from` instead",
         ));
     }
     validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)

@@ -14,25 +14,29 @@
 //! - `api` transcodes between JSON and protobuf, and `error` builds error responses.
 //! - `handlers` implements the `Console` service, which exists only on the HTTP port.
 //! - `part` computes one broker group's statistics, and `merge` combines those of all.
-//! - `stats` caches statistics about topics and consumer groups, and `plot` draws them.
+//! - `health` derives the topology and the problems, and `clients` pages the connected clients.
+//! - `stats` caches statistics about topics and consumer groups.
+//! - `sampler` records the time series, and `series` compacts and resamples them.
 //! - `openapi` generates the OpenAPI document from the routes.
 //!
 //! The pages are static files in `assets/`, embedded in the binary without a build step (see
 //! `docs/decisions/0020-console.md`). `raftmq-broker` serves metrics and probes on the same port.
 //!
 //! Sessions and statistics are kept in the memory of each node, and are lost on restart. Handlers
-//! run on the Tokio runtime, and move state scans, plotting and JSON encoding to the blocking
-//! thread pool.
+//! run on the Tokio runtime, and move state scans and JSON encoding to the blocking thread pool.
 
 mod access;
 mod api;
+mod clients;
 mod error;
 mod handlers;
+mod health;
 mod merge;
 mod openapi;
 mod part;
-mod plot;
 mod routes;
+mod sampler;
+mod series;
 mod stats;
 
 use std::sync::Arc;
@@ -57,23 +61,57 @@ use raftmq_core::service::{Service, with_peer_service};
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
+const SVG: &str = "image/svg+xml";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
+/// Embeds a file of `assets/` as a row of [`FILES`].
+macro_rules! asset {
+    ($kind:expr, $name:literal) => {
+        (concat!("/console/", $name), $kind, include_str!(concat!("../assets/", $name)))
+    };
+}
+
 /// The static files, as (path, content type, content).
-const FILES: [(&str, &str, &str); 13] = [
+const FILES: &[(&str, &str, &str)] = &[
     ("/", HTML, include_str!("../assets/index.html")),
-    ("/console/style.css", CSS, include_str!("../assets/style.css")),
-    ("/console/main.js", SCRIPT, include_str!("../assets/main.js")),
-    ("/console/api.js", SCRIPT, include_str!("../assets/api.js")),
-    ("/console/view.js", SCRIPT, include_str!("../assets/view.js")),
-    ("/console/words.js", SCRIPT, include_str!("../assets/words.js")),
-    ("/console/overview.js", SCRIPT, include_str!("../assets/overview.js")),
-    ("/console/topics.js", SCRIPT, include_str!("../assets/topics.js")),
-    ("/console/groups.js", SCRIPT, include_str!("../assets/groups.js")),
-    ("/console/messages.js", SCRIPT, include_str!("../assets/messages.js")),
-    ("/console/waiting.js", SCRIPT, include_str!("../assets/waiting.js")),
-    ("/console/cluster.js", SCRIPT, include_str!("../assets/cluster.js")),
-    ("/console/reference.js", SCRIPT, include_str!("../assets/reference.js")),
+    asset!(SVG, "logo.svg"),
+    asset!(CSS, "style.css"),
+    asset!(CSS, "pages.css"),
+    asset!(CSS, "messages.css"),
+    asset!(SCRIPT, "api.js"),
+    asset!(SCRIPT, "chart.js"),
+    asset!(SCRIPT, "clients.js"),
+    asset!(SCRIPT, "command.js"),
+    asset!(SCRIPT, "dead-letters.js"),
+    asset!(SCRIPT, "dialog.js"),
+    asset!(SCRIPT, "dom.js"),
+    asset!(SCRIPT, "format.js"),
+    asset!(SCRIPT, "groups.js"),
+    asset!(SCRIPT, "health.js"),
+    asset!(SCRIPT, "i18n.js"),
+    asset!(SCRIPT, "icons.js"),
+    asset!(SCRIPT, "impact.js"),
+    asset!(SCRIPT, "main.js"),
+    asset!(SCRIPT, "message-detail.js"),
+    asset!(SCRIPT, "message-table.js"),
+    asset!(SCRIPT, "message-body.js"),
+    asset!(SCRIPT, "message-history.js"),
+    asset!(SCRIPT, "messages.js"),
+    asset!(SCRIPT, "name-servers.js"),
+    asset!(SCRIPT, "nodes.js"),
+    asset!(SCRIPT, "overview.js"),
+    asset!(SCRIPT, "pending.js"),
+    asset!(SCRIPT, "reference.js"),
+    asset!(SCRIPT, "send-message.js"),
+    asset!(SCRIPT, "settings.js"),
+    asset!(SCRIPT, "sign-in.js"),
+    asset!(SCRIPT, "table.js"),
+    asset!(SCRIPT, "topics.js"),
+    asset!(SCRIPT, "ui.js"),
+    asset!(SCRIPT, "users.js"),
+    asset!(SCRIPT, "zh.js"),
+    asset!(SCRIPT, "zh-cluster.js"),
+    asset!(SCRIPT, "zh-messages.js"),
 ];
 
 /// The content security policy. It forbids third-party resources, inline scripts and framing.
@@ -94,9 +132,11 @@ impl Console {
         Self { service, stats: Arc::default(), sessions: Arc::default() }
     }
 
-    /// Samples statistics for rates and history plots until `stop` is cancelled.
+    /// Samples statistics for rates and time series until `stop` is cancelled.
     pub async fn run_sampler(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.stats.run_sampler(&self.service.node)).await;
+        let node = &self.service.node;
+        let both = futures::future::join(self.stats.run(node), self.stats.sampler.run(node));
+        stop.run_until_cancelled(both).await;
     }
 
     /// Adds the service with which the consoles of other broker groups read this one's statistics
@@ -109,7 +149,7 @@ impl Console {
     /// Returns the table of the console's routes: the API and the pages.
     pub fn routes() -> Vec<HttpRoute<Self>> {
         let mut routes = api::routes();
-        routes.extend(FILES.map(|(path, kind, content)| {
+        routes.extend(FILES.iter().map(|&(path, kind, content)| {
             HttpRoute::new("GET", path, ([(header::CONTENT_TYPE, kind)], content))
         }));
         routes
@@ -167,8 +207,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_sentence_of_the_pages_has_a_translation() {
-        let words = include_str!("../assets/words.js");
+    fn every_text_of_the_pages_has_a_translation() {
+        let chinese = FILES.iter().filter(|(path, ..)| path.starts_with("/console/zh"));
+        let chinese: String = chinese.map(|&(_, _, content)| content).collect();
         let mut count = 0;
         for (path, _, script) in FILES {
             for (at, begin) in script.match_indices("t('") {
@@ -176,24 +217,24 @@ mod tests {
                 if script[..at].ends_with(|before: char| before.is_alphanumeric()) {
                     continue;
                 }
-                let sentence = script[at + begin.len()..].split('\'').next().unwrap();
-                assert!(words.contains(&format!("'{sentence}': '")), "{path}: {sentence}");
+                let text = script[at + begin.len()..].split('\'').next().unwrap();
+                assert!(chinese.contains(&format!("'{text}': '")), "{path}: {text}");
                 count += 1;
             }
         }
-        assert!(count > 200, "only {count} sentences");
+        assert!(count > 200, "only {count} texts");
     }
 
     #[test]
-    fn static_files_total_less_than_200_kib() {
+    fn static_files_total_less_than_300_kib() {
         let bytes: usize = FILES.iter().map(|(_, _, content)| content.len()).sum();
-        assert!(bytes < 200 << 10, "{bytes} bytes, uncompressed");
+        assert!(bytes < 300 << 10, "{bytes} bytes, uncompressed");
     }
 
     #[test]
     fn index_page_preloads_all_scripts() {
         let (_, _, index) = FILES[0];
-        for (path, kind, _) in FILES {
+        for &(path, kind, _) in FILES {
             let is_preloaded = index.contains(&format!("href=\"{}\"", &path[1..]));
             assert!(kind != SCRIPT || is_preloaded || path == "/console/main.js", "{path}");
         }

@@ -10,8 +10,6 @@ use raftmq_proto::raftmq as wire;
 
 /// The maximum number of lagging consumer groups in the overview.
 const LAGGING_MAX: usize = 5;
-/// The maximum time between two samples that are added. Each node samples once a minute.
-const SAMPLE_DISTANCE_MAX_MS: u64 = 60_000;
 
 pub(super) fn overview(parts: Parts<wire::OverviewPart>) -> wire::Overview {
     let parts = parts.label(|part, name| {
@@ -32,9 +30,8 @@ pub(super) fn overview(parts: Parts<wire::OverviewPart>) -> wire::Overview {
 }
 
 fn add_overview(sum: &mut wire::Overview, part: wire::Overview) {
-    let add = |sum: Option<f64>, part: Option<f64>| Some(sum? + part?);
-    sum.sent_per_second = add(sum.sent_per_second, part.sent_per_second);
-    sum.received_per_second = add(sum.received_per_second, part.received_per_second);
+    sum.sent_per_second = add_rates(sum.sent_per_second, part.sent_per_second);
+    sum.received_per_second = add_rates(sum.received_per_second, part.received_per_second);
     sum.send_ms = sum.send_ms.into_iter().chain(part.send_ms).reduce(f64::max);
     sum.topic_count = sum.topic_count.max(part.topic_count);
     sum.group_count = sum.group_count.max(part.group_count);
@@ -82,46 +79,37 @@ pub(super) fn groups(parts: Parts<wire::PageGroupsResponse>) -> wire::PageGroups
     wire::PageGroupsResponse { missing_broker_groups, ..merged }
 }
 
-pub(super) fn traffic(parts: Parts<wire::TrafficHistory>) -> wire::TrafficHistory {
-    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
-        add_samples(
-            &mut sum.samples,
-            &part.samples,
-            |sample| sample.time_ms,
-            |sum, part| {
-                sum.sent_per_second += part.sent_per_second;
-                sum.received_per_second += part.received_per_second;
-            },
-        );
+/// Returns the statistics of a topic, with its consumer groups sorted by descending lag.
+pub(super) fn topic_stats(parts: Parts<wire::TopicStats>) -> wire::TopicStats {
+    // A limit of 0 means none.
+    let or_max = |limit: u64| if limit == 0 { u64::MAX } else { limit };
+    let (mut merged, missing_broker_groups) = parts.reduce(|sum, part| {
+        sum.sent_per_second = add_rates(sum.sent_per_second, part.sent_per_second);
+        sum.received_per_second = add_rates(sum.received_per_second, part.received_per_second);
+        if or_max(part.retention_ms) < or_max(sum.retention_ms) {
+            (sum.retention_ms, sum.retention_source) = (part.retention_ms, part.retention_source);
+        }
+        if or_max(part.retention_bytes) < or_max(sum.retention_bytes) {
+            sum.retention_bytes = part.retention_bytes;
+        }
+        sum.groups.extend(part.groups);
     });
-    wire::TrafficHistory { missing_broker_groups, ..merged }
+    combine(
+        &mut merged.groups,
+        |group| group.name.clone(),
+        |sum, part| {
+            sum.lag_count += part.lag_count;
+            sum.lag_ms = sum.lag_ms.max(part.lag_ms);
+            sum.inflight_count += part.inflight_count;
+        },
+    );
+    merged.groups.sort_by_key(|group| Reverse(group.lag_count));
+    wire::TopicStats { missing_broker_groups, ..merged }
 }
 
-pub(super) fn lags(parts: Parts<wire::LagHistory>) -> wire::LagHistory {
-    let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
-        add_samples(
-            &mut sum.samples,
-            &part.samples,
-            |sample| sample.time_ms,
-            |sum, part| {
-                sum.lag_count += part.lag_count;
-                sum.lag_ms = sum.lag_ms.max(part.lag_ms);
-            },
-        );
-    });
-    wire::LagHistory { missing_broker_groups, ..merged }
-}
-
-/// Adds the closest sample of `part` to each sample of `sum`. Drops the samples for which `part`
-/// has none, because their total is unknown.
-fn add_samples<T>(sum: &mut Vec<T>, part: &[T], time_ms: fn(&T) -> u64, add: fn(&mut T, &T)) {
-    sum.retain_mut(|sample| {
-        let sampled_ms = time_ms(sample);
-        let distance_ms = |other: &&T| time_ms(other).abs_diff(sampled_ms);
-        let closest = part.iter().min_by_key(distance_ms);
-        let closest = closest.filter(|other| distance_ms(other) <= SAMPLE_DISTANCE_MAX_MS);
-        closest.map(|other| add(sample, other)).is_some()
-    });
+/// Returns the sum of two rates, which is unknown if either is.
+fn add_rates(sum: Option<f64>, part: Option<f64>) -> Option<f64> {
+    Some(sum? + part?)
 }
 
 /// Returns the first `count` delayed messages. The cursor is a timer, and orders the messages of

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::routes::{ROUTES, has_raw_body, method};
 
 const ABOUT: &str = "Request fields may also be passed as query parameters: use a dot for a nested \
-                     field (`stored.from_ms=0`), and repeat the parameter for a list. Responses cover \
+                     field (`scan.tags=paid`), and repeat the parameter for a list. Responses cover \
                      all broker groups, except those in `missing_broker_groups`. With access control, use HTTP basic \
                      authentication (`curl --user ACCESS_KEY:SECRET_KEY`).";
 
@@ -175,6 +175,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn reference_page_lists_every_route() {
+        const PAGE: &str = "docs/reference/http-api.md";
+        const MARKER: &str = "<!-- The rest of this page is generated from the route table. -->\n";
+        let mut table = String::from("\n| method | path | description |\n|---|---|---|\n");
+        for (verb, path, name, _) in ROUTES {
+            let method = method(name);
+            let about = comment(&method.parent_file(), method.path());
+            let summary = about.split(". ").next().unwrap().trim_end_matches('.');
+            table += &format!("| {verb} | `{path}` | {summary}. |\n");
+        }
+        let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(PAGE);
+        let page = std::fs::read_to_string(&file).unwrap();
+        let (handwritten, current) = page.split_once(MARKER).unwrap();
+        if current != table {
+            std::fs::write(&file, format!("{handwritten}{MARKER}{table}")).unwrap();
+            panic!("{PAGE} was out of date and has been regenerated; commit it");
+        }
+        for route in crate::api::routes() {
+            let row = format!("| {}` |", route.name().replace(' ', " | `"));
+            assert!(page.contains(&row), "{PAGE} has no row for {}", route.name());
+        }
+    }
+
+    #[test]
     fn every_route_and_schema_is_documented() {
         let description = build_document();
         let send = &description["paths"]["/v1/topics/{topic}/messages"]["post"];
@@ -194,6 +218,10 @@ mod tests {
         let schemas = description["components"]["schemas"].as_object().unwrap();
         assert!(schemas.values().all(Value::is_object));
         let text = description.to_string();
+        // Readers see each description without the comments around it.
+        for phrase in ["\"The same", "\"See ", "\"Like ", "following field", "previous field"] {
+            assert!(!text.contains(phrase), "a description contains {phrase}");
+        }
         for reference in text.split("#/components/schemas/").skip(1) {
             let name = reference.split('"').next().unwrap();
             assert!(schemas.contains_key(name), "{name}");

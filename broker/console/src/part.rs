@@ -4,16 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_proto::ids::TopicId;
+use raftmq_proto::ids::{GroupTopic, TopicId};
+use raftmq_proto::raftmq::get_series_request::Subject as NamedSubject;
+use raftmq_proto::raftmq::topic_stats::RetentionSource;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use tonic::{Request, Response, Status};
 
 use crate::error::to_status;
 use crate::handlers::{COUNT_DEFAULT, COUNT_MAX};
+use crate::sampler::Subject;
 use crate::stats::StatsSnapshot;
-use crate::{Console, stats};
+use crate::{Console, clients, stats};
 use raftmq_core::admin;
 use raftmq_core::admin::{run_blocking, validate_limit};
+use raftmq_core::gauges::Lag;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 use raftmq_core::produce::Recall;
@@ -63,6 +67,18 @@ impl PartHandler {
     async fn catch_up(&self) -> Result<(), Status> {
         let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
         self.console.service.catch_up(deadline).await.map_err(|error| to_status(&error))
+    }
+
+    /// Looks up a topic or consumer group in this node's state.
+    fn find(&self, named: &NamedSubject) -> Result<Subject, Status> {
+        let state = self.node().state.read();
+        match named {
+            NamedSubject::Topic(name) => Ok(Subject::Topic(local_topic(&state, name)?.id())),
+            NamedSubject::Group(name) => {
+                let group = state.group(name).ok_or_else(|| admin::group_not_found(name))?;
+                Ok(Subject::Group(group.id()))
+            }
+        }
     }
 
     /// Returns statistics that reflect every write that has been acknowledged so far.
@@ -119,12 +135,55 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         Ok(Response::new(wire::OverviewPart { overview: Some(overview), unshared_topics }))
     }
 
-    async fn get_traffic_history(
+    async fn get_series(
         &self,
-        _: Request<wire::GetTrafficHistoryRequest>,
-    ) -> AdminResult<wire::TrafficHistory> {
-        let samples = self.console.stats.traffic(stats::Totals::from_node(self.node()));
-        Ok(Response::new(wire::TrafficHistory { samples, ..Default::default() }))
+        request: Request<wire::GetSeriesRequest>,
+    ) -> AdminResult<wire::Series> {
+        let wire::GetSeriesRequest { subject, from_ms } = request.into_inner();
+        // Only a name that this node does not know needs a quorum.
+        if subject.as_ref().is_some_and(|named| self.find(named).is_err()) {
+            self.catch_up().await?;
+        }
+        let subject = subject.map_or(Ok(Subject::BrokerGroup), |named| self.find(&named))?;
+        let spans = self.console.stats.sampler.spans(subject, from_ms);
+        Ok(Response::new(wire::Series { spans }))
+    }
+
+    async fn get_topic_stats(
+        &self,
+        request: Request<wire::GetTopicStatsRequest>,
+    ) -> AdminResult<wire::TopicStats> {
+        let node = self.node();
+        self.catch_up().await?;
+        let topic = local_topic(&node.state.read(), &request.get_ref().topic)?.record.clone();
+        let (topic_id, broker_ms) = (topic.id(), node.config.retention.as_millis() as u64);
+        let (retention_ms, source) = match topic.retention_ms {
+            _ if topic.compacted => (0, RetentionSource::Compacted),
+            own_ms if own_ms > 0 && (broker_ms == 0 || own_ms <= broker_ms) => {
+                (own_ms, RetentionSource::Topic)
+            }
+            _ => (broker_ms, RetentionSource::Broker),
+        };
+        node.refresh_remote_consumers().await;
+        let groups = run_blocking(node, move |node| Ok(topic_consumers(node, topic_id))).await?;
+        let rates = self.console.stats.sampler.rates(topic_id);
+        Ok(Response::new(wire::TopicStats {
+            sent_per_second: rates.map(|[sent, _]| sent),
+            received_per_second: rates.map(|[_, received]| received),
+            retention_ms,
+            retention_source: source.into(),
+            retention_bytes: if topic.compacted { 0 } else { node.config.retention_bytes },
+            groups,
+            ..Default::default()
+        }))
+    }
+
+    async fn list_clients(
+        &self,
+        request: Request<wire::ListClientsRequest>,
+    ) -> AdminResult<wire::ListClientsResponse> {
+        let pages = self.node().list_clients(clients::filter(request.get_ref())?).await;
+        Ok(Response::new(clients::part(&self.node().config.broker_group, pages)))
     }
 
     async fn page_topics(
@@ -151,18 +210,6 @@ impl wire::console_part_server::ConsolePart for PartHandler {
             Ok(wire::PageGroupsResponse { groups, ..Default::default() })
         });
         found.await.map(Response::new)
-    }
-
-    async fn get_lag_history(
-        &self,
-        request: Request<wire::GetLagHistoryRequest>,
-    ) -> AdminResult<wire::LagHistory> {
-        let name = &request.get_ref().group;
-        self.catch_up().await?;
-        let group_id = self.node().state.read().group(name).map(|group| group.id());
-        let group_id = group_id.ok_or_else(|| admin::group_not_found(name))?;
-        let samples = self.console.stats.lags(group_id);
-        Ok(Response::new(wire::LagHistory { samples, ..Default::default() }))
     }
 
     async fn list_delayed(
@@ -225,6 +272,31 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         let message_id = self.call(&Recall { topic, recall_handle }).await?;
         Ok(Response::new(wire::RecallDelayedResponse { message_id }))
     }
+}
+
+/// Returns the topic `name`, unless it has moved to another broker group.
+fn local_topic<'a>(state: &'a state::State, name: &str) -> Result<&'a state::Topic, Status> {
+    state.topic(name).filter(|topic| topic.is_local()).ok_or_else(|| admin::topic_not_found(name))
+}
+
+/// Returns the lag of each consumer group in a topic. Blocks on the state store.
+fn topic_consumers(node: &Node, topic_id: TopicId) -> Vec<wire::TopicConsumer> {
+    let mut all: Vec<_> = node.state.read().consumer_states.ids_for_topic(topic_id).collect();
+    all.extend(node.unstarted_ids(|ids| ids.topic == topic_id));
+    let consumer = |ids: GroupTopic| {
+        let lag = Lag::compute(node, ids)?;
+        let lag_ms = lag.oldest_age_ms(node, topic_id, now_ms());
+        let state = node.state.read();
+        let group = state.groups.get(&ids.group)?;
+        Some(wire::TopicConsumer {
+            name: group.name.clone(),
+            lag_count: lag.ready + lag.inflight,
+            lag_ms,
+            inflight_count: lag.inflight,
+            paused: group.paused,
+        })
+    };
+    all.into_iter().filter_map(consumer).collect()
 }
 
 /// Returns the timer at which a page of delayed messages starts. `after` encodes the last timer

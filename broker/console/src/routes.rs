@@ -49,6 +49,8 @@ impl<S: Clone + Send + Sync + 'static> HttpRoute<S> {
 pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/overview", "Console/GetOverview", "cluster_status"),
     ("GET", "/v1/traffic", "Console/GetTrafficHistory", "cluster_status"),
+    ("GET", "/v1/clients", "Console/ListClients", "cluster_status"),
+    ("GET", "/v1/name-servers", "Console/ListNameServers", "cluster_status"),
     ("GET", "/v1/cluster", "Admin/ClusterStatus", "cluster_status"),
     ("POST", "/v1/cluster/leader", "Admin/TransferLeader", "transfer_leader"),
     ("POST", "/v1/cluster/nodes", "Admin/AddNode", "add_node"),
@@ -73,6 +75,8 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("PATCH", "/v1/topics/{name}", "Admin/UpdateTopic", "update_topic"),
     ("DELETE", "/v1/topics/{name}", "Admin/DeleteTopic", "delete_topic"),
     ("POST", "/v1/topics/{name}/undelete", "Admin/UndeleteTopic", "undelete_topic"),
+    ("GET", "/v1/topics/{topic}/stats", "Console/GetTopicStats", "describe_topic"),
+    ("GET", "/v1/topics/{topic}/traffic", "Console/GetTopicTrafficHistory", "describe_topic"),
     ("GET", "/v1/topics/{topic}/lite-topics", "Admin/ListLiteTopics", "list_lite_topics"),
     ("POST", "/v1/topics/{topic}/messages", "Console/Send", "send_message"),
     ("GET", "/v1/topics/{topic}/messages", "Admin/PeekMessages", "peek_messages"),

@@ -2,10 +2,9 @@
 //!
 //! Requests search and sort a snapshot instead of the replicated state, whose lock would stall the
 //! applying of sends. A snapshot is built on demand if the cached one is too old for the request,
-//! and once a minute for rates and the lag history of the last hour. It reflects what this node has
-//! applied, even if it is not the leader.
+//! and once a minute for rates and to find the busiest topics and groups. It reflects what this node
+//! has applied, even if it is not the leader.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use raftmq_proto::raftmq::page_request::Order;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::Leadership;
 
+use crate::sampler::{BUSY_MAX, Sampler, Subject};
 use raftmq_core::gauges::Lag;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
@@ -31,10 +31,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(50);
 /// The minimum time window for computing a rate.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(10);
 const MINUTE: Duration = Duration::from_secs(60);
-/// The number of samples to keep: one per minute for an hour.
+/// The number of dead-letter counts to keep: one per minute for an hour.
 const SAMPLES_MAX: usize = 60;
-/// The maximum number of consumer groups in one sample. The groups with the largest lag are kept.
-const LAGGING_MAX: usize = 1000;
 /// The approximate bytes that building a snapshot allocates for each topic and consumer group.
 const ROW_BYTES: usize = 512;
 
@@ -45,42 +43,18 @@ pub(super) struct Stats {
     /// is cancelled, so other requests wait instead of building another.
     latest: Arc<tokio::sync::Mutex<Option<Arc<StatsSnapshot>>>>,
     history: Mutex<History>,
+    pub(super) sampler: Sampler,
 }
 
 #[derive(Default)]
 struct History {
     /// The last two per-minute snapshots, oldest first.
     snapshots: VecDeque<Arc<StatsSnapshot>>,
-    samples: VecDeque<Sample>,
+    /// The cumulative number of dead letters in each minute, oldest first.
+    dead_letters: VecDeque<u64>,
     /// The Unix time in milliseconds at which this node learned of the current leader, or 0 if
     /// there is no leader.
     leader_since_ms: u64,
-}
-
-/// The statistics recorded once a minute.
-struct Sample {
-    totals: Totals,
-    /// The cumulative number of dead letters.
-    dead_letters: u64,
-    /// The lag by consumer group ID, as (unconsumed messages, age of the oldest in milliseconds).
-    lags: HashMap<GroupId, (u64, u64)>,
-}
-
-/// The cumulative numbers of messages that the broker group had accepted and delivered at
-/// `time_ms`.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Totals {
-    time_ms: u64,
-    sent: u64,
-    received: u64,
-}
-
-impl Totals {
-    pub(super) fn from_node(node: &Node) -> Self {
-        let state = node.state.read();
-        let [sent, received] = state.totals(state.time_ms).map(|total| total.current);
-        Self { time_ms: now_ms(), sent, received }
-    }
 }
 
 /// A snapshot of the statistics of all topics and consumer groups, sorted by name.
@@ -111,7 +85,7 @@ pub(super) struct Row<Id, T> {
 
 impl Stats {
     /// Records a sample every minute and tracks leader changes, until Raft shuts down.
-    pub(super) async fn run_sampler(&self, node: &Node) {
+    pub(super) async fn run(&self, node: &Node) {
         let mut leadership = node.leadership.clone();
         let mut minutes = tokio::time::interval(MINUTE);
         loop {
@@ -139,19 +113,11 @@ impl Stats {
 
     async fn record_sample(&self, node: &Node) {
         let Some(snapshot) = self.snapshot(node).await else { return };
-        let lagging = snapshot.groups.iter().filter(|row| row.stats.lag_count > 0);
-        let mut lagging = lagging.collect::<Vec<_>>();
-        lagging.sort_by_key(|row| Reverse(row.stats.lag_count));
-        let lag = |row: &&Row<GroupId, wire::GroupFigures>| {
-            (row.id, (row.stats.lag_count, row.stats.lag_ms))
-        };
-        let sample = Sample {
-            totals: Totals::from_node(node),
-            dead_letters: snapshot.dead_letters,
-            lags: lagging.iter().take(LAGGING_MAX).map(lag).collect(),
-        };
+        let topics = largest(&snapshot.topics, |topic| topic.sent_per_second).map(Subject::Topic);
+        let groups = largest(&snapshot.groups, |group| group.lag_count as f64).map(Subject::Group);
+        self.sampler.set_busy(&topics.chain(groups).collect::<Vec<_>>());
         let mut history = self.history.lock();
-        push_bounded(&mut history.samples, sample, SAMPLES_MAX);
+        push_bounded(&mut history.dead_letters, snapshot.dead_letters, SAMPLES_MAX);
         push_bounded(&mut history.snapshots, snapshot, 2);
     }
 
@@ -221,42 +187,16 @@ impl Stats {
 
     /// Returns the number of messages dead-lettered since the oldest sample.
     pub(super) fn new_dead_letters(&self, snapshot: &StatsSnapshot) -> u64 {
-        let oldest = self.history.lock().samples.front().map(|sample| sample.dead_letters);
+        let oldest = self.history.lock().dead_letters.front().copied();
         oldest.map_or(0, |oldest| snapshot.dead_letters.saturating_sub(oldest))
     }
+}
 
-    /// Returns the message rates between consecutive samples, and between the last sample and
-    /// `now`.
-    pub(super) fn traffic(&self, now: Totals) -> Vec<wire::TrafficSample> {
-        let mut totals: Vec<_> =
-            self.history.lock().samples.iter().map(|sample| sample.totals).collect();
-        totals.push(now);
-        let sample = |(previous, now): (&Totals, &Totals)| {
-            let elapsed = Duration::from_millis(now.time_ms.saturating_sub(previous.time_ms));
-            let rate = |count: u64| count as f64 / elapsed.as_secs_f64();
-            (elapsed >= RATE_WINDOW_MIN).then(|| wire::TrafficSample {
-                time_ms: now.time_ms,
-                sent_per_second: rate(now.sent.saturating_sub(previous.sent)),
-                received_per_second: rate(now.received.saturating_sub(previous.received)),
-            })
-        };
-        totals.iter().zip(&totals[1..]).filter_map(sample).collect()
-    }
-
-    /// Returns the lag history of a consumer group, oldest sample first.
-    pub(super) fn lags(&self, group_id: GroupId) -> Vec<wire::LagSample> {
-        let history = self.history.lock();
-        let sample = |sample: &Sample| {
-            let (lag_count, lag_ms) = match sample.lags.get(&group_id) {
-                Some(lag) => *lag,
-                None if sample.lags.len() < LAGGING_MAX => (0, 0),
-                // The sample is full of groups with a larger lag, so this group's lag is unknown.
-                None => return None,
-            };
-            Some(wire::LagSample { time_ms: sample.totals.time_ms, lag_count, lag_ms })
-        };
-        history.samples.iter().filter_map(sample).collect()
-    }
+/// Returns the IDs of up to [`BUSY_MAX`] rows with the largest positive `value`.
+fn largest<Id: Copy, T>(rows: &[Row<Id, T>], value: fn(&T) -> f64) -> impl Iterator<Item = Id> {
+    let mut found: Vec<_> = rows.iter().filter(|row| value(&row.stats) > 0.0).collect();
+    found.sort_by(|left, right| value(&right.stats).total_cmp(&value(&left.stats)));
+    found.into_iter().take(BUSY_MAX).map(|row| row.id)
 }
 
 fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, len_max: usize) {
@@ -355,6 +295,7 @@ fn topic_rows(
             group_count: consumers.get(&record.id()).copied().unwrap_or_default(),
             lite_topic_count: topic.lite.len() as u64,
             permission: record.permission,
+            compacted: record.compacted,
         };
         Some(Row { id: record.id(), total, stats })
     });
@@ -362,15 +303,33 @@ fn topic_rows(
     (topics, dead_letters)
 }
 
-/// Returns a row's name, and the count and the rate that it can be sorted by.
-type Key<T> = fn(&T) -> (&str, u64, f64);
+/// Returns a row's name, and the number by which an order sorts it. The number is `None` if the
+/// order does not apply to such rows.
+pub(super) type Key<T> = fn(&T, Order) -> (&str, Option<f64>);
 
-pub(super) fn topic_key(topic: &wire::TopicFigures) -> (&str, u64, f64) {
-    (&topic.name, topic.message_count, topic.sent_per_second)
+pub(super) fn topic_key(topic: &wire::TopicFigures, order: Order) -> (&str, Option<f64>) {
+    let number = match order {
+        Order::Name => Some(0.0),
+        Order::Count => Some(topic.message_count as f64),
+        Order::Rate => Some(topic.sent_per_second),
+        Order::Queues => Some(topic.queue_count.into()),
+        Order::Groups => Some(topic.group_count.into()),
+        Order::Age | Order::Inflight | Order::Topics => None,
+    };
+    (&topic.name, number)
 }
 
-pub(super) fn group_key(group: &wire::GroupFigures) -> (&str, u64, f64) {
-    (&group.name, group.lag_count, group.received_per_second)
+pub(super) fn group_key(group: &wire::GroupFigures, order: Order) -> (&str, Option<f64>) {
+    let number = match order {
+        Order::Name => Some(0.0),
+        Order::Count => Some(group.lag_count as f64),
+        Order::Rate => Some(group.received_per_second),
+        Order::Age => Some(group.lag_ms as f64),
+        Order::Inflight => Some(group.inflight_count as f64),
+        Order::Topics => Some(group.topic_count.into()),
+        Order::Queues | Order::Groups => None,
+    };
+    (&group.name, number)
 }
 
 /// Returns the rows whose name contains `text`, ignoring case.
@@ -380,7 +339,7 @@ pub(super) fn search<'a, T: 'a>(
     key: Key<T>,
 ) -> impl Iterator<Item = &'a T> {
     let text = text.to_lowercase();
-    rows.filter(move |row| key(row).0.to_lowercase().contains(&text))
+    rows.filter(move |row| key(row, Order::Name).0.to_lowercase().contains(&text))
 }
 
 /// Filters, sorts and paginates `rows`, which must be sorted by name. Returns the page and the
@@ -392,13 +351,13 @@ pub(super) fn page<'a, T: Clone + 'a>(
     key: Key<T>,
 ) -> (Vec<T>, u64) {
     let mut found: Vec<&T> = search(rows, &request.search, key).collect();
-    match request.order() {
-        Order::Name => (),
-        Order::Count => found.sort_by_key(|row| Reverse(key(row).1)),
-        Order::Rate => found.sort_by(|left, right| key(right).2.total_cmp(&key(left).2)),
+    let number = |row: &T| key(row, request.order()).1.unwrap_or_default();
+    found.sort_by(|left, right| number(right).total_cmp(&number(left)));
+    if request.reverse {
+        found.reverse();
     }
     let total = found.len() as u64;
-    let after = found.into_iter().filter(|row| key(row).0 > request.after.as_str());
+    let after = found.into_iter().filter(|row| key(row, Order::Name).0 > request.after.as_str());
     let wanted = after.skip(request.from as usize).take(count as usize);
     (wanted.cloned().collect(), total)
 }
@@ -458,37 +417,6 @@ mod tests {
     }
 
     #[test]
-    fn unrecorded_lag_is_not_reported_as_zero() {
-        let stats = Stats::default();
-        for (time_ms, groups) in [(1, 1), (2, LAGGING_MAX as u32)] {
-            let lags = (0..groups).map(|group_id| (GroupId(group_id), (7, 70))).collect();
-            let totals = Totals { time_ms, ..Default::default() };
-            stats.history.lock().samples.push_back(Sample { totals, dead_letters: 0, lags });
-        }
-        let lags = |group_id| {
-            let samples = stats.lags(GroupId(group_id)).into_iter();
-            samples.map(|sample| (sample.time_ms, sample.lag_count)).collect::<Vec<_>>()
-        };
-        assert_eq!(lags(0), [(1, 7), (2, 7)]);
-        assert_eq!(lags(u32::MAX), [(1, 0)]);
-    }
-
-    #[test]
-    fn traffic_is_the_average_between_samples() {
-        let stats = Stats::default();
-        let at = |seconds: u64, sent| Totals { time_ms: 1000 * seconds, sent, received: 0 };
-        for totals in [at(0, 1000), at(60, 1120)] {
-            let sample = Sample { totals, dead_letters: 0, lags: HashMap::new() };
-            stats.history.lock().samples.push_back(sample);
-        }
-        let rates = |now| {
-            stats.traffic(now).iter().map(|sample| sample.sent_per_second).collect::<Vec<_>>()
-        };
-        assert_eq!(rates(at(61, 1170)), [2.0], "one second is too short for a rate");
-        assert_eq!(rates(at(70, 1170)), [2.0, 5.0]);
-    }
-
-    #[test]
     fn pages_are_searched_and_sorted() {
         let row = |name: &str, message_count, sent_per_second| {
             let name = name.to_owned();
@@ -506,6 +434,9 @@ mod tests {
         assert_eq!(names("ORDERS", Order::Count, 0, 9), ("orders-eu Orders".into(), 2));
         assert_eq!(names("", Order::Rate, 0, 2), ("Orders orders-eu".into(), 3));
         assert_eq!(names("none", Order::Name, 0, 9), (String::new(), 0));
+        let mut reversed = wire::PageRequest { reverse: true, ..Default::default() };
+        reversed.set_order(Order::Rate);
+        assert_eq!(page(rows.iter(), &reversed, 1, topic_key).0[0].name, "payments");
         let next = wire::PageRequest { after: "Orders".to_owned(), ..Default::default() };
         let (next, total) = page(rows.iter(), &next, 1, topic_key);
         assert_eq!((next[0].name.as_str(), total), ("orders-eu", 3));

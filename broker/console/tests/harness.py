@@ -1,13 +1,15 @@
-"""The fixtures of check.py: broker processes, sample data and load for a small shop, and a browser."""
+"""The fixtures of the browser tests: server processes, sample data and load for a small shop, and a browser."""
 
 import base64
 import hmac
 import http.client
+import importlib
 import itertools
 import json
 import math
 import os
 import random
+import re
 import shlex
 import shutil
 import socket
@@ -20,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from selenium import webdriver
-from selenium.common.exceptions import StaleElementReferenceException, WebDriverException
+from selenium.common.exceptions import ElementClickInterceptedException, StaleElementReferenceException, WebDriverException
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import Select
@@ -29,11 +31,11 @@ sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
 from launcher import broker_arguments, eventually, kill
 
 USER, SECRET = "admin", "open-sesame-now"
-PATIENCE_S = 60
-# A host name other than localhost that the browser resolves to this machine.
-OTHER_NAME = "broker.test"
+TIMEOUT_S = 60
+# The number of additional topics in the tests. Every tenth has a consumer group.
+TOPICS = int(os.environ.get("TOPICS", "10000"))
 # The width, height and color scheme of each screen.
-SCREENS = {"wide": (1200, 800, "light"), "phone": (400, 850, "dark")}
+SCREENS = {"light": (1440, 900, "light"), "dark": (1440, 900, "dark"), "phone": (390, 844, "light")}
 # The exit code of a valid command that cannot reach a server.
 UNAVAILABLE = 4
 
@@ -44,7 +46,7 @@ class Refused(Exception):
 
 def until(what, condition):
     """Polls `condition` until it returns a truthy value, and returns that value."""
-    return eventually(what, condition, PATIENCE_S, 0.05, (OSError, Refused, StaleElementReferenceException))
+    return eventually(what, condition, TIMEOUT_S, 0.05, (OSError, Refused, StaleElementReferenceException, ElementClickInterceptedException))
 
 
 def in_parallel(function, values):
@@ -52,17 +54,55 @@ def in_parallel(function, values):
         return list(pool.map(function, values))
 
 
+def test_modules():
+    """Imports each test_*.py. A module has `PARTS`, its tests, and `PAGES`, the address and the expected texts of its pages."""
+    return [importlib.import_module(path.stem) for path in sorted(Path(__file__).parent.glob("test_*.py"))]
+
+
+def all_pages():
+    return {name: page for module in test_modules() for name, page in module.PAGES.items()}
+
+
+def measured(name, value):
+    """Prints a measurement, which benchmarks/limits.sh compares with its limit."""
+    print(f"measured {name} {value:.1f}")
+
+
+def order(number):
+    """Returns the body of a sample message."""
+    chance = random.Random(number)
+    catalog = [("KAYAK-PADDLE", 79.0), ("DRY-BAG-20L", 24.5), ("LIFE-VEST-M", 59.9), ("ROPE-15M", 18.0), ("HEADLAMP", 32.9)]
+    items = [{"sku": sku, "quantity": chance.randint(1, 3), "price": price} for sku, price in chance.sample(catalog, chance.randint(1, 2))]
+    return {"order": number, "customer": f"C-{chance.randrange(1000, 9999)}", "total": round(sum(it["quantity"] * it["price"] for it in items), 2),
+            "currency": "EUR", "country": chance.choice(["DE", "FR", "NL", "ES", "SE"]), "items": items}
+
+
+class NameServer:
+    """A name server process."""
+
+    def __init__(self, cluster, number, *options):
+        self.cluster, self.options, self.log = cluster, options, cluster.directory / f"name-server-{number}.log"
+        self.address, self.http = (f"127.0.0.1:{cluster.port + 2 * number + it}" for it in range(2))
+        self.start()
+
+    def start(self):
+        self.process = self.cluster.run(["namesrv", f"--listen={self.address}", f"--http-listen={self.http}", *self.options], self.log)
+
+    def kill(self):
+        kill(self.process)
+
+
 class Node:
     """A broker process."""
 
-    def __init__(self, cluster, number, members, *options):
-        self.cluster, self.number, self.name = cluster, number, f"broker-a-{number}"
-        ports = cluster.ports(number)
+    def __init__(self, cluster, number, members, *options, broker_group="broker-a"):
+        self.cluster, self.number, self.name = cluster, number, f"{broker_group}-{number}"
+        ports = cluster.ports(number, broker_group)
         self.client, self.peer, self.admin, self.http = (f"127.0.0.1:{port}" for port in ports)
-        self.log = cluster.directory / f"node-{number}.log"
-        peer_ports = {member: cluster.ports(member)[1] for member in members}
-        arguments = broker_arguments(number, cluster.directory / f"node-{number}", ports, peer_ports)
-        self.words = [*arguments, "--cluster=shop", *options]
+        self.log = cluster.directory / f"{self.name}.log"
+        peer_ports = {member: cluster.ports(member, broker_group)[1] for member in members}
+        arguments = broker_arguments(number, cluster.directory / self.name, ports, peer_ports)
+        self.words = [*arguments, "--cluster=shop", f"--broker-group={broker_group}", *options]
         self.start()
 
     def start(self):
@@ -72,7 +112,7 @@ class Node:
         kill(self.process)
 
     def call(self, verb, path, fields=None, keys=f"{USER}:{SECRET}"):
-        connection = http.client.HTTPConnection(self.http, timeout=PATIENCE_S)
+        connection = http.client.HTTPConnection(self.http, timeout=TIMEOUT_S)
         try:
             body = fields if fields is None or isinstance(fields, bytes) else json.dumps(fields)
             connection.request(verb, path, body, {"Authorization": f"Basic {base64.b64encode(keys.encode()).decode()}"})
@@ -106,7 +146,7 @@ class Node:
 
 
 class Cluster:
-    """Three nodes with access control. The browser connects to the node `here`, which is never stopped."""
+    """A name server and three nodes with access control. The browser connects to the node `here`, which is never stopped."""
 
     def __init__(self, raftmq, directory):
         self.raftmq, self.directory, self.processes, self.nodes = raftmq, directory, [], {}
@@ -115,6 +155,7 @@ class Cluster:
         self.port = random.randrange(10_000, 19_000)
 
     def start(self):
+        self.name_servers = [NameServer(self, 1)]
         self.here, *_ = [self.add(number) for number in (1, 2, 3)]
         until("three nodes", lambda: len(self.voters()) == 3 and self.leader())
 
@@ -122,9 +163,13 @@ class Cluster:
         self.stopped.set()
         kill(*self.processes)
 
-    def ports(self, number):
+    def ports(self, number, broker_group="broker-a"):
         """Returns the client, peer, admin and HTTP ports of a node."""
-        return range(self.port + 10 * number, self.port + 10 * number + 4)
+        first = self.port + 100 * (ord(broker_group[-1]) - ord("a")) + 10 * number
+        return range(first, first + 4)
+
+    def endpoint(self):
+        return ",".join(it.address for it in self.name_servers)
 
     def run(self, words, log, **variables):
         with open(log, "a") as file:
@@ -132,7 +177,7 @@ class Cluster:
         return self.processes[-1]
 
     def add(self, number):
-        node = Node(self, number, sorted({1, 2, 3, number}), "--require-auth=true", "--bootstrap-user", f"{USER}:{SECRET}")
+        node = Node(self, number, sorted({1, 2, 3, number}), f"--name-servers={self.endpoint()}", "--require-auth=true", "--bootstrap-user", f"{USER}:{SECRET}")
         self.nodes[number] = node
         return node
 
@@ -164,21 +209,35 @@ class Cluster:
         # `billing` is rate-limited, so that it builds up lag.
         for group, rate in [("billing", 15), ("shipping", 0)]:
             post("groups", {"name": group, "receive_rate_max": rate})
-            words = ["message", "receive", "orders", "--group", group, "--count", "1000000000", "--wait", "1h", "--endpoint", self.here.client]
-            self.run(words, self.directory / f"{group}.log", RAFTMQ_ACCESS_KEY=USER, RAFTMQ_SECRET_KEY=SECRET)
-        for first in range(4):
-            threading.Thread(target=self.send_orders, args=[first], daemon=True).start()
+            self.consume(group, "orders")
+        self.start_load()
         until("consumers", lambda: self.here.get("groups/billing")["progress"] and self.here.get("groups/shipping")["progress"])
 
-    def send_orders(self, first):
-        """Runs one of four producers, whose combined rate oscillates up to 30 messages per second."""
-        for number in itertools.count(first, 4):
-            if self.stopped.wait(1 / (5 + 2.5 * math.sin(time.time() / 100))):
-                return
-            try:
-                self.here.post(f"topics/orders/messages?keys=order-{number}&tag=paid", {"order": number, "total": 19.9, "currency": "EUR"})
-            except (OSError, Refused):
-                pass  # Expected while a test kills the leader.
+    def start_load(self):
+        self.produce([self.here], "orders", 20, ["created", "paid", "shipped"], order)
+
+    def consume(self, group, topic, node=None):
+        """Starts a consumer process for the broker group of `node`."""
+        words = ["message", "receive", topic, "--group", group, "--follow", "--endpoint", (node or self.here).client]
+        self.run(words, self.directory / f"{group}.log", RAFTMQ_ACCESS_KEY=USER, RAFTMQ_SECRET_KEY=SECRET)
+
+    def produce(self, nodes, topic, rate, tags, body):
+        """Starts sending `body(number)` to each of `nodes` in turn. The rate oscillates around `rate` messages per second."""
+        numbers, thread_count = itertools.count(10_000), math.ceil(rate / 10)
+
+        def send():
+            due = time.monotonic()
+            while not self.stopped.wait(due - time.monotonic()):
+                number, now = next(numbers), time.time()
+                due = max(due, time.monotonic() - 1) + thread_count / rate / (1 + 0.3 * math.sin(now / 45) + 0.12 * math.sin(now / 13))
+                query = f"keys=order-{number}&tag={random.choice(tags)}&properties.region={random.choice(['eu-west', 'eu-north'])}"
+                try:
+                    nodes[number % len(nodes)].post(f"topics/{topic}/messages?{query}", body(number))
+                except (OSError, Refused, http.client.HTTPException):
+                    pass  # Expected while a test kills the leader.
+
+        for _ in range(thread_count):
+            threading.Thread(target=send, daemon=True).start()
 
     def reader(self, group, topic, **settings):
         """Creates a consumer group that receives once and acknowledges nothing."""
@@ -208,44 +267,58 @@ class Cluster:
         signed = "".join(value for _, value in sorted(fields.items())).encode() + body
         fields["Signature"] = base64.b64encode(hmac.digest(SECRET.encode(), signed, "sha1")).decode()
         header = json.dumps({"code": 10, "language": "JAVA", "version": 400, "opaque": 1, "flag": 0, "extFields": fields}).encode()
-        with socket.create_connection(self.leader().client.split(":"), PATIENCE_S) as connection:
+        with socket.create_connection(self.leader().client.split(":"), TIMEOUT_S) as connection:
             connection.sendall(struct.pack(">II", 4 + len(header) + len(body), len(header)) + header + body)
             answer = connection.recv(4096)
         assert b'"code":0' in answer, answer
 
 
-# Records when a page has finished loading. Each section shows `…` until its data arrives.
+# Records when a page has finished loading. Each section is marked as busy until its data arrives.
 WATCH = """
-window.isLoaded = () => document.evaluate("//h1 and not(//main//*[.='…'])", document, null, XPathResult.BOOLEAN_TYPE).booleanValue;
+window.isLoaded = () => !!document.querySelector('h1') && !document.querySelector('[aria-busy=true]');
 new MutationObserver(() => { window.loadedMs ??= isLoaded() ? performance.now() : null; }).observe(document, { childList: true, subtree: true });
+"""
+
+# Returns the element that `Browser.press` clicks next, and whether that only opens a menu.
+FIND_BUTTON = """
+const [text, subject] = arguments;
+const hasText = (it) => [...it.childNodes].some((node) => node.textContent === text) || it.textContent === text || it.ariaLabel === text;
+const matches = (it) => (subject ? it.ariaLabel === `${text}: ${subject}` || (hasText(it) && it.closest('.menu')?.ariaLabel === subject) : hasText(it));
+const candidates = ['dialog', 'main', 'body'].flatMap((scope) => [...document.querySelectorAll(`${scope} :is(a, button:enabled)`)]).filter(matches);
+const visible = candidates.find((it) => it.checkVisibility());
+const menu = candidates.find((it) => it.closest('.menu'))?.closest('.menu-anchor').firstChild;
+return visible ? [visible, false] : [menu, true];
 """
 
 
 class Browser:
     def __init__(self, cluster, axe, screenshots):
         self.cluster, self.axe, self.screenshots, self.errors = cluster, axe, screenshots, []
+        # The non-fatal failures that the current test has recorded.
+        self.failures = []
         options = webdriver.ChromeOptions()
         options.binary_location = shutil.which("chromium") or shutil.which("chromium-browser")
         for argument in [
-            "--headless=new", "--disable-dev-shm-usage", "--disable-gpu", "--lang=en", "--no-proxy-server", "--no-first-run",
+            "--headless=new", "--disable-dev-shm-usage", "--disable-gpu", "--lang=en", "--no-proxy-server", "--no-first-run", "--hide-scrollbars",
+            "--force-prefers-reduced-motion", "--font-render-hinting=none", "--disable-lcd-text",
             "--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-default-apps",
-            f"--host-resolver-rules=MAP {OTHER_NAME} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
             # Chromium has no sandbox for root.
             *(["--no-sandbox"] if os.geteuid() == 0 else []),
         ]:
             options.add_argument(argument)
         options.set_capability("goog:loggingPrefs", {"browser": "SEVERE"})
         self.driver = webdriver.Chrome(options=options, service=Service(shutil.which("chromedriver")))
-        self.driver.set_script_timeout(PATIENCE_S)
+        self.driver.set_script_timeout(TIMEOUT_S)
         self.prepare_window()
 
     def prepare_window(self):
         self.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": WATCH})
-        self.screen("wide")
+        self.screen("light")
 
-    def screen(self, name):
+    def screen(self, name, scale=1):
         width, height, colors = SCREENS[name]
-        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False})
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": False})
         self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": colors}]})
 
     def js(self, expression, *values):
@@ -293,10 +366,17 @@ class Browser:
         until(f"{count} of {selector}", lambda: len(self.texts(selector)) == count)
 
     def press(self, text, of=None):
-        """Clicks the first button or link with this text. `of` names its row."""
-        label = f"[@aria-label='{text}: {of}']" if of else ""
-        path = f"(//button|//a)[.='{text}'][not(@disabled or @hidden)]{label}"
-        until(text, lambda: any(it.click() or True for it in self.driver.find_elements(By.XPATH, path)))
+        """Clicks the first visible button or link with this text or label, and prefers one in a dialog.
+
+        `of` names its row. If the row's menu contains the button, the menu is opened first.
+        """
+        def click():
+            element, is_menu = self.driver.execute_script(FIND_BUTTON, text, of)
+            if element:
+                element.click()
+            return element and not is_menu
+
+        until(text, click)
 
     def fill(self, within, **fields):
         for name, value in fields.items():
@@ -321,7 +401,7 @@ class Browser:
         """Signs in at a node."""
         self.open("#/", node.http)
         self.sign_in()
-        self.sees("Sign out", within="header")
+        self.sees(USER, within="header")
         self.expect_errors("status of 401")
 
     def try_command(self, within):
@@ -330,7 +410,7 @@ class Browser:
         name, *words = shlex.split(line)
         assert name == "raftmq" and (f"--admin {here.admin}" in line or f"--endpoint {here.client}" in line), line
         words = ["127.0.0.1:1" if word in (here.admin, here.client) else word for word in words]
-        tried = subprocess.run([self.cluster.raftmq, *words], env={}, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=PATIENCE_S)
+        tried = subprocess.run([self.cluster.raftmq, *words], env={}, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT_S)
         assert tried.returncode == UNAVAILABLE, f"{line}: {tried.stderr}"
         return line
 
@@ -339,18 +419,19 @@ class Browser:
         audited = lambda: self.cluster.here.audited().count(request)
         before = audited()
         self.press(button, of)
-        self.fill("dialog", **fields)
-        command = self.try_command("dialog")
+        self.counts("dialog.modal", 1)
+        self.fill("dialog.modal", **fields)
+        command = self.try_command("dialog.modal")
         if preview:
-            if self.texts("dialog button.main") == ["Preview"]:
+            if self.texts("dialog.modal [type=submit]") == ["Preview"]:
                 assert "--execute" not in command, command
                 self.press("Preview")
             self.sees(preview, within="dialog [aria-live]")
             assert audited() == before, "the preview changed something"
-            command = self.try_command("dialog")
-            assert "--execute" in command and self.texts("dialog button.danger"), command
-        self.driver.find_element(By.CSS_SELECTOR, "dialog button.main").click()
-        until(f"{button} to finish", lambda: self.js("!!document.querySelector('[role=alert]') || !document.querySelector('dialog') && isLoaded()"))
+            command = self.try_command("dialog.modal")
+            assert "--execute" in command and self.texts("dialog.modal .primary.danger"), command
+        self.driver.find_element(By.CSS_SELECTOR, "dialog.modal [type=submit]").click()
+        until(f"{button} to finish", lambda: self.js("!!document.querySelector('[role=alert]') || !document.querySelector('dialog.modal') && isLoaded()"))
         assert not self.texts("[role=alert]"), self.texts("[role=alert]")
         until(f"{request} in the audit log", lambda: audited() > before)
         return command
@@ -360,15 +441,39 @@ class Browser:
         found = self.texts("[role=alert]")
         for size in ["200%", ""]:
             self.js("document.documentElement.style.fontSize = arguments[0]", size)
-            if self.js("[document.documentElement, ...document.querySelectorAll('dialog')].some((it) => it.scrollWidth > it.clientWidth + 1)"):
+            if self.js("[document.documentElement, ...document.querySelectorAll('dialog, .dialog-body')].some((it) => it.scrollWidth > it.clientWidth + 1)"):
                 found.append(f"too wide with text at {size or '100%'}")
         if not self.js("'axe' in window"):
             self.driver.execute_script(self.axe)
         violations = self.js("axe.run({ resultTypes: ['violations'] }).then((it) => it.violations)")
-        return found + [f"{it['id']}: {it['nodes'][0]['html']}" for it in violations]
+        return found + [f"{it['id']}: {it['nodes'][0]['html'][:200]}" for it in violations]
 
-    def screenshot(self, name):
-        width, height = self.js("[innerWidth, document.querySelector('dialog') ? innerHeight : Math.min(document.body.scrollHeight, 1600)]")
-        clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}
-        taken = self.driver.execute_cdp_cmd("Page.captureScreenshot", {"clip": clip, "captureBeyondViewport": True})
-        (self.screenshots / f"{name}.png").write_bytes(base64.b64decode(taken["data"]))
+    def dialogs(self, seen):
+        """Opens each dialog of the page in turn and yields the text of its button. Skips the buttons in `seen`."""
+        selector = "main button[aria-haspopup=dialog]:enabled"
+        name = "(it) => it.textContent || it.title"
+        for text in self.js(f"[...document.querySelectorAll(arguments[0])].map({name})", selector):
+            if text not in seen:
+                seen.add(text)
+                self.js(f"[...document.querySelectorAll(arguments[0])].find((it) => ({name})(it) === arguments[1]).click()", selector, text)
+                until(f"the dialog of {text}", lambda: self.js("!!document.querySelector('dialog') && isLoaded()"))
+                yield text
+                self.js("document.querySelectorAll('dialog').forEach((it) => it.close())")
+                self.counts("dialog", 0)
+
+    def look(self, name):
+        """Takes a screenshot, and records the faults of the page as failures."""
+        self.screenshot(name)
+        self.failures += [f"{name}: {fault}" for fault in self.faults()]
+
+    def screenshot(self, name, whole_page=True):
+        """Saves the page up to a height of 2000 pixels, or only the window if a dialog is open."""
+        width, height, page_height, scale = self.js("[innerWidth, innerHeight, document.querySelector('dialog') ? 0 : document.body.scrollHeight, devicePixelRatio]")
+
+        def resize(to):
+            self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": width, "height": to, "deviceScaleFactor": scale, "mobile": False})
+
+        resize(max(height, min(page_height, 2000)) if whole_page else height)
+        image = self.driver.execute_cdp_cmd("Page.captureScreenshot", {})["data"]
+        resize(height)
+        (self.screenshots / f"{re.sub('[ /]', '-', name.lower())}.png").write_bytes(base64.b64decode(image))

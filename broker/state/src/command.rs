@@ -831,7 +831,7 @@ mod tests {
             topic_id: TopicId(3),
             messages: vec![message(QueueId(0), "a", b"one"), message(QueueId(1), "bc", b"two!")],
         };
-        let ack = Command::Ack(wire::Ack { receipt: None });
+        let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
         let entry = encode_entry(77, &[encode(&ack), encode(&Command::Send(send))]);
         let (time_ms, commands) = decode_entry(&entry).unwrap();
         assert_eq!((time_ms, entry_time_ms(&entry)), (77, Some(77)));
@@ -882,7 +882,7 @@ mod tests {
     #[test]
     fn filtered_decoding_skips_other_command_kinds() {
         let send = Send { topic_id: TopicId(3), messages: vec![message(QueueId(0), "a", b"one")] };
-        let ack = Command::Ack(wire::Ack { receipt: None });
+        let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
         let entry = encode_entry(77, &[encode(&Command::Send(send)), encode(&ack)]);
         let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();
         assert_eq!(commands, [(1, ack)]);

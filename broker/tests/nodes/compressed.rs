@@ -65,7 +65,7 @@ async fn each_receive_gets_one_huge_message_and_no_attempt_is_lost() {
 async fn peek_and_search_count_uncompressed_bodies() {
     let cluster = Cluster::start(1).await;
     cluster.create_topic_and_group("t", "g").await;
-    for _ in 0..3 {
+    for _ in 0..5 {
         let send = remoting_request(codes::SEND_MESSAGE).with("sysFlag", ZSTD);
         let send = send.with("properties", "KEYS\u{1}k\u{2}").with_body(zstd_zeros(16));
         assert_eq!(call(&cluster, 0, send).await.code, codes::SUCCESS);
@@ -80,6 +80,15 @@ async fn peek_and_search_count_uncompressed_bodies() {
     let find = wire::FindMessagesRequest { topic: "t".into(), by, count: 3, ..Default::default() };
     let error = admin.find_messages(find).await.map(drop).unwrap_err();
     assert_eq!(error.code(), tonic::Code::ResourceExhausted, "{error}");
+    // A scan matches the decompressed body, and stops at its byte limit or when a page is full.
+    for (text, count) in [("absent", 0), ("\0\0\0\0\0\0\0\0", 1)] {
+        let scan = wire::Scan { body_contains: text.into(), ..Default::default() };
+        let (topic, by) = ("t".into(), Some(wire::find_messages_request::By::Scan(scan)));
+        let find = wire::FindMessagesRequest { topic, by, count: 3, ..Default::default() };
+        let found = admin.find_messages(find).await.unwrap().into_inner();
+        assert_eq!(found.messages.len(), count);
+        assert!(found.scan.unwrap().remaining_count > 0 && (found.cut || count > 0));
+    }
     let json = cluster.http_get(0, "/v1/topics/t/messages?count=1").await;
     assert!(json.len() > 21 * MIB, "{json:.300}");
     let found = call(&cluster, 0, remoting_request(codes::QUERY_MESSAGE).with("key", "k")).await;

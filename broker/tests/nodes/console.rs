@@ -5,12 +5,15 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::signature::Credentials;
+use raftmq_proto::v2;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_stream::StreamExt;
 
-use crate::cluster::{Cluster, TEST_TIMEOUT};
+use crate::cluster::{Cluster, TEST_TIMEOUT, request, resource};
 
 /// The status code, headers and JSON body of an HTTP response.
 struct HttpResponse(u16, String, Value);
@@ -42,6 +45,138 @@ async fn http_ok(cluster: &Cluster, node: usize, request: &str, body: &Value) ->
     response
 }
 
+/// Repeats `GET /v1/{path}` until the response satisfies `is_expected`, and returns it.
+async fn get_until(
+    cluster: &Cluster,
+    node: usize,
+    path: &str,
+    is_expected: impl Fn(&Value) -> bool,
+) -> Value {
+    let started = Instant::now();
+    loop {
+        let HttpResponse(.., body) = http(cluster, node, &format!("GET /v1/{path}"), "", "").await;
+        if is_expected(&body) {
+            return body;
+        }
+        assert!(started.elapsed() < TEST_TIMEOUT, "{path}: {body}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Returns the samples of a history, or none if the response is an error.
+fn samples(history: &Value) -> &[Value] {
+    history["samples"].as_array().map_or(&[], Vec::as_slice)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_records_traffic_and_lag_across_a_leader_change() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let node = (leader + 1) % 3;
+    let topic = json!({ "name": "t", "queue_count": 1, "retention_ms": 7_200_000 });
+    http_ok(&cluster, node, "POST /v1/topics", &topic).await;
+    http_ok(&cluster, node, "POST /v1/groups", &json!({ "name": "g" })).await;
+    let receive = "POST /v1/groups/g/topics/t/receive?wait_ms=5000&invisible_ms=600000";
+    let traffic = async |cluster: &Cluster| {
+        for _ in 0..2 {
+            http_ok(cluster, node, "POST /v1/topics/t/messages", &json!("x")).await;
+        }
+        http_ok(cluster, node, receive, &Value::Null).await;
+    };
+    let wait_for_lag = async |cluster: &Cluster, count: u64| {
+        let is_current =
+            |lag: &Value| samples(lag).last().is_some_and(|last| last["lag_count"] == count);
+        get_until(cluster, node, "groups/g/lag?range_ms=86400000", is_current).await
+    };
+    traffic(&cluster).await;
+    let before = wait_for_lag(&cluster, 2).await;
+    traffic(&cluster).await;
+    for path in ["traffic", "topics/t/traffic"] {
+        let has = |history: &Value, rate| {
+            samples(history).iter().any(|sample: &Value| sample[rate].as_f64() > Some(0.0))
+        };
+        let has_both = |history: &Value| {
+            has(history, "sent_per_second") && has(history, "received_per_second")
+        };
+        get_until(&cluster, node, path, has_both).await;
+    }
+
+    cluster.stop_node(leader).await;
+    traffic(&cluster).await;
+    let after = wait_for_lag(&cluster, 6).await;
+    assert_eq!(after["samples"][0]["time_ms"], before["samples"][0]["time_ms"], "{after}");
+    assert_eq!(after["step_ms"], 2000);
+    let stats = http_ok(&cluster, node, "GET /v1/topics/t/stats", &Value::Null).await;
+    let group = &stats["groups"][0];
+    assert_eq!(
+        json!([stats["retention_ms"], stats["retention_source"], group["name"]]),
+        json!([7_200_000, "TOPIC", "g"])
+    );
+    assert_eq!(json!([group["lag_count"], group["inflight_count"]]), json!([6, 3]));
+    let is_degraded = |overview: &Value| overview["broker_groups"][0]["state"] == "DEGRADED";
+    let overview = get_until(&cluster, node, "overview", is_degraded).await;
+    assert_eq!(json!([overview["up_node_count"], overview["node_count"]]), json!([2, 3]));
+    for (request, expected) in [
+        ("GET /v1/traffic?range_ms=86400001", 400),
+        ("GET /v1/topics/none/traffic", 404),
+        ("GET /v1/topics?order=AGE", 400),
+    ] {
+        assert_eq!(http(&cluster, node, request, "", "").await.0, expected, "{request}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_of_all_nodes_and_both_protocols_are_listed() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let publishing = v2::Publishing { topics: vec![resource("t")], ..Default::default() };
+    let settings = v2::Settings {
+        pub_sub: Some(v2::settings::PubSub::Publishing(publishing)),
+        user_agent: Some(v2::Ua { version: "5.0.7".into(), ..Default::default() }),
+        ..Default::default()
+    };
+    let command = Some(v2::telemetry_command::Command::Settings(settings));
+    let commands = tokio_stream::iter([v2::TelemetryCommand { status: None, command }]);
+    let commands = request(commands.chain(tokio_stream::pending()), TEST_TIMEOUT);
+    let _producer = cluster.client(2).await.telemetry(commands).await.unwrap();
+    let consumer = json!({ "groupName": "g", "subscriptionDataSet": [{ "topic": "t" }] });
+    let body = json!({ "clientID": "consumer", "consumerDataSet": [consumer] }).to_string();
+    let heartbeat = Frame::request(codes::HEART_BEAT).with_body(body.into_bytes()).encode();
+    let mut connections = Vec::new();
+    for node in [0, 1] {
+        let mut connection = TcpStream::connect(cluster.address(node)).await.unwrap();
+        connection.write_all(&heartbeat).await.unwrap();
+        connections.push(connection);
+    }
+
+    let is_complete = |page: &Value| {
+        page["clients"][0]["connections"][1].is_object() && page["next"] == "consumer"
+    };
+    let first = get_until(&cluster, 0, "clients?count=1", is_complete).await;
+    let consumer = &first["clients"][0];
+    assert_eq!(
+        json!([consumer["protocol"], consumer["groups"], consumer["subscribed_topics"]]),
+        json!(["remoting", ["g"], ["t"]])
+    );
+    let connection = &consumer["connections"][1];
+    assert_eq!(connection["address"], connections[1].local_addr().unwrap().to_string());
+    assert!(connection["node"] == "broker-a-2" && connection["connected_ms"] != 0, "{connection}");
+    for path in ["clients?count=1&after=consumer", "clients?role=PRODUCER", "clients?search=TEST@"]
+    {
+        let has_topics = |page: &Value| page["clients"][0]["published_topics"] == json!(["t"]);
+        let page = get_until(&cluster, 1, path, has_topics).await;
+        let producer = &page["clients"][0];
+        assert_eq!(
+            json!([producer["protocol"], producer["version"], page["clients"][1], page["next"]]),
+            json!(["grpc", "5.0.7", null, ""])
+        );
+    }
+    cluster.stop_node(1).await;
+    let page = http_ok(&cluster, 0, "GET /v1/clients?role=CONSUMER", &Value::Null).await;
+    let counts = [0, 1, 2].map(|node| &page["nodes"][node]["client_count"]);
+    assert_eq!(json!(counts), json!([1, null, 0]), "{page}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_serves_the_whole_json_api() {
     let mut cluster = Cluster::start(3).await;
@@ -60,7 +195,7 @@ async fn a_follower_serves_the_whole_json_api() {
     assert_eq!(message["body"], STANDARD.encode("h\u{e9}llo"));
     assert_eq!(message["system_properties"]["tag"], "new");
     assert_eq!(message["user_properties"]["color"], "red");
-    let find = "GET /v1/topics/orders/messages/find?stored.from_ms=0";
+    let find = "GET /v1/topics/orders/messages/find?scan.properties.color=red";
     let found = http_ok(&cluster, node, find, &Value::Null).await;
     assert!(found["messages"][0].is_object(), "{found}");
 
@@ -196,6 +331,26 @@ async fn session_cookies_and_basic_auth_both_authenticate() {
     assert_eq!(http(&cluster, 0, "GET /v1/topics", &cookie, "").await.0, 200);
     let other = json!({ "name": "other", "secret": { "key": "secret-of-other" } }).to_string();
     assert_eq!(http(&cluster, 0, "POST /v1/users", &basic, &other).await.0, 200);
+    // The permission for a topic reveals neither clients nor the lag of other users' groups.
+    for (request, body) in [
+        ("POST /v1/topics", json!({ "name": "t" })),
+        ("POST /v1/groups", json!({ "name": "g" })),
+        ("POST /v1/groups/g/offsets?topic=t&offset=0&execute=true", json!({})),
+        (
+            "POST /v1/users/other/policies",
+            json!({ "added": [{ "resource": "Topic:t", "actions": ["Get"] }] }),
+        ),
+    ] {
+        let HttpResponse(status, _, body) =
+            http(&cluster, 0, request, &basic, &body.to_string()).await;
+        assert_eq!(status, 200, "{request}: {body}");
+    }
+    let as_other = format!("Authorization: Basic {}\r\n", STANDARD.encode("other:secret-of-other"));
+    assert_eq!(http(&cluster, 0, "GET /v1/clients", &as_other, "").await.0, 403);
+    for (user, expected) in [(&basic, 1), (&as_other, 0)] {
+        let HttpResponse(.., stats) = http(&cluster, 0, "GET /v1/topics/t/stats", user, "").await;
+        assert_eq!(stats["groups"].as_array().map(Vec::len), Some(expected), "{stats}");
+    }
     let other = json!({ "access_key": "other", "secret_key": "secret-of-other" }).to_string();
     for _ in 0..1001 {
         assert_eq!(http(&cluster, 0, "POST /v1/session", "", &other).await.0, 204);

@@ -365,7 +365,7 @@ async fn assert_single_node_continues(corrupt: fn(&Path)) {
     assert_eq!(first.len(), queue_ids.collect::<BTreeSet<_>>().len());
     let find = wire::FindMessagesRequest {
         topic: "t".into(),
-        by: Some(By::Stored(wire::TimeRange { from_ms: 0, to_ms: u64::MAX })),
+        by: Some(By::Scan(wire::Scan { oldest_first: true, ..Default::default() })),
         count: 1,
         ..Default::default()
     };

@@ -212,7 +212,9 @@ async fn messages_are_found_by_id_key_and_time() {
     assert_eq!(ids(&find(&cluster, By::Key("key-1".into()), 1).await), ["id-3"]);
     assert!(find(&cluster, By::Key("key-2".into()), 9).await.is_empty());
 
-    let stored = |from_ms, to_ms| By::Stored(wire::TimeRange { from_ms, to_ms });
+    let stored = |from_ms, to_ms| {
+        By::Scan(wire::Scan { from_ms, to_ms, oldest_first: true, ..Default::default() })
+    };
     let early = find(&cluster, stored(before_ms, between_ms), 9).await;
     assert_eq!(ids(&early), ["id-0", "id-1", "id-2", "id-3"]);
     assert_eq!(ids(&find(&cluster, stored(before_ms, u64::MAX), 2).await), ["id-0", "id-1"]);
@@ -291,7 +293,7 @@ pub(super) async fn nack(cluster: &Cluster, message: &v2::Message) {
     assert_eq!(code(&response.status), Code::Ok, "{response:?}");
 }
 
-async fn dead_letter(cluster: &Cluster, message: &v2::Message) {
+pub(super) async fn dead_letter(cluster: &Cluster, message: &v2::Message) {
     let system = message.system_properties.clone().unwrap();
     let request = v2::ForwardMessageToDeadLetterQueueRequest {
         group: Some(resource("g")),
@@ -331,7 +333,7 @@ async fn message_history_lists_every_event_from_store_to_redrive() {
     dead_letter(&cluster, &second).await;
 
     let found = by_id(&cluster, "id").await;
-    assert_eq!(found[0].groups[0].state(), State::Consumed);
+    assert_eq!(found[0].groups[0].state(), State::Passed);
     let copy = |topic: &str| wire::MessagePlace { topic: topic.into(), queue_id: 0, offset: 0 };
     assert_eq!(found[0].copies, [copy("%DLQ%g")]);
     let events = history(&cluster, &found[0]).await;

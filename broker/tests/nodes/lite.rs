@@ -412,8 +412,7 @@ async fn admins_can_list_search_and_reset_lite_topics() {
         wire::FindMessagesRequest { topic: TOPIC.into(), by: Some(by_id), ..Default::default() };
     let found = admin.find_messages(find.clone()).await.unwrap().into_inner().messages;
     assert_eq!((found.len(), found[0].offset), (1, Some(1)));
-    let all_time = wire::TimeRange { from_ms: 0, to_ms: u64::MAX };
-    let by_time = Some(wire::find_messages_request::By::Stored(all_time));
+    let by_time = Some(wire::find_messages_request::By::Scan(wire::Scan::default()));
     let find = wire::FindMessagesRequest { by: by_time, count: 9, ..find };
     let status = admin.find_messages(find.clone()).await.unwrap_err();
     assert!(status.message().contains("--lite-topic"), "{status}");

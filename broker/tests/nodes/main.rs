@@ -20,11 +20,13 @@ mod group;
 mod limits;
 mod lite;
 mod neighbours;
+mod outcomes;
 mod pull;
 mod readers;
 mod remoting;
 #[path = "../../state/tests/replica/mod.rs"]
 mod replica;
 mod retention;
+mod scan;
 mod tiering;
 mod tools;

@@ -425,7 +425,7 @@ async fn an_abandoned_delivery_pins_the_log_for_one_more_retention_period() {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let found = find(&cluster, 0, "abandoned").await.whereabouts();
         let since_visible = Instant::now().saturating_duration_since(visible);
-        if found == Whereabouts::Gone {
+        if found == Whereabouts::Expired {
             assert!(
                 since_visible > Duration::from_secs(2),
                 "the message was deleted after only {since_visible:?}"

@@ -22,6 +22,7 @@ Examples:
   raftmq dlq peek readers --count 3
   raftmq dlq redrive readers                      count the messages, then ask for confirmation
   raftmq dlq redrive readers --rate 100/s --execute
+  raftmq dlq redrive readers --offset 3,7         only these dead letters
   raftmq dlq purge readers --topic orders --filter 'stale' --execute
 
 Consumers can receive dead letters like any other message, from the topic %DLQ%<group>.";

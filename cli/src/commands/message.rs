@@ -27,6 +27,8 @@ Examples:
   raftmq message peek demo --count 3             show messages without consuming them
   raftmq message find demo --id ID --history     show its location and delivery history
   raftmq message find demo --key order-17
+  raftmq message find demo --filter greeting --property region=eu --body 'hello'
+  raftmq message find demo --follow              show new messages without consuming them
   raftmq message find demo --from 2026-01-31T10:00:00Z --to 2026-01-31T10:05:00Z";
 
 /// Send, receive and inspect messages.
@@ -55,7 +57,7 @@ enum MessageCommand {
     Pull(pull::PullArgs),
     /// Show stored messages without consuming them
     Peek(peek::PeekArgs),
-    /// Find messages by id, key or time, and show their delivery history
+    /// Search or follow the messages of a topic, and show their delivery history
     Find(find::FindArgs),
 }
 

@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use raftmq_broker::{Config, Settings};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::setting::Source;
@@ -93,7 +93,7 @@ impl RuntimeSettings {
             key: key.clone(),
             value: format_value(value),
             source: source(key).into(),
-            after_restart: None,
+            ..Setting::default()
         };
         let settings = fields(&BrokerSettings::from_config(config)).iter().map(setting).collect();
         Self {
@@ -141,6 +141,19 @@ impl RuntimeSettings {
     }
 }
 
+/// Adds the description and the default value, which the help of the setting's flag contains.
+fn with_help(setting: Setting, arguments: &Command) -> Setting {
+    let argument = arguments.get_arguments().find(|argument| argument.get_id() == &setting.key);
+    let help = argument.and_then(Arg::get_help).map(ToString::to_string).unwrap_or_default();
+    let (description, default) = help.split_once(" [default: ").unwrap_or((&help, ""));
+    Setting {
+        description: description.to_owned(),
+        default_value: default.strip_suffix(']').unwrap_or(default).to_owned(),
+        is_changeable: [logging::LOG_LEVEL, TRANSFER_RATE].contains(&setting.key.as_str()),
+        ..setting
+    }
+}
+
 impl Settings for RuntimeSettings {
     fn list(&self) -> ListSettingsResponse {
         let (after, restart_problem) = match self.after_restart() {
@@ -153,7 +166,9 @@ impl Settings for RuntimeSettings {
             setting.after_restart = Some(after).filter(|after| *after != setting.value);
             setting
         };
-        let settings = self.settings.iter().map(current).chain(logging::level()).collect();
+        let arguments = BrokerSettings::augment_args(Command::new("broker"));
+        let settings = self.settings.iter().map(current).chain(logging::level());
+        let settings = settings.map(|setting| with_help(setting, &arguments)).collect();
         ListSettingsResponse { settings, restart_problem }
     }
 

@@ -1,6 +1,10 @@
 //! Tests that the CLI and the HTTP API cover all broker groups from any node, and name those that
 //! are missing.
 
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use raftmq_chaos_tests::process::Process;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, OutputExt, client, command, eventually};
@@ -97,7 +101,7 @@ fn any_node_reports_and_changes_the_whole_cluster() {
 }
 
 #[test]
-fn dead_letters_of_all_broker_groups_are_listed_and_purged() {
+fn dead_letters_of_all_broker_groups_are_listed_redriven_and_purged() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
     a.ok("group update g --max-attempts 1");
     for node in [a, b] {
@@ -115,8 +119,132 @@ fn dead_letters_of_all_broker_groups_are_listed_and_purged() {
     assert_eq!((&page["done_count"], &page["next_offsets"]), (&json!(2), &json!({ "b": 1 })));
     let ambiguous = http(a, "POST /v1/dead-letters/g/purge?from_offset=1&execute=true", "");
     assert_eq!(ambiguous["error"]["code"], "INVALID_ARGUMENT");
-    assert_eq!(a.ok("dlq purge g --execute")["done_count"], 3);
+    assert_eq!(a.cli("dlq redrive g --offset 0 --execute").code(), 2);
+    assert_eq!(a.cli("dlq redrive g --offset a:0,b:1").code(), 6);
+    assert_eq!(a.ok("dlq redrive g --offset a:0,b:1 --execute")["done_count"], 2);
+    let left = a.ok("dlq peek g");
+    assert_eq!((&left[0]["broker_group"], &left[0]["queue_offset"]), (&json!("b"), &json!(0)));
+    assert_eq!(a.ok("dlq purge g --execute")["done_count"], 1);
     assert_eq!(b.ok("dlq list"), json!([]));
+}
+
+#[test]
+fn search_and_tail_cover_all_broker_groups() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    for (number, node) in [&*a, b, b, a, b, a].into_iter().enumerate() {
+        client(&format!("message send t order-{number} --tag new"), &node.nodes[0].client());
+    }
+    for (order, expected) in [("false", "ababba"), ("true", "abbaba")] {
+        let (mut listed, mut cursor) = (String::new(), String::new());
+        loop {
+            let scan = format!("scan.tags=new&scan.limit=2&scan.oldest_first={order}");
+            let page =
+                get(a, &format!("topics/t/messages/find?count=2&{scan}&scan.cursor={cursor}"));
+            let messages = page["messages"].as_array().unwrap();
+            listed.extend(messages.iter().map(|found| found["broker_group"].as_str().unwrap()));
+            page["scan"]["cursor"].as_str().unwrap().clone_into(&mut cursor);
+            if page["scan"]["remaining_count"] == 0 {
+                break;
+            }
+        }
+        assert_eq!(listed, expected);
+    }
+    assert_eq!(column(&a.ok("message find t --body order-4"), "broker_group"), json!(["b"]));
+    let partial = printed(a, "message find t --body absent --scan-limit 1");
+    assert!(
+        partial.contains("stopped at the limit; to scan the other 7, add --cursor"),
+        "{partial}"
+    );
+
+    let mut follow =
+        command(&["message", "find", "t", "--follow", "--filter", "new", "--count", "1"]);
+    follow.env("RAFTMQ_ADMIN", a.nodes[0].admin()).stdout(Stdio::piped());
+    let mut follow = Process::spawn("follow", &mut follow).unwrap();
+    let lines = BufReader::new(follow.take_stdout().unwrap()).lines().map(Result::unwrap);
+    let mut bodies = lines.filter(|line| line.starts_with("  order-"));
+    assert_eq!(bodies.next().unwrap(), "  order-5");
+    client("message send t order-6 --tag new", &b.nodes[0].client());
+    assert_eq!(bodies.next().unwrap(), "  order-6");
+    wait_until_b_is_remembered(a);
+    b.nodes[0].kill();
+    let partial = printed(a, "message find t --body order-5");
+    assert!(
+        partial.contains("order-5") && partial.contains("broker group b is missing"),
+        "{partial}"
+    );
+    client("message send t order-7 --tag new", &a.nodes[0].client());
+    assert_eq!(bodies.next().unwrap(), "  order-7");
+}
+
+#[test]
+fn console_data_covers_all_broker_groups_and_their_outage() {
+    let BrokerGroups { a, b, name_servers } = &mut start();
+    let stats = get(a, "topics/t/stats");
+    assert_eq!(column(&stats["groups"], "lag_count"), json!([3]));
+    assert_eq!(
+        json!([stats["retention_ms"], stats["retention_source"]]),
+        json!([72 * 3_600_000, "BROKER"])
+    );
+    eventually("the lag history adds up both broker groups", || {
+        (get(a, "groups/g/lag")["samples"].as_array()?.last()?["lag_count"] == 3).then_some(())
+    });
+    assert_eq!(column(&get(a, "clients")["nodes"], "node"), json!(["a-1", "b-1"]));
+    let name_server = &get(a, "name-servers")["name_servers"][0];
+    assert_eq!(name_server["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(column(&name_server["broker_groups"], "leader_id"), json!([1, 1]));
+
+    // The leader of another broker group passes a request for a node on to that node.
+    let added = b.run_new(2);
+    b.ok(&format!("cluster add-node {} --broker-group b", b.nodes[added].peer()));
+    let settings = get(a, "cluster/nodes/2/settings?broker_group=b");
+    let setting = |key: &str| {
+        let mut all = settings["settings"].as_array().unwrap().iter();
+        all.find(|setting| setting["key"] == key).cloned().unwrap_or_default()
+    };
+    assert_eq!(
+        json!([setting("broker_group")["value"], setting("node_id")["value"]]),
+        json!(["b", "2"])
+    );
+    let retention = setting("retention");
+    assert_eq!(retention["default_value"], retention["value"]);
+    assert_ne!(retention["description"], "");
+    assert_eq!(
+        json!([retention["is_changeable"], setting("log_level")["is_changeable"]]),
+        json!([false, true])
+    );
+    assert_eq!(setting("bootstrap_user"), Value::Null);
+    assert_eq!(get(a, "cluster/nodes/3/settings?broker_group=b")["error"]["code"], "NOT_FOUND");
+
+    let wait_for = |states: [&str; 2], up_count: u64, node_count: u64| {
+        eventually("the overview shows the state of all nodes", || {
+            let overview = get(a, "overview");
+            let is_expected = column(&overview["broker_groups"], "state") == json!(states)
+                && overview["up_node_count"] == up_count
+                && overview["node_count"] == node_count;
+            is_expected.then_some(overview)
+        })
+    };
+    eventually("the name server knows all nodes", || {
+        get(a, "name-servers")["name_servers"][0]["nodes"].get(2).map(drop)
+    });
+    wait_for(["HEALTHY", "HEALTHY"], 3, 3);
+    wait_until_b_is_remembered(a);
+    b.nodes[0].kill();
+    b.nodes[added].kill();
+    let overview = get(a, "overview");
+    let problem = &overview["problems"][0];
+    assert_eq!(
+        json!([problem["severity"], problem["kind"], problem["subject"]]),
+        json!(["CRITICAL", "BROKER_GROUP_DOWN", "b"])
+    );
+    assert_eq!(overview["broker_groups"][1]["nodes"][0]["name"], "b-1");
+    name_servers.nodes[0].kill();
+    let problems = &wait_for(["HEALTHY", "DOWN"], 1, 1)["problems"];
+    assert_eq!(
+        json!([problems[0]["kind"], problems[1]["kind"]]),
+        json!(["BROKER_GROUP_DOWN", "NAME_SERVER_DOWN"])
+    );
+    assert_eq!(column(&get(a, "traffic")["missing_broker_groups"], "name"), json!(["b"]));
 }
 
 #[test]

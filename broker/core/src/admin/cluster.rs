@@ -83,6 +83,8 @@ pub async fn broker_groups(
         leader_peer_address: route.leader_peer_address,
         definitions: route.definitions,
         is_draining: route.is_draining,
+        leader_id: route.leader_id,
+        topic_count: 0,
     };
     let incomplete =
         |reason| wire::ListClusterResponse { incomplete: reason, ..Default::default() };

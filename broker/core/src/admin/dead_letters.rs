@@ -208,6 +208,7 @@ async fn scan_page(
         }
     };
     let count = validate_limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
+    let selected: BTreeSet<_> = request.offsets.iter().copied().map(QueueOffset).collect();
     // All operators share the node's own turn at the workers.
     let filter = api_types::parse_filter(node, Requester::default(), request.filter.as_ref()).await;
     let filter = filter.map_err(invalid_argument)?;
@@ -216,17 +217,27 @@ async fn scan_page(
     run_blocking(node, move |node| {
         let mut entries = Vec::new();
         let store = node.raft.store();
-        state::index_entries(store, topic_id, DEAD_LETTER_QUEUE, from, to, |offset, entry| {
-            entries.push((offset, entry));
-            entries.len() <= count
-        });
-        let next_offset =
-            if entries.len() > count { entries.pop().map(|(offset, _)| offset) } else { None };
+        let mut next_offset = None;
+        if selected.is_empty() {
+            state::index_entries(store, topic_id, DEAD_LETTER_QUEUE, from, to, |offset, entry| {
+                if entries.len() < count {
+                    entries.push((offset, entry));
+                } else {
+                    next_offset = Some(offset);
+                }
+                next_offset.is_none()
+            });
+        }
+        for &offset in selected.range(queue.min..queue.max) {
+            let entry = state::index_entry(store, topic_id, DEAD_LETTER_QUEUE, offset);
+            entries.extend(entry.map(|entry| (offset, entry)));
+        }
+        let scanned_count = entries.len().max(selected.len()) as u64;
         let mut matches = Vec::new();
         for (offset, entry) in &entries {
             matches.extend(read_if_matching(node, *offset, entry, &topic, &filter)?);
         }
-        Ok(Some(Page { topic_id, matches, scanned_count: entries.len() as u64, next_offset }))
+        Ok(Some(Page { topic_id, matches, scanned_count, next_offset }))
     })
     .await
 }

@@ -1,32 +1,33 @@
-//! Queries messages by message ID, key or store time.
+//! Queries messages by message ID or key, or with a [scan](super::scan).
 //!
 //! The indexes of message IDs and keys have one bucket per hour of store time, and retention
 //! deletes whole buckets. Dead letters and redriven messages (dead letters queued for redelivery)
 //! are reported as copies of the original message.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::group_state;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
+use raftmq_raft_store::LogIndex;
 use tonic::Status;
 
+use super::scan::Scan;
 use super::{
-    check_lost, check_response_size, find_topic, lite, read_if_present, run_blocking, unavailable,
+    check_response_size, find_topic, lite, read_if_present, run_blocking, unavailable,
     validate_limit,
 };
 use crate::admission::memory::ResponsePermit;
 use crate::api_types;
 use crate::consume::QueuedMessage;
-use crate::log::Record;
 use crate::log::history::QueuePosition;
+use crate::log::{Record, clock};
 use crate::node::Node;
 use crate::request::compression::{Conversion, Protocol};
 use raftmq_state as state;
@@ -45,36 +46,52 @@ pub async fn find(
     permit: Arc<ResponsePermit>,
 ) -> Result<wire::FindMessagesResponse, Status> {
     let queue_id = request.queue_id.map(QueueId);
-    let (record, queues) = {
+    let (record, queues, now_ms) = {
         let state = node.state.read();
         let topic = find_topic(&state, &request.topic)?;
         let needs_lite_topic = topic.is_lite() && request.lite_topic.is_empty();
-        let queues = if needs_lite_topic && !matches!(request.by, Some(By::Stored(_))) {
+        let queues = if needs_lite_topic && !matches!(request.by, Some(By::Scan(_))) {
             // A query by ID or key searches all lite topics (named queues of this topic).
             Vec::new()
         } else {
             lite::select_queues(topic, &request.lite_topic, queue_id)?
         };
-        (topic.record.clone(), queues)
+        (topic.record.clone(), queues, clock::now_ms().max(state.time_ms))
     };
     let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
-    let by = request
-        .by
-        .ok_or_else(|| Status::invalid_argument("specify a message ID, key or time range"))?;
+    let query = match request.by {
+        Some(By::MessageId(id)) => Query::MessageId(id),
+        Some(By::Key(key)) => Query::Key(key),
+        Some(By::Scan(scan)) => {
+            Query::Scan(Box::new(Scan::new(node, permit.requester(), scan, request.local).await?))
+        }
+        None => return Err(Status::invalid_argument("specify a message ID, a key or a scan")),
+    };
     let (omit_bodies, read_permit) = (request.omit_bodies, permit.clone());
     let search = move |node: &Node| {
         // The search continues if the request is cancelled.
         let _permit = read_permit;
         let (topic, queues, bytes) = (&*record, &queues[..], Cell::new(0));
-        Search { node, topic, queues, count, queue_id, omit_bodies, bytes }.run(&by)
+        let search = Search { node, topic, queues, count, queue_id, omit_bodies, bytes };
+        match &query {
+            Query::MessageId(id) => Ok((search.by_id(id)?, false, None)),
+            Query::Key(key) => search.by_key(key).map(|(found, cut)| (found, cut, None)),
+            Query::Scan(scan) => search.scan(scan, now_ms),
+        }
     };
-    let (found, cut) = run_blocking(node, search).await?;
+    let (found, cut, scan) = run_blocking(node, search).await?;
     let records = found.iter().flat_map(|found| &found.message).map(|queued| &queued.message);
     let conversion = Conversion::new(Protocol::Grpc, records);
     let topic = request.topic;
     let convert = move || found.into_iter().map(|found| found.into_wire(&topic)).collect();
     let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
-    Ok(wire::FindMessagesResponse { messages, cut, ..Default::default() })
+    Ok(wire::FindMessagesResponse { messages, cut, scan, ..Default::default() })
+}
+
+enum Query {
+    MessageId(String),
+    Key(String),
+    Scan(Box<Scan>),
 }
 
 /// A search result whose message has not been converted for the client yet.
@@ -107,15 +124,6 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Returns the results, and whether the search was truncated.
-    fn run(&self, by: &By) -> Result<(Vec<Found>, bool), Status> {
-        Ok(match by {
-            By::MessageId(id) => (self.by_id(id)?, false),
-            By::Key(key) => self.by_key(key)?,
-            By::Stored(range) => (self.by_time(range)?, false),
-        })
-    }
-
     fn includes_queue(&self, queue_id: QueueId) -> bool {
         let selected = |(selected, _): &(QueueId, Queue)| *selected == queue_id;
         (self.queues.is_empty() || self.queues.iter().any(selected))
@@ -137,7 +145,8 @@ impl Search<'_> {
                     let entry = self.index_entry(queue_id, offset);
                     let found = entry.map(|entry| self.describe_queued(queue_id, offset, &entry));
                     let found = found.transpose()?.flatten();
-                    found.unwrap_or_else(|| deleted_message(queue_id, offset, dedup_entry.time_ms))
+                    let since_ms = dedup_entry.time_ms;
+                    found.unwrap_or_else(|| self.describe_deleted(queue_id, offset, since_ms))
                 }
                 None if self.queue_id.is_some() => continue,
                 None => self.describe_unqueued(id, &dedup_entry)?,
@@ -248,62 +257,34 @@ impl Search<'_> {
         failure.map_or(Ok((found, truncated)), Err)
     }
 
-    fn by_time(&self, range: &wire::TimeRange) -> Result<Vec<Found>, Status> {
-        let store = self.node.raft.store();
-        let from = |&(queue_id, queue): &(QueueId, Queue)| {
-            let min = state::offset_at(store, self.topic.id(), queue_id, queue, range.from_ms);
-            (queue_id, Queue { min, ..queue })
-        };
-        let mut remaining: BTreeMap<QueueId, Queue> = self.queues.iter().map(from).collect();
-        let (mut found, mut lost) = (Vec::new(), 0);
-        // Keep scanning past messages whose records were deleted or lost, until enough messages are
-        // found.
-        loop {
-            let entries = self.oldest_entries(&remaining, range.to_ms);
-            if entries.is_empty() {
-                return Ok(found);
-            }
-            for (queue_id, offset, entry) in entries {
-                match self.describe_queued(queue_id, offset, &entry)? {
-                    Some(message) => found.push(message),
-                    None => lost += 1,
-                }
-                if found.len() >= self.count {
-                    return Ok(found);
-                }
-                check_lost(lost)?;
-                if let Some(queue) = remaining.get_mut(&queue_id) {
-                    queue.min = queue.min.max(offset + 1);
-                }
-            }
+    /// Returns the matches, whether the scan stopped at a limit, and its progress.
+    fn scan(
+        &self,
+        scan: &Scan,
+        now_ms: u64,
+    ) -> Result<(Vec<Found>, bool, Option<wire::ScanProgress>), Status> {
+        let scanned = scan.run(self.node, (self.topic.id(), self.queues), self.count, now_ms)?;
+        let mut found = Vec::new();
+        for (mut queued, entry, before) in scanned.matches {
+            self.prepare(&mut queued.message)?;
+            let mut described = self.describe(queued, &entry);
+            described.details.before = Some(before);
+            found.push(described);
         }
+        Ok((found, scanned.is_cut, Some(scanned.progress)))
     }
 
-    /// Returns the oldest [`COUNT_MAX`] index entries of `queues` that were stored before `to_ms`.
-    /// A `to_ms` of 0 means no limit.
-    fn oldest_entries(
-        &self,
-        queues: &BTreeMap<QueueId, Queue>,
-        to_ms: u64,
-    ) -> Vec<(QueueId, QueueOffset, IndexEntry)> {
-        let (store, count) = (self.node.raft.store(), COUNT_MAX as usize);
-        let mut entries = Vec::new();
-        for (&queue_id, &Queue { min, max, .. }) in queues {
-            let mut taken = 0;
-            state::index_entries(store, self.topic.id(), queue_id, min, max, |offset, entry| {
-                let wanted = (to_ms == 0 || entry.stored_ms < to_ms) && taken < count;
-                if wanted {
-                    taken += 1;
-                    entries.push((queue_id, offset, entry));
-                }
-                wanted
-            });
-        }
-        entries.sort_by_key(|(queue_id, offset, entry)| {
-            (entry.stored_ms, entry.enqueued_index(), *queue_id, *offset)
-        });
-        entries.truncate(count);
-        entries
+    fn describe_deleted(&self, queue_id: QueueId, offset: QueueOffset, since_ms: u64) -> Found {
+        let is_expired = has_expired(self.node, self.topic.id(), queue_id, offset);
+        let whereabouts = if is_expired { Whereabouts::Expired } else { Whereabouts::Gone };
+        let details = wire::FoundMessage {
+            whereabouts: whereabouts.into(),
+            queue_id: Some(queue_id.get()),
+            offset: Some(offset.get()),
+            since_ms,
+            ..Default::default()
+        };
+        Found { details, message: None }
     }
 
     /// Describes a message in a queue. Returns `None` if the message was deleted or lost.
@@ -314,18 +295,24 @@ impl Search<'_> {
         entry: &IndexEntry,
     ) -> Result<Option<Found>, Status> {
         let Some(message) = self.read(entry)? else { return Ok(None) };
-        let message = Some(QueuedMessage::new(message, queue_id, offset, entry));
-        let copies = copies(self.node, (self.topic.id(), queue_id, offset), entry);
+        Ok(Some(self.describe(QueuedMessage::new(message, queue_id, offset, entry), entry)))
+    }
+
+    fn describe(&self, message: QueuedMessage, entry: &IndexEntry) -> Found {
+        let QueuedMessage { queue_id, offset, .. } = message;
+        let own = QueuePosition { topic_id: self.topic.id(), queue_id, offset, entry: *entry };
+        let mut copies = requeued(self.node, entry.log_index, entry.offset);
+        copies.retain(|copy| !copy.is_same_position(&own));
         let details = wire::FoundMessage {
             whereabouts: Whereabouts::InQueue.into(),
             queue_id: Some(queue_id.get()),
             offset: Some(offset.get()),
             since_ms: entry.stored_ms,
-            groups: self.group_states(queue_id, offset, entry.message_group_hash),
+            groups: group_states(self.node, &own).into_iter().map(|(_, state)| state).collect(),
             copies: copies.iter().map(|copy| self.position(copy)).collect(),
             ..Default::default()
         };
-        Ok(Some(Found { details, message }))
+        Found { details, message: Some(message) }
     }
 
     /// Reads a delayed or half message, unless it was deleted or lost.
@@ -336,6 +323,12 @@ impl Search<'_> {
 
     fn read(&self, entry: &IndexEntry) -> Result<Option<Record>, Status> {
         let Some(mut message) = read_if_present(self.node, entry)? else { return Ok(None) };
+        self.prepare(&mut message)?;
+        Ok(Some(message))
+    }
+
+    /// Removes the body if the request omits it, and counts the message against the size limit.
+    fn prepare(&self, message: &mut Record) -> Result<(), Status> {
         if self.omit_bodies {
             message.update(|message| {
                 (message.body, message.uncompressed_bytes) = (Bytes::new(), 0);
@@ -344,8 +337,7 @@ impl Search<'_> {
         }
         let decoded_bytes = message.bytes().len() + message.expansion_bytes() as usize;
         self.bytes.update(|bytes| bytes + decoded_bytes);
-        check_response_size(self.bytes.get())?;
-        Ok(Some(message))
+        check_response_size(self.bytes.get())
     }
 
     fn position(&self, position: &QueuePosition) -> wire::MessagePlace {
@@ -357,76 +349,73 @@ impl Search<'_> {
             offset: position.offset.get(),
         }
     }
-
-    /// Returns the delivery state of a message in each consumer group of the topic. Holds the state
-    /// lock while it reads the store for a group; otherwise a message that moves concurrently from
-    /// the blocked FIFO messages (in the store) to the in-flight ones (in memory) would be found in
-    /// neither, and reported as consumed.
-    fn group_states(
-        &self,
-        queue_id: QueueId,
-        offset: QueueOffset,
-        message_group_hash: u64,
-    ) -> Vec<wire::GroupState> {
-        let (state, store) = (&self.node.state, self.node.raft.store());
-        let consumed =
-            state.read().consumer_states.ids_for_topic(self.topic.id()).collect::<Vec<_>>();
-        state.flat_map_in_steps(&consumed, |state, ids| {
-            let group = state.groups.get(&ids.group)?.name.clone();
-            let cursor = state.consumer_states.get(ids)?.cursor(queue_id)?;
-            let is_blocked = || {
-                cursor.blocked_count > 0
-                    && state::blocked_offsets(store, *ids, queue_id, message_group_hash, offset, 1)
-                        == [offset]
-            };
-            let mut reported = wire::GroupState { group, ..Default::default() };
-            let delivery_state = match cursor.inflight.get(&offset) {
-                Some(Delivery::Inflight(record)) => {
-                    (reported.attempt, reported.until_ms) = (record.attempt, record.visible_at_ms);
-                    group_state::State::InFlight
-                }
-                Some(Delivery::Deferred { .. }) => group_state::State::HeldBack,
-                None if is_blocked() => group_state::State::HeldBack,
-                None if offset < cursor.next_offset => group_state::State::Consumed,
-                None => group_state::State::NotReached,
-            };
-            reported.set_state(delivery_state);
-            Some(reported)
-        })
-    }
 }
 
-fn deleted_message(queue_id: QueueId, offset: QueueOffset, since_ms: u64) -> Found {
-    let details = wire::FoundMessage {
-        whereabouts: Whereabouts::Gone.into(),
-        queue_id: Some(queue_id.get()),
-        offset: Some(offset.get()),
-        since_ms,
-        ..Default::default()
-    };
-    Found { details, message: None }
+/// Returns the delivery state of a message in each consumer group of the topic. Holds the state
+/// lock while it reads the store for a group; otherwise a message that moves concurrently from the
+/// blocked FIFO messages (in the store) to the in-flight ones (in memory) would be found in neither,
+/// and reported as passed.
+pub(super) fn group_states(
+    node: &Node,
+    position: &QueuePosition,
+) -> Vec<(GroupId, wire::GroupState)> {
+    let QueuePosition { topic_id, queue_id, offset, entry } = *position;
+    let (state, store) = (&node.state, node.raft.store());
+    let consumed = state.read().consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>();
+    state.flat_map_in_steps(&consumed, |state, ids| {
+        let group = state.groups.get(&ids.group)?.name.clone();
+        let cursor = state.consumer_states.get(ids)?.cursor(queue_id)?;
+        let is_blocked = || {
+            let hash = entry.message_group_hash;
+            cursor.blocked_count > 0
+                && state::blocked_offsets(store, *ids, queue_id, hash, offset, 1) == [offset]
+        };
+        let mut reported = wire::GroupState { group, ..Default::default() };
+        let delivery_state = match cursor.inflight.get(&offset) {
+            Some(Delivery::Inflight(record)) => {
+                (reported.attempt, reported.until_ms) = (record.attempt, record.visible_at_ms);
+                group_state::State::InFlight
+            }
+            Some(Delivery::Deferred { .. }) => group_state::State::HeldBack,
+            None if is_blocked() => group_state::State::HeldBack,
+            None if offset < cursor.next_offset => group_state::State::Passed,
+            None => group_state::State::NotReached,
+        };
+        reported.set_state(delivery_state);
+        Some((ids.group, reported))
+    })
+}
+
+/// Returns whether retention has deleted the message at `offset`, which does not exist. Returns
+/// `false` if compaction, a purge or an accepted loss may have removed it instead.
+pub(super) fn has_expired(
+    node: &Node,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    offset: QueueOffset,
+) -> bool {
+    let state = node.state.read();
+    let topic = state.topics.get(&topic_id);
+    let topic = topic.filter(|topic| !topic.record.compacted && !topic.is_dead_letter_topic());
+    let queue = topic.and_then(|topic| topic.queue(queue_id));
+    state.lost_messages == 0 && queue.is_some_and(|queue| offset < queue.min)
 }
 
 fn has_key(found: &Found, key: &str) -> bool {
     found.message.iter().flat_map(|queued| &queued.message.keys).any(|candidate| candidate == key)
 }
 
-/// Returns the other index entries that point to the same record as `entry`, such as dead letters
-/// and redriven messages. Only index entries created after the record was written are found, not
-/// the one created by the send itself.
-pub(super) fn copies(
-    node: &Node,
-    own_position: (TopicId, QueueId, QueueOffset),
-    entry: &IndexEntry,
-) -> Vec<QueuePosition> {
+/// Returns the index entries that point to the record at `record_offset` of a log entry, such as dead
+/// letters and redriven messages. Only index entries created after the record was written are found,
+/// not the one created by the send itself.
+pub(super) fn requeued(node: &Node, log_index: LogIndex, record_offset: u32) -> Vec<QueuePosition> {
     let store = node.raft.store();
-    let positions = key_index::requeued_from(store, entry.log_index).into_iter();
-    positions
-        .filter(|position| *position != own_position)
+    key_index::requeued_from(store, log_index)
+        .into_iter()
         .filter_map(|(topic_id, queue_id, offset)| {
             let entry = state::index_entry(store, topic_id, queue_id, offset)?;
             Some(QueuePosition { topic_id, queue_id, offset, entry })
         })
-        .filter(|copy| copy.entry.offset == entry.offset)
+        .filter(|copy| copy.entry.offset == record_offset)
         .collect()
 }

@@ -1,26 +1,30 @@
 //! Reconstructs the history of one message from the commit log.
 //!
 //! The broker writes no separate trace while messages flow. A query therefore scans the log from
-//! the entry that enqueued the message to the last applied entry, subject to size and time limits.
+//! the entry that enqueued the message, subject to size and time limits. The state says whether a
+//! consumer group has passed the message, and the log says how. The scan ends as soon as it has
+//! explained the state of every group.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use raftmq_proto::ids::{QueueId, TopicId};
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::commit_log::format::FrameKind;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::{data_loss, find, find_topic, run_blocking};
-use crate::log::history::{History, Names, QueuePosition};
+use super::{data_loss, find, find_topic, read_if_present, run_blocking};
+use crate::log::history::{History, Names, QueuePosition, sent_back_from};
 use crate::node::Node;
 use crate::peers::PEER_MESSAGE_BYTES_MAX;
 use raftmq_state as state;
-use raftmq_state::command::{Command, SEND, Visibility};
-use raftmq_state::{IndexEntry, command};
+use raftmq_state::command::{Command, NewMessage, SEND, Visibility};
+use raftmq_state::{IndexEntry, command, key_index};
 
 /// The maximum number of log entries to scan for one history.
 const ENTRIES_MAX: u64 = 2_000_000;
@@ -31,6 +35,8 @@ const BYTES_MAX: u64 = 2 << 30;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The number of bytes to read from the log at a time.
 const CHUNK_BYTES: usize = 4 << 20;
+/// The maximum number of retries of a pull consumer to follow back to the original message.
+const RETRIES_MAX: usize = 64;
 
 /// Limits concurrent scans, because each keeps a CPU core and the disk busy.
 static SCAN_PERMITS: Semaphore = Semaphore::const_new(2);
@@ -61,26 +67,52 @@ fn read(
     request: &wire::MessageHistoryRequest,
 ) -> Result<wire::MessageHistoryResponse, Status> {
     let (queue_id, offset) = (request.queue_id(), request.offset());
-    let Some(entry) = state::index_entry(node.raft.store(), topic_id, queue_id, offset) else {
-        let text =
-            format!("no message at offset {offset} in queue {queue_id} of {}", request.topic);
-        return Err(Status::not_found(text));
+    let Some(mut position) = position_at(node, (topic_id, queue_id, offset)) else {
+        let place = format!("offset {offset} in queue {queue_id} of {}", request.topic);
+        return Err(Status::not_found(if find::has_expired(node, topic_id, queue_id, offset) {
+            format!("the message at {place} has expired; retention deleted it with its history")
+        } else {
+            format!("no message at {place}")
+        }));
     };
-    let position = QueuePosition { topic_id, queue_id, offset, entry };
-    let message_id = node.read(&entry).map_err(data_loss)?.into_message().message_id;
-    let send_info = find_send(node, &names, &position)?;
-    let mut positions = find::copies(node, (topic_id, queue_id, offset), &entry);
-    positions.push(position);
-    if let Some(position) = &send_info.position
-        && !positions.iter().any(|known| known.is_same_position(position))
-    {
-        positions.push(*position);
+    let wire::Message { message_id, topic, .. } =
+        node.read(&position.entry).map_err(data_loss)?.into_message();
+    let (mut positions, mut stored) = (Vec::new(), wire::HistoryEvent::default());
+    for _ in 0..=RETRIES_MAX {
+        let send_info = find_send(node, &names, &position)?;
+        let copies = find::requeued(node, position.entry.log_index, position.entry.offset);
+        for known in copies.into_iter().chain([position]).chain(send_info.position) {
+            add_position(&mut positions, known);
+        }
+        stored = send_info.event;
+        let Some(earlier) = send_info.sent_back_from else { break };
+        // A client can choose any ID, which must not reveal the history of another message.
+        let message = read_if_present(node, &earlier.entry)?;
+        if message.is_none_or(|message| message.message_id != message_id) {
+            break;
+        }
+        position = earlier;
     }
-    let from =
-        positions.iter().map(|position| position.entry.enqueued_index()).min().unwrap_or_default();
+    positions.sort_by_key(|position| position.entry.enqueued_index());
+    let from = positions.first().map_or(LogIndex(0), |first| first.entry.enqueued_index());
     let mut history = History::new(names, message_id.as_bytes(), positions);
-    history.push_initial_event(send_info.event);
-    scan(node, from, history)
+    history.push_initial_event(stored);
+    let (states, observed_count, explained_after, end) = Default::default();
+    Scan { node, history, topic, states, observed_count, explained_after, end }.run(from)
+}
+
+fn position_at(
+    node: &Node,
+    (topic_id, queue_id, offset): (TopicId, QueueId, QueueOffset),
+) -> Option<QueuePosition> {
+    let entry = state::index_entry(node.raft.store(), topic_id, queue_id, offset)?;
+    Some(QueuePosition { topic_id, queue_id, offset, entry })
+}
+
+fn add_position(positions: &mut Vec<QueuePosition>, position: QueuePosition) {
+    if !positions.iter().any(|known| known.is_same_position(&position)) {
+        positions.push(position);
+    }
 }
 
 /// The original send of a message.
@@ -88,6 +120,8 @@ struct SendInfo {
     event: wire::HistoryEvent,
     /// The queue position that the send created, if it created one and it still exists.
     position: Option<QueuePosition>,
+    /// If the send stored a copy that a pull consumer had sent back, the position of the original.
+    sent_back_from: Option<QueuePosition>,
 }
 
 /// Finds the send command that stored a message, following its record back through any relocations
@@ -98,7 +132,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
     loop {
         event.log_index = location.0.get();
         let Some((time_ms, commands)) = commands_at(node, location.0)? else {
-            return Ok(SendInfo { event, position: None });
+            return Ok(SendInfo { event, position: None, sent_back_from: None });
         };
         let mut relocated_from = None;
         for command in commands {
@@ -124,7 +158,10 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                         Visibility::Delayed(due_ms) => event.until_ms = due_ms,
                         Visibility::OnCommit(_) => event.half = true,
                     }
-                    return Ok(SendInfo { event, position });
+                    let from = sent_back_from(&message.message_id)
+                        .filter(|_| names::group_of_topic(&names.topic(send.topic_id)).is_some());
+                    let sent_back_from = from.and_then(|from| position_at(node, from));
+                    return Ok(SendInfo { event, position, sent_back_from });
                 }
                 Command::Relocate(relocate) => {
                     let relocated =
@@ -186,47 +223,241 @@ fn commands_at(node: &Node, log_index: LogIndex) -> Result<Option<(u64, Vec<Comm
     decoded.transpose().map_err(data_loss)
 }
 
-/// Feeds the log entries from `from` to the last applied entry into `history`. Marks the response
-/// as truncated if the scan stops early.
-fn scan(
-    node: &Node,
-    from: LogIndex,
-    mut history: History,
-) -> Result<wire::MessageHistoryResponse, Status> {
-    let started = Instant::now();
-    let end = node.raft.applied().position.map_or(0, |position| position.index + 1);
-    let mut response = wire::MessageHistoryResponse::default();
-    let mut next = from.get();
-    while next < end {
-        response.cut = response.read_entries >= ENTRIES_MAX
-            || response.read_bytes >= BYTES_MAX
-            || started.elapsed() >= SCAN_TIMEOUT
-            || history.is_full();
-        if response.cut {
-            break;
-        }
-        let frames = node.raft.read_entries(next..end, CHUNK_BYTES).map_err(data_loss)?;
-        if frames.is_empty() {
-            // A snapshot installation or retention has removed the entries during the scan.
-            response.cut = true;
-            break;
-        }
-        for (frame, raw) in frames {
-            next = frame.index + 1;
-            response.read_entries += 1;
-            response.read_bytes += raw.len() as u64;
-            if frame.kind != FrameKind::Normal {
-                continue;
+/// A scan of the log for the history of one message.
+struct Scan<'a> {
+    node: &'a Node,
+    history: History,
+    /// The topic to which the message was sent, and to which it is redriven.
+    topic: String,
+    /// The current state of each consumer group, with the index of the message's position.
+    states: Vec<(usize, GroupId, wire::GroupState)>,
+    /// The number of positions that `states` covers.
+    observed_count: usize,
+    /// The last entry that enqueued the message or reset a group. The scan must not end before it.
+    explained_after: LogIndex,
+    /// The entry after the last one that `states` reflects.
+    end: u64,
+}
+
+impl Scan<'_> {
+    /// Replays the log from `from`. Marks the response as truncated if the scan reaches a limit.
+    fn run(mut self, from: LogIndex) -> Result<wire::MessageHistoryResponse, Status> {
+        let started = Instant::now();
+        let mut response = wire::MessageHistoryResponse::default();
+        let mut next = from.get();
+        self.observe();
+        while next < self.end && !(next > self.explained_after.get() && self.is_explained()) {
+            response.cut = response.read_entries >= ENTRIES_MAX
+                || response.read_bytes >= BYTES_MAX
+                || started.elapsed() >= SCAN_TIMEOUT
+                || self.history.is_full();
+            if response.cut {
+                break;
             }
-            let (time_ms, commands) =
-                command::decode_entry_filtered(&frame.body, |kind| kind != SEND)
-                    .map_err(data_loss)?;
-            response.read_until_ms = response.read_until_ms.max(time_ms);
-            history.replay_entry(LogIndex(frame.index), time_ms, &commands);
+            let frames =
+                self.node.raft.read_entries(next..self.end, CHUNK_BYTES).map_err(data_loss)?;
+            if frames.is_empty() {
+                // A snapshot installation or retention has removed the entries during the scan.
+                response.cut = true;
+                break;
+            }
+            let has_sends = self.states.iter().any(|(_, id, _)| self.may_send_back(*id));
+            for (frame, raw) in frames {
+                next = frame.index + 1;
+                response.read_entries += 1;
+                response.read_bytes += raw.len() as u64;
+                if frame.kind != FrameKind::Normal {
+                    continue;
+                }
+                let (time_ms, commands) =
+                    command::decode_entry_filtered(&frame.body, |kind| has_sends || kind != SEND)
+                        .map_err(data_loss)?;
+                response.read_until_ms = response.read_until_ms.max(time_ms);
+                let log_index = LogIndex(frame.index);
+                for (topic_id, copy) in self.history.replay_entry(log_index, time_ms, &commands) {
+                    self.follow(topic_id, copy, log_index);
+                }
+            }
+        }
+        // A pull consumer can send a message back before its group has an offset in the queue.
+        let observed: BTreeSet<_> =
+            self.states.iter().map(|(index, id, _)| (*index, *id)).collect();
+        for (index, group_id) in self.history.ended().filter(|key| !observed.contains(key)) {
+            if let Some(group) = self.history.names.groups.get(&group_id).cloned() {
+                let state =
+                    wire::GroupState { group, state: State::Passed.into(), ..Default::default() };
+                self.states.push((index, group_id, state));
+            }
+        }
+        let outcome = |(index, group_id, state): &(usize, GroupId, wire::GroupState)| {
+            let place = Some(self.history.names.position(&self.history.positions[*index]));
+            if response.cut && self.is_reset_since(*index, *group_id, LogIndex(next)) {
+                return wire::GroupState { place, ..state.clone() };
+            }
+            wire::GroupState { place, ..self.outcome(*index, *group_id, state, next >= self.end) }
+        };
+        response.outcomes = self.states.iter().map(outcome).collect();
+        response.events = self.history.into_events();
+        Ok(response)
+    }
+
+    /// Reads the states of the consumer groups at the positions that are new.
+    fn observe(&mut self) {
+        for (index, position) in self.history.positions.iter().enumerate().skip(self.observed_count)
+        {
+            self.explained_after = self.explained_after.max(position.entry.enqueued_index());
+            for (group_id, reported) in find::group_states(self.node, position) {
+                let state = self.node.state.read();
+                let consumer =
+                    state.consumer_states.get(&GroupTopic::new(group_id, position.topic_id));
+                let reset_at = consumer.map_or(LogIndex(0), |consumer| consumer.last_reset_index);
+                self.explained_after = self.explained_after.max(reset_at);
+                self.states.push((index, group_id, reported));
+            }
+        }
+        self.observed_count = self.history.positions.len();
+        self.end = self.node.raft.applied().position.map_or(0, |position| position.index + 1);
+    }
+
+    /// Adds the positions of a copy that a pull consumer has sent back in the entry at `log_index`.
+    fn follow(&mut self, topic_id: TopicId, copy: &NewMessage, log_index: LogIndex) {
+        let node = self.node;
+        let sends =
+            key_index::by_message_id(&node.state, node.raft.store(), topic_id, &copy.message_id);
+        let queued = sends.into_iter().filter_map(|send| send.position);
+        let queued = queued.filter_map(|(id, offset)| position_at(node, (topic_id, id, offset)));
+        for position in queued.chain(find::requeued(node, log_index, copy.record_offset)) {
+            add_position(&mut self.history.positions, position);
+            // A pop consumer may have dead-lettered the copy.
+            for later in find::requeued(node, position.entry.log_index, position.entry.offset) {
+                add_position(&mut self.history.positions, later);
+            }
+        }
+        self.observe();
+    }
+
+    /// Returns whether the group has a topic to which a pull consumer could have sent the message.
+    fn may_send_back(&self, group_id: GroupId) -> bool {
+        let state = self.node.state.read();
+        state.groups.get(&group_id).is_some_and(|group| {
+            let names = [names::retry_topic(&group.name), names::dead_letter_topic(&group.name)];
+            names.iter().any(|name| state.topic(name).is_some())
+        })
+    }
+
+    /// Returns whether the group's cursor was reset at `since` or later. The outcome that a replay of
+    /// the earlier entries has found may then no longer hold.
+    fn is_reset_since(&self, index: usize, group_id: GroupId, since: LogIndex) -> bool {
+        let position = &self.history.positions[index];
+        let state = self.node.state.read();
+        let consumer = state.consumer_states.get(&GroupTopic::new(group_id, position.topic_id));
+        let cursor = consumer.and_then(|consumer| consumer.cursor(position.queue_id));
+        cursor.is_some_and(|cursor| cursor.reset.as_ref().is_some_and(|reset| reset.index >= since))
+    }
+
+    /// Returns whether the rest of the log cannot add to the history.
+    fn is_explained(&self) -> bool {
+        self.states.iter().all(|(index, group_id, state)| {
+            match self.outcome(*index, *group_id, state, false).state() {
+                // A pull consumer sends a message back before it commits a later offset.
+                State::NotReached => !self.may_send_back(*group_id),
+                State::InFlight | State::HeldBack | State::Passed | State::DeadLetterRemoved => {
+                    false
+                }
+                _ => true,
+            }
+        })
+    }
+
+    /// Refines the `current` state of a group with the replay. `is_complete` says whether the
+    /// replay has reached the end of the log.
+    fn outcome(
+        &self,
+        index: usize,
+        group_id: GroupId,
+        current: &wire::GroupState,
+        is_complete: bool,
+    ) -> wire::GroupState {
+        let position = &self.history.positions[index];
+        let mut outcome = current.clone();
+        let Some(end) = self.history.end(index, group_id) else {
+            if is_complete
+                && current.state() == State::Passed
+                && !self.history.is_touched(index, group_id)
+                && self.may_start_later(group_id, position)
+            {
+                outcome.set_state(State::StartedAfter);
+            }
+            return outcome;
+        };
+        let is_sent_back = matches!(end.kind(), Kind::SentBack | Kind::DeadLettered);
+        if current.state() != State::Passed && !(is_complete && is_sent_back) {
+            return outcome;
+        }
+        (outcome.attempt, outcome.until_ms) = (end.attempt, end.until_ms);
+        outcome.set_state(match end.kind() {
+            Kind::Acked => State::Acknowledged,
+            Kind::PassedOver => State::Filtered,
+            Kind::OffsetReset => State::SkippedByReset,
+            Kind::StartedAfter => State::StartedAfter,
+            Kind::OffsetCommitted => State::OffsetCommitted,
+            Kind::SentBack => State::SentBack,
+            Kind::DeadLettered => self.dead_letter_state(position, end, is_complete),
+            _ => State::Passed,
+        });
+        outcome
+    }
+
+    /// Returns whether a subscription can create the group's cursor after existing messages. Such a
+    /// command does not contain the offset.
+    fn may_start_later(&self, group_id: GroupId, position: &QueuePosition) -> bool {
+        let start = self.node.state.read().groups.get(&group_id).and_then(|group| group.start);
+        state::is_lite(position.queue_id)
+            || start.is_some_and(|start| start.kind() != wire::start::Kind::Earliest)
+    }
+
+    /// Returns what became of the dead letter that `event` created. The log does not record the
+    /// offset of a dead letter, so the cause of its removal is found by excluding the others.
+    fn dead_letter_state(
+        &self,
+        position: &QueuePosition,
+        event: &wire::HistoryEvent,
+        is_complete: bool,
+    ) -> State {
+        let (history, created) = (&self.history, LogIndex(event.log_index));
+        // The dead letter can be newer than the positions with which the scan began.
+        let copies = find::requeued(self.node, position.entry.log_index, position.entry.offset);
+        let state = self.node.state.read();
+        let topic = state.topic(&names::dead_letter_topic(&event.group));
+        let topic = topic.filter(|topic| topic.record.created_ms <= event.time_ms);
+        let is_dead_letter = |copy: &QueuePosition| {
+            topic.is_some_and(|topic| topic.id() == copy.topic_id)
+                && copy.entry.enqueued_index() == created
+        };
+        if history.positions.iter().chain(&copies).any(is_dead_letter) {
+            return State::DeadLettered;
+        }
+        if history.is_redriven_after(event) {
+            return State::Redriven;
+        }
+        let Some(topic) = topic else { return State::DeadLetterRemoved };
+        let is_later = |last: Option<&LogIndex>| last.is_some_and(|last| *last > created);
+        let may_be_purged = is_later(history.last_purge.get(&topic.id()));
+        // A redriven copy outlives an older message of the same topic.
+        let may_be_redriven = history.names.topic(position.topic_id) != self.topic
+            && (!is_complete || is_later(history.last_redrive.get(&topic.id())));
+        let is_untrimmed = topic.queues.iter().all(|queue| queue.min == QueueOffset(0));
+        let is_retained = is_complete
+            && topic.record.retention_ms == 0
+            && history.last_topic_update < created
+            && state.trimmed_before <= created;
+        match (may_be_purged, is_untrimmed || is_retained) {
+            _ if may_be_redriven => State::DeadLetterRemoved,
+            (true, true) => State::Purged,
+            (false, false) if is_complete => State::DeadLetterExpired,
+            _ => State::DeadLetterRemoved,
         }
     }
-    response.events = history.into_events();
-    Ok(response)
 }
 
 #[cfg(test)]

@@ -88,12 +88,12 @@ fn read(
 
 /// Selects the first or the last index entries of an offset range.
 #[derive(Clone, Copy)]
-enum Keep {
+pub(super) enum Keep {
     First(usize),
     Last(usize),
 }
 
-fn read_index_entries(
+pub(super) fn read_index_entries(
     node: &Node,
     topic_id: TopicId,
     queue_id: QueueId,
@@ -118,7 +118,7 @@ fn read_index_entries(
 
 /// Returns the last `count` index entries of a queue. Offsets may have gaps, so the search window
 /// grows backwards until it has enough. `last_from` returns the last entries from an offset on.
-fn last_entries<T>(
+pub(super) fn last_entries<T>(
     count: usize,
     (min, max): (QueueOffset, QueueOffset),
     last_from: impl Fn(QueueOffset) -> VecDeque<T>,

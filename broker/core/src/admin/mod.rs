@@ -20,6 +20,7 @@ pub(crate) mod lite;
 pub mod losses;
 pub(crate) mod messages;
 pub(crate) mod offsets;
+pub(crate) mod scan;
 pub(crate) mod topics;
 pub(crate) mod transactions;
 pub(crate) mod users;

@@ -40,6 +40,11 @@ pub struct Client {
     pub(crate) last_seen: Instant,
     /// The open notification streams, each with its stream ID.
     pub(super) streams: Vec<(u64, mpsc::Sender<QueuedNotification>)>,
+    /// The Unix time in milliseconds since which the client has had a stream without interruption.
+    pub(super) connected_ms: u64,
+    /// The `ip:port` from which the client last registered on this node. The address in the profile
+    /// may come from the report of another node.
+    pub(super) local_address: String,
     /// The other nodes that the client is connected to, by node ID, with the time at which each
     /// last reported that connection.
     pub(super) peer_reports: BTreeMap<u64, Instant>,
@@ -67,9 +72,11 @@ impl Client {
         let (streams, peer_reports, published_topics, hosts) = Default::default();
         let last_seen = Instant::now();
         Self {
+            local_address: profile.address.clone(),
             profile,
             last_seen,
             streams,
+            connected_ms: 0,
             peer_reports,
             published_topics,
             hosts,

@@ -16,6 +16,7 @@ pub mod connections;
 mod filters;
 mod groups;
 mod index;
+pub mod listing;
 pub mod notification;
 mod notify;
 mod profile;
@@ -186,6 +187,9 @@ impl ClientRegistry {
                 member.since_ms = member.since_ms.min(existing.since_ms);
                 member.keep_subscription_times(existing);
             }
+        }
+        if let (None, Some(client)) = (via_node, index.by_id.peek_mut(id)) {
+            client.local_address.clone_from(&profile.address);
         }
         // Each connection has a different port, which must not count as a profile change. Memory is
         // accounted per host, so the address can be updated in place.

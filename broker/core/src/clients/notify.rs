@@ -14,6 +14,7 @@ use crate::admission::memory::ResponsePermit;
 use crate::clients::notification::{
     ClientQuery, ClientQueryResponse, Notification, Recipient, Responder,
 };
+use crate::log::clock;
 
 /// The timeout for a client's response to a query. Admin tools time out after 5 s.
 pub(crate) const CLIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -177,7 +178,12 @@ impl ClientRegistry {
     /// is not registered.
     pub fn stream_opened(&self, id: &str, stream: mpsc::Sender<QueuedNotification>) -> Option<u64> {
         let number = self.next_id.fetch_add(1, Ordering::Relaxed);
-        self.index.lock().by_id.get_mut(id)?.streams.push((number, stream));
+        let mut index = self.index.lock();
+        let client = index.by_id.get_mut(id)?;
+        if client.streams.is_empty() {
+            client.connected_ms = clock::now_ms();
+        }
+        client.streams.push((number, stream));
         Some(number)
     }
 

@@ -49,7 +49,8 @@ impl BrokerRequest for Ack {
         for receipt_handle in &self.receipt_handles {
             submitted.push(match decode_receipt(node, ids, receipt_handle) {
                 Ok(receipt) => {
-                    let command = Command::Ack(wire::Ack { receipt: Some(receipt) });
+                    let command =
+                        Command::Ack(wire::Ack { receipt: Some(receipt), filtered: false });
                     let slot = node.proposer.slot().await?;
                     Ok(if holds_up_consumer(&node.state.read(), &receipt) {
                         slot.submit_urgent(&command)

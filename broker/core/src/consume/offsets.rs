@@ -124,7 +124,8 @@ impl GetOffset {
                     let from_first = from_first || start == ConsumeFrom::First;
                     wire::QueueOffset::new(queue_id, if from_first { queue.min } else { queue.max })
                 });
-            node.proposer.propose(&advance_command(ids, initial.collect(), None)).await?;
+            let start = wire::CommitOffsets { is_start: true, ..advance(ids, initial.collect()) };
+            node.proposer.propose(&Command::CommitOffsets(start)).await?;
             // The dispatcher was needed only for its permit, because pull consumers do not use it.
             node.dispatchers.remove(ids);
         }
@@ -283,9 +284,13 @@ pub(super) fn advance_command(
     queues: Vec<wire::QueueOffset>,
     confirms: Option<LogIndex>,
 ) -> Command {
-    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
     let reset_index = confirms.map_or(0, LogIndex::get);
-    Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues, reset_index })
+    Command::CommitOffsets(wire::CommitOffsets { reset_index, ..advance(ids, queues) })
+}
+
+fn advance(ids: GroupTopic, queues: Vec<wire::QueueOffset>) -> wire::CommitOffsets {
+    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    wire::CommitOffsets { group_id, topic_id, queues, ..Default::default() }
 }
 
 /// Buffers the commit offset of a pull request until [`flush_buffered_commits`] runs, because a log

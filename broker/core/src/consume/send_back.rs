@@ -14,6 +14,7 @@ use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 
 use super::ack::count_dead_letter;
+use crate::log::history::sent_back_id;
 use crate::log::{Record, clock};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
@@ -105,8 +106,7 @@ impl BrokerRequest for SendBack {
         // that a message that fails again after an offset reset is retried again. `reset_at` is not
         // persisted and differs on a node that has restarted, so a request that is repeated on the
         // next leader may add a second retry. That is less harmful than losing the retry.
-        let (queue_id, offset) = (self.queue_id, self.offset);
-        let message_id = format!("{topic_id}-{queue_id}-{offset}-{reset_at}").into();
+        let message_id = sent_back_id((topic_id, self.queue_id, self.offset), reset_at).into();
         let record = Record::new(wire::Message { retries, ..message });
         let _copy_memory = node.memory.reserve_decoded(requester, record.bytes().len())?;
         let _reservation = node.disk_budget.reserve(&[record.bytes().len()])?;

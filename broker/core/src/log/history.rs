@@ -7,18 +7,20 @@
 //! The replay does not see other messages. It therefore wrongly reports a delivery if the leader
 //! selected a FIFO message that the state machine then deferred (left for later delivery), because
 //! an earlier message of the same message group was still unconsumed. It does the same if the
-//! leader predicted the offsets of new messages for a pop, and the prediction failed.
+//! leader predicted the offsets of new messages for a pop, and the prediction failed. Neither leads
+//! to a wrong outcome: only a real delivery has a receipt with which a consumer can end it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::ClientKey;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 
-use raftmq_state::command::Command;
-use raftmq_state::{Delivery, IndexEntry, PopContext, SharedState, command};
+use super::Record;
+use raftmq_state::command::{Command, NewMessage, Visibility};
+use raftmq_state::{Delivery, IndexEntry, Inflight, PopContext, SharedState, command};
 
 /// A position of the message in a queue, with its index entry.
 #[derive(Clone, Copy, Debug)]
@@ -36,18 +38,41 @@ impl QueuePosition {
     }
 }
 
+/// Returns the deduplication ID of the copy that is stored when a pull consumer sends back the
+/// message at a position. It is also the only link from the copy to that message.
+pub(crate) fn sent_back_id(
+    (topic_id, queue_id, offset): (TopicId, QueueId, QueueOffset),
+    reset_at: LogIndex,
+) -> String {
+    format!("{topic_id}-{queue_id}-{offset}-{reset_at}")
+}
+
+/// Returns the position in an ID that [`sent_back_id`] has created.
+pub(crate) fn sent_back_from(id: &[u8]) -> Option<(TopicId, QueueId, QueueOffset)> {
+    let mut parts = str::from_utf8(id).ok()?.split('-');
+    let (topic_id, queue_id) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    Some((TopicId(topic_id), QueueId(queue_id), QueueOffset(parts.next()?.parse().ok()?)))
+}
+
 /// The names of topics and consumer groups, by ID.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     pub topics: BTreeMap<TopicId, String>,
     pub groups: BTreeMap<GroupId, String>,
+    /// The consumer group of each retry topic and dead-letter topic.
+    pub owners: BTreeMap<TopicId, GroupId>,
 }
 
 impl Names {
     pub(crate) fn from_state(state: &SharedState) -> Self {
         let topics = state.filter_map_topics(|topic| Some((topic.id(), topic.record.name.clone())));
         let groups = state.map_groups(|group| (group.id(), group.name.clone()));
-        Self { topics: topics.into_iter().collect(), groups: groups.into_iter().collect() }
+        let ids: BTreeMap<&str, GroupId> = groups.iter().map(|(id, name)| (&**name, *id)).collect();
+        let owner = |(topic_id, name): &(TopicId, String)| {
+            Some((*topic_id, *ids.get(names::group_of_topic(name)?)?))
+        };
+        let owners = topics.iter().filter_map(owner).collect();
+        Self { topics: topics.into_iter().collect(), groups: groups.into_iter().collect(), owners }
     }
 
     fn group(&self, id: GroupId) -> String {
@@ -73,9 +98,18 @@ const EVENTS_MAX: usize = 2_000;
 /// Builds the history of one message from log entries that are fed in order.
 #[derive(Debug, Default)]
 pub struct History {
-    names: Names,
+    pub(crate) names: Names,
     message_id: Vec<u8>,
-    positions: Vec<QueuePosition>,
+    /// The known positions of the message. The caller adds those of copies that are sent back.
+    pub(crate) positions: Vec<QueuePosition>,
+    /// The IDs of the copies that were sent back, because a repeated request stores nothing.
+    sent_back: BTreeSet<bytes::Bytes>,
+    /// The last entry that purged messages, by dead-letter topic.
+    pub(crate) last_purge: BTreeMap<TopicId, LogIndex>,
+    /// The last entry that redrove messages, by dead-letter topic.
+    pub(crate) last_redrive: BTreeMap<TopicId, LogIndex>,
+    /// The last entry that changed a topic, and thus possibly its retention.
+    pub(crate) last_topic_update: LogIndex,
     /// The delivery state, by (index in `positions`, consumer group ID).
     group_states: BTreeMap<(usize, GroupId), GroupState>,
     events: Vec<wire::HistoryEvent>,
@@ -94,6 +128,25 @@ struct GroupState {
     /// failed, so the cursor lies between this offset and `cursor`.
     predicted_from: Option<QueueOffset>,
     delivery: Option<Delivery>,
+    /// The last delivery that the leader selected but the replay rejected, with its event. A
+    /// receipt for it proves that the replay was wrong.
+    rejected: Option<(Inflight, wire::HistoryEvent)>,
+    /// Whether a command has been seen that may have moved the cursor past the message.
+    is_touched: bool,
+    /// The event with which the group finished the message, if it has.
+    end: Option<wire::HistoryEvent>,
+    /// The log index of the last offset reset, and whether it awaits a consumer's confirmation.
+    reset: Option<(LogIndex, bool)>,
+}
+
+/// The reason for which a command sets cursors.
+#[derive(Clone, Copy)]
+struct Move {
+    kind: Kind,
+    /// For a command that only advances cursors, the log index of the reset that it confirms.
+    confirms: Option<u64>,
+    /// The log index of the last reset that the command may override, if it is limited.
+    overrides: Option<u64>,
 }
 
 impl History {
@@ -112,37 +165,109 @@ impl History {
         self.events.len() >= EVENTS_MAX
     }
 
-    pub(crate) fn into_events(self) -> Vec<wire::HistoryEvent> {
+    /// Returns the event with which a group finished the message at `positions[index]`.
+    pub(crate) fn end(&self, index: usize, group_id: GroupId) -> Option<&wire::HistoryEvent> {
+        self.group_states.get(&(index, group_id))?.end.as_ref()
+    }
+
+    /// Returns whether any command may have moved a group's cursor past `positions[index]`.
+    pub(crate) fn is_touched(&self, index: usize, group_id: GroupId) -> bool {
+        self.group_states.get(&(index, group_id)).is_some_and(|state| state.is_touched)
+    }
+
+    /// Iterates over the arguments for which [`Self::end`] has an event.
+    pub(crate) fn ended(&self) -> impl Iterator<Item = (usize, GroupId)> {
+        self.group_states.iter().filter(|(_, state)| state.end.is_some()).map(|(key, _)| *key)
+    }
+
+    /// Returns whether the message was redriven from the group of `dead_lettered` after that event.
+    pub(crate) fn is_redriven_after(&self, dead_lettered: &wire::HistoryEvent) -> bool {
+        self.events.iter().any(|event| {
+            event.kind() == Kind::Redriven
+                && event.group == dead_lettered.group
+                && event.log_index > dead_lettered.log_index
+        })
+    }
+
+    pub(crate) fn into_events(mut self) -> Vec<wire::HistoryEvent> {
+        self.events.sort_by_key(|event| event.log_index);
         self.events
     }
 
     /// Replays the next log entry. Each command is paired with its ordinal in the entry; sends may
     /// be omitted. The log index and the ordinal form the nonce that identifies a delivery in its
-    /// receipt.
-    pub(crate) fn replay_entry(
+    /// receipt. Returns the copies that pull consumers have sent back, with their topics.
+    pub(crate) fn replay_entry<'a>(
         &mut self,
         log_index: LogIndex,
         time_ms: u64,
-        commands: &[(u64, Command)],
-    ) {
+        commands: &'a [(u64, Command)],
+    ) -> Vec<(TopicId, &'a NewMessage)> {
+        let mut copies = Vec::new();
         self.log_index = log_index;
         self.time_ms = self.time_ms.max(time_ms);
         for (ordinal, command) in commands {
             self.replay_command(log_index.get() * command::COMMANDS_MAX as u64 + ordinal, command);
+            if let Command::Send(send) = command
+                && let Some(&group_id) = self.names.owners.get(&send.topic_id)
+            {
+                let own = send.messages.iter().filter(|copy| self.send_back(group_id, copy));
+                copies.extend(own.map(|copy| (send.topic_id, copy)));
+            }
         }
         self.record_requeues(commands);
+        copies
+    }
+
+    /// Replays a send to a retry or dead-letter topic. Returns whether it is a copy of the message.
+    fn send_back(&mut self, group_id: GroupId, copy: &NewMessage) -> bool {
+        let index = sent_back_from(&copy.message_id).and_then(|from| self.position_index(from));
+        let Some(index) = index else { return false };
+        // A client can send with any ID, but then its record has that ID too.
+        let original = Record::decode(copy.record.clone()).map(Record::into_message);
+        if !original.is_ok_and(|message| message.message_id.as_bytes() == self.message_id) {
+            return false;
+        }
+        let id = [&group_id.get().to_be_bytes()[..], &copy.message_id].concat();
+        if !self.sent_back.insert(id.into()) {
+            return false;
+        }
+        let (kind, until_ms) = match copy.visibility {
+            Visibility::Delayed(due_ms) => (Kind::SentBack, due_ms),
+            _ => (Kind::DeadLettered, 0),
+        };
+        self.push_end(index, group_id, kind, |event| event.until_ms = until_ms);
+        true
     }
 
     fn replay_command(&mut self, nonce: u64, command: &Command) {
         match command {
             Command::Pop(pop) => self.pop(nonce, pop),
-            Command::Ack(ack) => self.ack(&ack.receipt.unwrap_or_default()),
+            Command::Ack(ack) => self.ack(ack),
             Command::ChangeInvisible(change) => self.change_invisible(nonce, change),
             Command::DeadLetter(dead_letter) => self.dead_letter(dead_letter),
             Command::Renew(renew) => self.renew(renew),
             Command::ReleaseClient(release) => self.release_client(release),
-            Command::SetOffsets(reset) => self.move_cursors(reset.ids(), &reset.queues, false),
-            Command::CommitOffsets(commit) => self.move_cursors(commit.ids(), &commit.queues, true),
+            Command::SetOffsets(set) => {
+                let kind = match (set.is_reset, set.reset_index) {
+                    (true, _) => Kind::OffsetReset,
+                    (false, Some(_)) => Kind::OffsetCommitted,
+                    (false, None) => Kind::StartedAfter,
+                };
+                let reason = Move { kind, confirms: None, overrides: set.reset_index };
+                self.move_cursors(set.ids(), &set.queues, reason);
+            }
+            Command::CommitOffsets(commit) => {
+                let kind = if commit.is_start { Kind::StartedAfter } else { Kind::OffsetCommitted };
+                let reason = Move { kind, confirms: Some(commit.reset_index), overrides: None };
+                self.move_cursors(commit.ids(), &commit.queues, reason);
+            }
+            Command::Discard(purge) => _ = self.last_purge.insert(purge.topic_id(), self.log_index),
+            Command::Redrive(redrive) => {
+                self.last_redrive.insert(redrive.topic_id(), self.log_index);
+            }
+            Command::UpdateTopic(_) => self.last_topic_update = self.log_index,
+            Command::Versioned(command, _) => self.replay_command(nonce, command),
             // Retention moves cursors past the messages that it deletes. The replay does not know
             // how far, so it forgets all cursors.
             Command::Trim(_) | Command::TrimQueues(_) => {
@@ -160,24 +285,29 @@ impl History {
             if position.entry.requeued_index != Some(self.log_index) {
                 continue;
             }
-            let is_redrive = |(_, command): &(u64, Command)| {
-                let Command::Redrive(redrive) = command else { return false };
-                redrive.messages.iter().any(|message| message.to_topic_id() == position.topic_id)
-            };
+            let redriven_from = commands.iter().find_map(|(_, command)| {
+                let Command::Redrive(redrive) = command else { return None };
+                let mut targets = redrive.messages.iter().map(wire::RedrivenMessage::to_topic_id);
+                targets.any(|topic_id| topic_id == position.topic_id).then(|| redrive.topic_id())
+            });
             let is_commit = |(_, command): &(u64, Command)| {
                 let Command::EndTransaction(end) = command else { return false };
                 end.topic_id() == position.topic_id && end.transaction_id == self.message_id
             };
             let kind = if position.entry.dead_letter {
                 Kind::BecameDeadLetter
-            } else if commands.iter().any(is_redrive) {
+            } else if redriven_from.is_some() {
                 Kind::Redriven
             } else if commands.iter().any(is_commit) {
                 Kind::Committed
             } else {
                 Kind::Due
             };
-            self.events.push(self.event(kind, position));
+            let from = redriven_from.filter(|_| kind == Kind::Redriven);
+            let topic = from.and_then(|topic_id| self.names.topics.get(&topic_id));
+            let group = topic.and_then(|name| names::group_of_topic(name)).unwrap_or_default();
+            let event = wire::HistoryEvent { group: group.into(), ..self.event(kind, position) };
+            self.events.push(event);
         }
     }
 
@@ -213,16 +343,23 @@ impl History {
             events.push((Kind::Repeated, record.attempt));
             state.delivery = Some(record.into());
         }
-        if part.again.contains(&offset)
-            && let Some(record) =
-                state.delivery.as_ref().and_then(|delivery| context.next_delivery(delivery))
-        {
-            events.push((Kind::HandedOut, record.attempt));
-            state.delivery = Some(record.into());
+        let mut rejected = None;
+        if part.again.contains(&offset) {
+            match state.delivery.as_ref().and_then(|delivery| context.next_delivery(delivery)) {
+                Some(record) => {
+                    events.push((Kind::HandedOut, record.attempt));
+                    state.delivery = Some(record.into());
+                }
+                None => rejected = Some(context.first_delivery(0)),
+            }
         }
+        let is_covered = (part.from_offset..part.next_offset).contains(&offset);
+        let has_started_after =
+            state.end.as_ref().is_some_and(|end| end.kind() == Kind::StartedAfter);
         // A pop that does not start at the group's cursor is stale, for example after a leader
         // change, and delivers no new messages.
         let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset())
+            || is_covered && has_started_after
             || state
                 .predicted_from
                 .is_some_and(|from| (Some(from)..state.cursor).contains(&Some(part.from_offset())));
@@ -230,7 +367,7 @@ impl History {
             let from = state.predicted_from.unwrap_or(part.from_offset());
             state.predicted_from = (!part.predicted_tags.is_empty()).then_some(from);
             state.cursor = Some(part.next_offset());
-            if (part.from_offset..part.next_offset).contains(&offset) {
+            if is_covered {
                 let (kind, delivery) = if part.held.contains(&offset) {
                     (Kind::HeldBack, Some(Delivery::Deferred { message_group_hash: 0 }))
                 } else if part.taken.contains(&offset) {
@@ -241,31 +378,52 @@ impl History {
                     (Kind::PassedOver, None)
                 };
                 events.push((kind, delivery.as_ref().map_or(0, Delivery::attempt)));
-                state.delivery = delivery;
+                (state.delivery, state.end) = (delivery, None);
+            } else if part.from_offset > offset && !state.is_touched {
+                // Nothing has moved the cursor past the message, so it was created beyond it.
+                events.push((Kind::StartedAfter, 0));
+            }
+        } else if part.taken.contains(&offset) {
+            rejected = Some(context.first_delivery(0));
+        }
+        state.is_touched |= is_covered;
+        let describe = |event: &mut wire::HistoryEvent| {
+            ClientKey::id_of(&pop.client_id).clone_into(&mut event.client_id);
+            event.until_ms = pop.visible_at_ms;
+        };
+        let group_id = pop.group_id();
+        for (kind, attempt) in events {
+            match kind {
+                Kind::PassedOver => self.push_end(index, group_id, kind, |_| ()),
+                Kind::StartedAfter => {
+                    self.push_end(index, group_id, kind, |event| event.cursor = part.from_offset);
+                }
+                _ if attempt == 0 => _ = self.push_event(index, group_id, kind, attempt),
+                _ => describe(self.push_event(index, group_id, kind, attempt)),
             }
         }
-        for (kind, attempt) in events {
-            let event = self.push_event(index, pop.group_id(), kind, attempt);
-            if attempt > 0 {
-                ClientKey::id_of(&pop.client_id).clone_into(&mut event.client_id);
-                event.until_ms = pop.visible_at_ms;
-            }
+        if let Some(record) = rejected {
+            let mut event = self.event(Kind::HandedOut, &self.positions[index]);
+            (event.group, event.attempt) = (self.names.group(group_id), record.attempt);
+            describe(&mut event);
+            self.group_states.entry((index, group_id)).or_default().rejected =
+                Some((record, event));
         }
     }
 
-    fn ack(&mut self, receipt: &wire::Receipt) {
-        let time_ms = self.time_ms;
+    fn ack(&mut self, ack: &wire::Ack) {
+        let (receipt, time_ms) = (&ack.receipt.unwrap_or_default(), self.time_ms);
         let Some((index, state)) = self.state_for_receipt(receipt) else { return };
         // Without a delivery, this is a duplicate acknowledgement, which succeeds with no effect.
         let Some(delivery) = &state.delivery else { return };
         let attempt = delivery.attempt();
-        let kind = if delivery.is_receipt_valid(receipt.nonce, time_ms) {
+        if delivery.is_receipt_valid(receipt.nonce, time_ms) {
             state.delivery = None;
-            Kind::Acked
+            let kind = if ack.filtered { Kind::PassedOver } else { Kind::Acked };
+            self.push_end(index, receipt.group_id(), kind, |event| event.attempt = attempt);
         } else {
-            Kind::TooLate
-        };
-        self.push_event(index, receipt.group_id(), kind, attempt);
+            self.push_event(index, receipt.group_id(), Kind::TooLate, attempt);
+        }
     }
 
     fn change_invisible(&mut self, nonce: u64, change: &wire::ChangeInvisible) {
@@ -290,17 +448,14 @@ impl History {
         let Some((index, state)) = self.state_for_receipt(&receipt) else { return };
         let Some(delivery) = &state.delivery else { return };
         let attempt = delivery.attempt();
-        let kind = if delivery.should_dead_letter(command, time_ms) {
+        if delivery.should_dead_letter(command, time_ms) {
             state.delivery = None;
-            Kind::DeadLettered
-        } else if command.exhausted {
-            // The leader issued this command because the message had used up its attempts, but the
-            // delivery has changed since. No client made a late request, so add no event.
-            return;
-        } else {
-            Kind::TooLate
-        };
-        self.push_event(index, receipt.group_id(), kind, attempt);
+            let describe = |event: &mut wire::HistoryEvent| event.attempt = attempt;
+            self.push_end(index, receipt.group_id(), Kind::DeadLettered, describe);
+        } else if !command.exhausted {
+            // With `exhausted`, the leader issued the command, so no client made a late request.
+            self.push_event(index, receipt.group_id(), Kind::TooLate, attempt);
+        }
     }
 
     fn renew(&mut self, renew: &wire::Renew) {
@@ -349,36 +504,83 @@ impl History {
         }
     }
 
-    fn move_cursors(&mut self, ids: GroupTopic, queues: &[wire::QueueOffset], is_commit: bool) {
+    fn move_cursors(&mut self, ids: GroupTopic, queues: &[wire::QueueOffset], reason: Move) {
         for (index, position) in self.positions.clone().into_iter().enumerate() {
             if position.topic_id != ids.topic {
                 continue;
             }
             for queue in queues.iter().filter(|queue| queue.queue_id() == position.queue_id) {
-                let state = self.group_states.entry((index, ids.group)).or_default();
-                let passed = state.cursor.is_some_and(|cursor| cursor > position.offset);
-                if is_commit && state.cursor.is_some_and(|cursor| cursor > queue.offset()) {
-                    continue;
-                }
-                let is_inflight = |delivery: &Delivery| !delivery.is_visible(self.time_ms);
-                let keeps_delivery = is_commit && state.delivery.as_ref().is_some_and(is_inflight);
-                let is_revoked = !keeps_delivery && state.delivery.take().is_some();
-                state.cursor = Some(queue.offset());
-                if is_revoked || passed != (queue.offset() > position.offset) {
-                    self.push_event(index, ids.group, Kind::OffsetReset, 0).cursor = queue.offset;
-                }
+                self.move_cursor(index, ids.group, queue.offset(), reason);
             }
         }
     }
 
-    /// Returns the position index and the group state that a receipt refers to, ignoring the nonce
-    /// that identifies the delivery.
+    fn move_cursor(&mut self, index: usize, group_id: GroupId, cursor: QueueOffset, reason: Move) {
+        let state = self.group_states.entry((index, group_id)).or_default();
+        if let Some((reset_index, is_pending)) = &mut state.reset {
+            if reason.overrides.is_some_and(|known| reset_index.get() > known)
+                || *is_pending && reason.confirms.is_some_and(|known| reset_index.get() != known)
+            {
+                return;
+            }
+            *is_pending &= reason.confirms.is_none();
+        }
+        if reason.kind == Kind::OffsetReset {
+            state.reset = Some((self.log_index, true));
+        }
+        let only_advances = reason.confirms.is_some();
+        if only_advances && state.cursor.is_some_and(|previous| previous > cursor) {
+            return;
+        }
+        (state.cursor, state.predicted_from) = (Some(cursor), None);
+        let is_inflight = |delivery: &Delivery| !delivery.is_visible(self.time_ms);
+        if only_advances && state.delivery.as_ref().is_some_and(is_inflight) {
+            return;
+        }
+        let is_revoked = state.delivery.take().is_some();
+        state.rejected = None;
+        if cursor > self.positions[index].offset {
+            if state.end.is_none() {
+                self.push_end(index, group_id, reason.kind, |event| event.cursor = cursor.get());
+            }
+        } else if is_revoked || !only_advances && state.end.take().is_some() {
+            self.push_event(index, group_id, reason.kind, 0).cursor = cursor.get();
+        }
+    }
+
+    fn position_index(&self, wanted: (TopicId, QueueId, QueueOffset)) -> Option<usize> {
+        let is_wanted =
+            |known: &QueuePosition| (known.topic_id, known.queue_id, known.offset) == wanted;
+        self.positions.iter().position(is_wanted)
+    }
+
+    /// Returns the position index and the group state that a receipt refers to. The state's
+    /// delivery may be another one than that of the receipt.
     fn state_for_receipt(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut GroupState)> {
-        let index = self.positions.iter().position(|position| {
-            (position.topic_id, position.queue_id, position.offset)
-                == (receipt.topic_id(), receipt.queue_id(), receipt.offset())
-        })?;
-        Some((index, self.group_states.get_mut(&(index, receipt.group_id()))?))
+        let index =
+            self.position_index((receipt.topic_id(), receipt.queue_id(), receipt.offset()))?;
+        let state = self.group_states.get_mut(&(index, receipt.group_id()))?;
+        let is_proven = |(record, _): &mut (Inflight, _)| record.nonce == receipt.nonce;
+        if let Some((record, event)) = state.rejected.take_if(is_proven) {
+            (state.delivery, state.end) = (Some(record.into()), None);
+            self.events.push(event);
+        }
+        Some((index, state))
+    }
+
+    /// Adds the event with which a group finishes the message. `describe` fills in its details.
+    fn push_end(
+        &mut self,
+        index: usize,
+        group_id: GroupId,
+        kind: Kind,
+        describe: impl FnOnce(&mut wire::HistoryEvent),
+    ) {
+        let event = self.push_event(index, group_id, kind, 0);
+        describe(event);
+        let end = Some(event.clone());
+        let state = self.group_states.entry((index, group_id)).or_default();
+        (state.end, state.is_touched) = (end, true);
     }
 
     /// Adds an event of a consumer group at `positions[index]`, and returns it so that the caller
@@ -478,7 +680,9 @@ mod tests {
 
     #[test]
     fn commands_without_effect_produce_no_events() {
-        let ack = |log_index| Command::Ack(wire::Ack { receipt: Some(receipt(log_index)) });
+        let ack = |log_index| {
+            Command::Ack(wire::Ack { receipt: Some(receipt(log_index)), filtered: false })
+        };
         let commands = vec![
             (100, pop(first_delivery(0, 3), 200, "")),
             // This pop is stale after a leader change: it does not start at the cursor.
@@ -495,6 +699,46 @@ mod tests {
         let expected =
             [(Kind::HandedOut, 1), (Kind::HandedOut, 2), (Kind::TooLate, 2), (Kind::Acked, 2)];
         assert_eq!(replay(commands), expected);
+    }
+
+    #[test]
+    fn receipt_proves_a_delivery_that_the_replay_had_rejected() {
+        let ack = Command::Ack(wire::Ack { receipt: Some(receipt(12)), filtered: false });
+        // The first pop was stale, which the replay cannot know.
+        let (stale, real) =
+            (pop(first_delivery(4, 8), 200, ""), pop(first_delivery(3, 8), 200, ""));
+        let events = replay(vec![(100, stale), (100, real), (101, ack)]);
+        assert_eq!(events.last(), Some(&(Kind::Acked, 1)));
+    }
+
+    #[test]
+    fn acknowledgement_by_the_leader_is_reported_as_filtering() {
+        let ack = Command::Ack(wire::Ack { receipt: Some(receipt(11)), filtered: true });
+        let events = replay(vec![(1, pop(first_delivery(0, 8), 9, "")), (2, ack)]);
+        assert_eq!(events.last(), Some(&(Kind::PassedOver, 1)));
+    }
+
+    #[test]
+    fn commits_are_distinguished_from_starts_and_resets() {
+        let queues = |offset| vec![wire::QueueOffset { queue_id: 0, offset }];
+        let (group_id, topic_id) = (IDS.group.get(), IDS.topic.get());
+        let commit = |offset, reset_index, is_start| {
+            let queues = queues(offset);
+            let commit = wire::CommitOffsets { group_id, topic_id, queues, reset_index, is_start };
+            (1, Command::CommitOffsets(commit))
+        };
+        let reset = |offset| {
+            let (queues, is_reset) = (queues(offset), true);
+            let set = wire::SetOffsets { group_id, topic_id, queues, is_reset, reset_index: None };
+            (1, Command::SetOffsets(set))
+        };
+        let (started, was_reset) = ((Kind::StartedAfter, 0), (Kind::OffsetReset, 0));
+        assert_eq!(replay(vec![commit(6, 0, true), commit(9, 0, false)]), [started]);
+        // A commit has no effect until it confirms the reset in entry 12.
+        let unconfirmed = || vec![commit(6, 0, true), reset(0), commit(9, 0, false)];
+        assert_eq!(replay(unconfirmed()), [started, was_reset]);
+        let confirmed = unconfirmed().into_iter().chain([commit(9, 12, false)]).collect();
+        assert_eq!(replay(confirmed), [started, was_reset, (Kind::OffsetCommitted, 0)]);
     }
 
     #[test]
@@ -527,7 +771,7 @@ mod tests {
             (1, pop(first_delivery(0, 8), 9, "")),
             (2, change(11, 19)),
             (3, change(11, 29)),
-            (28, Command::Ack(wire::Ack { receipt: Some(receipt(12)) })),
+            (28, Command::Ack(wire::Ack { receipt: Some(receipt(12)), filtered: false })),
         ];
         let changed = (Kind::InvisibleChanged, 1);
         assert_eq!(replay(commands), [(Kind::HandedOut, 1), changed, changed, (Kind::Acked, 1)]);

@@ -1,4 +1,4 @@
-//! Queries about the remoting connections of any node in the broker group.
+//! Queries about the client connections of any node in the broker group.
 //!
 //! Only the node that holds a connection knows its current state. The leader needs that state for
 //! rare decisions, so it queries the node instead of relying on reports that may be late or lost.
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Node;
 use crate::clients::connections::{ConnectionId, QueueKey};
+use crate::clients::listing::{ClientFilter, ClientPage};
 use crate::clients::notification::ClientQuery;
 use crate::clients::sends::{ResponseState, SendAttempt};
 use crate::peers::request_with_timeout;
@@ -27,6 +28,8 @@ const CONSUMER_START_TIMEOUT: Duration = Duration::from_millis(400);
 const RESPONSES_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of one query about responses, which is about as long as a send may take.
 const RESPONSES_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for a node to list its clients.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of shared client IDs that a node examines or reports.
 const SHARED_IDS_MAX: usize = 1000;
 
@@ -43,6 +46,8 @@ pub(crate) enum ConnectionQuery {
     IsActive { client_id: String, queues: Vec<QueueKey> },
     /// Requests the shared client IDs of one consumer group, or of all groups.
     SharedIds(Option<String>),
+    /// Requests a page of the connected clients of both protocols.
+    Clients(ClientFilter),
 }
 
 /// The response to a [`ConnectionQuery`].
@@ -52,6 +57,7 @@ pub(crate) enum ConnectionReport {
     Found(bool),
     ConsumerStart(Option<u64>),
     SharedIds(Vec<SharedClientId>),
+    Clients(Option<ClientPage>),
 }
 
 /// A client ID that several processes of one consumer group use.
@@ -82,7 +88,39 @@ impl Node {
             ConnectionQuery::SharedIds(group) => {
                 ConnectionReport::SharedIds(self.local_shared_ids(group.as_deref()))
             }
+            ConnectionQuery::Clients(filter) => {
+                let filter = filter.clone();
+                let list =
+                    move |node: &Self| node.clients.list(&filter, |group| node.topics_of(group));
+                ConnectionReport::Clients(Box::pin(self.spawn_blocking(list)).await)
+            }
         }
+    }
+
+    /// Returns the topics in which a consumer group has offsets.
+    fn topics_of(&self, group: &str) -> Vec<String> {
+        let all: Vec<_> = {
+            let state = self.state.read();
+            let Some(group) = state.group(group) else { return Vec::new() };
+            state.consumer_states.ids_for_group(group.id()).collect()
+        };
+        self.state.flat_map_in_steps(&all, |state, ids| {
+            Some(state.topics.get(&ids.topic)?.record.name.clone())
+        })
+    }
+
+    /// Returns the ID of each member with the page of its clients that `filter` selects, or with
+    /// `None` if it does not respond.
+    pub async fn list_clients(&self, filter: ClientFilter) -> Vec<(u64, Option<ClientPage>)> {
+        let (query, members) = (&ConnectionQuery::Clients(filter), self.raft.members());
+        let pages = members.into_iter().map(|member| async move {
+            let timeout = if member.unreachable { QUERY_TIMEOUT } else { LISTING_TIMEOUT };
+            match self.query_connections(&member, query, timeout).await {
+                Some(ConnectionReport::Clients(page)) => (member.node_id, page),
+                _ => (member.node_id, None),
+            }
+        });
+        join_all(pages).await
     }
 
     async fn query_consumer_start(

@@ -111,7 +111,7 @@ impl Node {
 
     /// Returns the pairs of consumer group and topic that, as of the last
     /// [`Self::refresh_remote_consumers`], have started only in other broker groups.
-    pub(crate) fn unstarted_ids(&self, filter: impl Fn(&GroupTopic) -> bool) -> Vec<GroupTopic> {
+    pub fn unstarted_ids(&self, filter: impl Fn(&GroupTopic) -> bool) -> Vec<GroupTopic> {
         let pairs = self.cluster_view.remote_consumers.pairs.lock().clone();
         let pairs: Vec<_> = pairs.iter().copied().filter(filter).collect();
         self.state.flat_map_in_steps(&pairs, |state, ids| {

@@ -269,6 +269,21 @@ pub(crate) fn decompressed_body(message: &Message) -> io::Result<Bytes> {
     Ok(plain.into())
 }
 
+/// Calls `inspect` with the decompressed body of a message, and charges the memory meanwhile. It
+/// must run on a blocking thread.
+///
+/// # Errors
+/// Fails like [`decompressed_body`].
+pub(crate) fn with_decompressed_body<T>(
+    node: &Node,
+    message: &Message,
+    inspect: impl FnOnce(&[u8]) -> T,
+) -> io::Result<T> {
+    let bytes = message.uncompressed_bytes as usize;
+    let _permit = node.memory.working_permit(decoder_bytes(message.body_encoding(), bytes));
+    decompressed_body(message).map(|body| inspect(&body))
+}
+
 /// Transcodes a gzip body for clients without gzip support: a small body is decompressed, and a
 /// large body is recompressed with zlib. Any other body stays unchanged, as does one that fails to
 /// decompress. This must run in a [`Conversion`].

@@ -84,8 +84,8 @@ fn report_data_loss(node: &Node, others: &[OtherBrokerGroup], warned: &mut BTree
         let (old_id, new_id) = (format!("{lost_id:016x}"), format!("{id:016x}"));
         let remedy = format!(
             "stop its nodes and run `raftmq backup restore LOCATION --broker-group {old_id} \
-             --data-dir DIRECTORY` (docs/guides/backup.md#restore), or accept the loss with `raftmq \
-             cluster drain-broker-group {} --forget`",
+             --data-dir DIRECTORY` (docs/guides/backup.md#restore), or accept the loss with \
+             `raftmq cluster drain-broker-group {} --forget`",
             shell_quote(name)
         );
         let text = format!(

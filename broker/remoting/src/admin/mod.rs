@@ -8,7 +8,8 @@
 //!
 //! Before it handles a request, a node catches up with the leader, so that it reads every earlier
 //! write from its own state. Changes are forwarded to the leader. A change either takes effect or is
-//! rejected. The exceptions are values that the tools send by default; `docs/reference/compatibility.md` lists them.
+//! rejected. The exceptions are values that the tools send by default;
+//! `docs/reference/compatibility.md` lists them.
 
 mod find;
 mod groups;

@@ -115,7 +115,7 @@ impl Writer {
         let dead_letter_topic_id = topic_id + 1;
         let messages = vec![wire::RedrivenMessage { to_topic_id: topic_id, ..Default::default() }];
         for command in [
-            Command::Ack(wire::Ack { receipt: Some(receipt_at(0)) }),
+            Command::Ack(wire::Ack { receipt: Some(receipt_at(0)), filtered: false }),
             Command::ChangeInvisible(change),
             Command::Renew(renew),
             dead_letter(3, false),
@@ -172,6 +172,7 @@ impl Writer {
             Command::Unsubscribe(wire::Unsubscribe { group_id, topic_id, subscription }),
             Command::LockQueues(lock),
             Command::CommitOffsets(wire::CommitOffsets {
+                is_start: false,
                 group_id,
                 topic_id,
                 queues: queue_offsets(2),

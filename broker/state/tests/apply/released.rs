@@ -1,5 +1,5 @@
-//! Compatibility with released versions (see `docs/guides/upgrade.md`). This version must open each
-//! archived data directory, and replaying its log must produce the same state.
+//! Compatibility with released versions (see `docs/internals/releasing.md`). This version must open
+//! each archived data directory, and replaying its log must produce the same state.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -73,7 +73,7 @@ async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
 async fn released_data_opens_and_replays_to_same_state_hash() {
     let files = std::fs::read_dir(archive_dir()).into_iter().flatten();
     let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    assert!(!archives.is_empty(), "no release archives found; see docs/guides/upgrade.md");
+    assert!(!archives.is_empty(), "no release archives found; see docs/internals/releasing.md");
     for archive in archives {
         println!("{}", archive.display());
         let directory = tempfile::tempdir().unwrap();
@@ -95,7 +95,7 @@ async fn released_data_opens_and_replays_to_same_state_hash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "archives the data of this version; see docs/guides/upgrade.md"]
+#[ignore = "archives the data of this version; see docs/internals/releasing.md"]
 async fn write_data_fixture_for_this_release() {
     let directory = tempfile::tempdir().unwrap();
     let (group, state) = start(directory.path()).await;
@@ -119,6 +119,6 @@ async fn write_data_fixture_for_this_release() {
     group.shutdown().await;
     std::fs::create_dir_all(archive_dir()).unwrap();
     let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
-    // RocksDB's info log contains details of the local machine.
-    tar("--create", &archive, directory.path(), &["--exclude=LOG*", "."]);
+    // RocksDB's info log contains details of the local machine, and the ballast file has no data.
+    tar("--create", &archive, directory.path(), &["--exclude=LOG*", "--exclude=spare", "."]);
 }

@@ -53,7 +53,7 @@ fn reset_invalidates_receipts_and_restarts_attempt_count() {
     };
     let popped = setup::pop(&mut replica, 6, part);
     assert_eq!((popped[0].offset, popped[0].attempt), (QueueOffset(0), 1));
-    let ack = Command::Ack(wire::Ack { receipt: Some(receipt) });
+    let ack = Command::Ack(wire::Ack { receipt: Some(receipt), filtered: false });
     let reply = setup::apply_one(&mut replica, 7, ack);
     assert_eq!(reply, CommandReply::Rejected(ApplyError::ReceiptExpired));
 }
@@ -297,8 +297,13 @@ fn pending_reset_ignores_commits_until_one_confirms_it() {
     for (offset, reset_index, expected) in [(4, 0, 1), (4, index - 1, 1), (0, index, 1), (3, 0, 3)]
     {
         replica.reload();
-        let commit =
-            wire::CommitOffsets { group_id: 1, topic_id: 1, queues: queues(offset), reset_index };
+        let commit = wire::CommitOffsets {
+            group_id: 1,
+            topic_id: 1,
+            queues: queues(offset),
+            reset_index,
+            is_start: false,
+        };
         setup::apply_one(&mut replica, 5, Command::CommitOffsets(commit));
         assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(expected));
     }

@@ -128,7 +128,7 @@ pub fn receipt(popped: &Popped) -> wire::Receipt {
 }
 
 pub fn ack(popped: &Popped) -> Command {
-    Command::Ack(wire::Ack { receipt: Some(receipt(popped)) })
+    Command::Ack(wire::Ack { receipt: Some(receipt(popped)), filtered: false })
 }
 
 pub fn change_invisible(popped: &Popped, visible_at_ms: u64) -> Command {
@@ -215,5 +215,11 @@ pub fn reset_offset(offset: u64) -> Command {
 /// Commits a consumer offset for group 1 in queue 0 of topic 1.
 pub fn commit_offset(offset: u64) -> Command {
     let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
-    Command::CommitOffsets(wire::CommitOffsets { group_id: 1, topic_id: 1, queues, reset_index: 0 })
+    Command::CommitOffsets(wire::CommitOffsets {
+        group_id: 1,
+        topic_id: 1,
+        queues,
+        reset_index: 0,
+        is_start: false,
+    })
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::remoting::record::Record;
 use raftmq_proto::remoting::{codes, properties};
 use raftmq_proto::{raftmq as wire, v2};
@@ -9,6 +10,7 @@ use raftmq_proto::{raftmq as wire, v2};
 use super::{Client, FLAG_SUBSCRIPTION};
 use crate::cluster;
 use crate::cluster::{Cluster, TEST_TIMEOUT};
+use crate::outcomes::outcomes;
 
 /// Starts `count` nodes with the topics `t` and `u`, and a group `g` that allows four attempts and
 /// starts at the end of a topic.
@@ -110,6 +112,30 @@ async fn a_message_that_was_sent_back_is_received_until_it_is_a_dead_letter() {
     }
     let letter = receive_dead_letter(&cluster).await;
     assert_eq!(letter.system_properties.unwrap().dead_letter_queue.unwrap().topic, "t");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_follows_the_retries_of_a_pull_consumer_to_the_dead_letter() {
+    let (cluster, mut client) = start(1).await;
+    for body in ["fails", "succeeds"] {
+        client.send("t", &[("UNIQ_KEY", body)], body).await;
+    }
+    let (_, records) = client.pull("t", 0, FLAG_SUBSCRIPTION).await;
+    assert_eq!(client.send_back(&records[0]).await, codes::SUCCESS);
+    client.commit(2).await;
+    let outcome = |topic: &str, state| ("g".to_owned(), topic.to_owned(), state);
+    assert_eq!(outcomes(&cluster, "t", 0).await, [outcome("t", State::SentBack)]);
+    assert_eq!(outcomes(&cluster, "t", 1).await, [outcome("t", State::OffsetCommitted)]);
+
+    let retry = client.wait_for_retry(0).await;
+    let offset = retry.physical_offset.to_string();
+    let reject = [("group", "g".into()), ("offset", offset), ("delayLevel", "-1".into())];
+    client.invoke_with_retry(codes::CONSUMER_SEND_MSG_BACK, &reject, "").await;
+    // The history is the same from each copy, although they are separate records.
+    let expected = [outcome("t", State::SentBack), outcome("%RETRY%g", State::DeadLettered)];
+    for topic in ["t", "%RETRY%g", "%DLQ%g"] {
+        assert_eq!(outcomes(&cluster, topic, 0).await, expected, "{topic}");
+    }
 }
 
 async fn receive_dead_letter(cluster: &Cluster) -> v2::Message {

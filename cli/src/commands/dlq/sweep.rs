@@ -3,6 +3,7 @@
 //! Messages that are dead-lettered while the command runs are not processed. Otherwise a redriven
 //! message that fails again would loop forever.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -44,10 +45,10 @@ pub struct SweepArgs {
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "filter")]
     sql: Option<String>,
 
-    /// Only the dead letter at this offset, as shown by `dlq peek`; requires --broker-group if the
-    /// cluster has several broker groups
-    #[arg(long)]
-    offset: Option<u64>,
+    /// Only the dead letters at these offsets, as shown by `dlq peek`, such as 3,7; with several
+    /// broker groups, such as broker-a:3,broker-b:7
+    #[arg(long, value_delimiter = ',', value_parser = parse_offset, value_name = "OFFSETS")]
+    offset: Vec<(String, u64)>,
 
     /// Maximum number of messages per second, such as 100/s [default: no limit]
     #[arg(long, value_parser = parse::rate, value_name = "RATE")]
@@ -55,6 +56,13 @@ pub struct SweepArgs {
 
     #[command(flatten)]
     confirm: ConfirmArgs,
+}
+
+/// Parses `OFFSET` or `BROKER_GROUP:OFFSET`.
+fn parse_offset(text: &str) -> Result<(String, u64), String> {
+    let (broker_group, offset) = text.rsplit_once(':').unwrap_or(("", text));
+    let offset = offset.parse().map_err(|_| "expected OFFSET or BROKER_GROUP:OFFSET")?;
+    Ok((broker_group.to_owned(), offset))
 }
 
 /// The action applied to the selected dead letters.
@@ -125,16 +133,38 @@ async fn sweep_cluster(
     };
     // Queues name their broker group only if the request has covered several.
     let covers_several = described.queues.iter().any(|queue| !queue.broker_group.is_empty());
-    if args.offset.is_some() && covers_several {
+    let mut selected = BTreeMap::<&str, BTreeSet<u64>>::new();
+    for (broker_group, offset) in &args.offset {
+        selected.entry(broker_group).or_default().insert(*offset);
+    }
+    if selected.contains_key("") && covers_several {
         return Err(Failure::usage(
-            "--offset requires --broker-group, because offsets are per broker group",
+            "offsets are per broker group; write --offset BROKER_GROUP:OFFSET, or add --broker-group",
         ));
     }
-    swept.missing = described.missing_broker_groups;
+    let mut parts: Vec<_> =
+        selected.iter().map(|(name, offsets)| (*name, Selection::Offsets(offsets))).collect();
+    if parts.is_empty() {
+        swept.missing = described.missing_broker_groups;
+        let all = described.queues.iter();
+        parts.extend(all.map(|queue| (&*queue.broker_group, Selection::All(queue))));
+    }
     let mut unknown_error = None;
-    for queue in &described.queues {
-        let admin = admin.for_listed_group(&queue.broker_group);
-        match sweep(&admin, queue, args, &throttle, output, &mut swept).await {
+    for (broker_group, selection) in parts {
+        let admin = admin.for_listed_group(broker_group);
+        let result = match selection {
+            Selection::All(queue) => {
+                sweep(&admin, queue, args, &throttle, output, &mut swept).await
+            }
+            Selection::Offsets(offsets) => {
+                sweep_offsets(&admin, offsets, args, &throttle, &mut swept).await
+            }
+        };
+        match result {
+            // The broker group of an offset may be misspelled.
+            Err(error) if error.is_not_found() && !selected.is_empty() => {
+                return Err(swept.interrupted(error));
+            }
             Ok(()) => (),
             // A consumer group's dead letters outlive it, so another broker group may still know it.
             Err(error) if error.is_not_found() => unknown_error = Some(error),
@@ -143,7 +173,7 @@ async fn sweep_cluster(
                 return Err(error.into());
             }
             Err(error) if covers_several => {
-                let (name, reason) = (queue.broker_group.clone(), error.to_string());
+                let (name, reason) = (broker_group.to_owned(), error.to_string());
                 swept.missing.push(MissingBrokerGroup { name, reason });
             }
             Err(error) => return Err(swept.interrupted(error)),
@@ -156,7 +186,33 @@ async fn sweep_cluster(
     Ok(swept)
 }
 
-/// Processes the dead letters in one broker group.
+/// The dead letters to process in one broker group.
+enum Selection<'a> {
+    All(&'a QueueRange),
+    Offsets(&'a BTreeSet<u64>),
+}
+
+/// Processes the dead letters at `offsets` in one broker group.
+async fn sweep_offsets(
+    admin: &Admin,
+    offsets: &BTreeSet<u64>,
+    args: &SweepArgs,
+    throttle: &Throttle,
+    swept: &mut SweptView,
+) -> Result<(), AdminError> {
+    let offsets: Vec<_> = offsets.iter().copied().collect();
+    for offsets in offsets.chunks(throttle.page_size() as usize) {
+        tokio::time::sleep(throttle.pause(swept.done_count)).await;
+        let request =
+            DeadLettersRequest { offsets: offsets.to_vec(), ..request(args, 0, 0, swept.executed) };
+        let page = swept.action.process_page(admin, request).await?;
+        swept.done_count += page.done_count;
+        swept.skipped_count += page.skipped_count;
+    }
+    Ok(())
+}
+
+/// Processes all dead letters in one broker group.
 async fn sweep(
     admin: &Admin,
     queue: &QueueRange,
@@ -166,8 +222,6 @@ async fn sweep(
     swept: &mut SweptView,
 ) -> Result<(), AdminError> {
     let (first, end) = (queue.min_offset, queue.max_offset);
-    let (first, end) =
-        args.offset.map_or((first, end), |offset| (offset, offset.saturating_add(1)));
     let action = swept.action;
     let mut progress = Progress::new(output, end - first);
     let mut next = Some(first);
@@ -199,9 +253,9 @@ fn request(args: &SweepArgs, from_offset: u64, count: u32, execute: bool) -> Dea
         topic: args.topic.clone().unwrap_or_default(),
         filter: tags.or(sql),
         from_offset,
-        to_offset: args.offset.map(|offset| offset.saturating_add(1)),
         count,
         execute,
+        ..Default::default()
     }
 }
 
@@ -274,8 +328,8 @@ fn text(swept: &SweptView) -> String {
         (0, _) => String::new(),
         (count, SweepAction::Redrive) => {
             format!(
-                ", {count} skipped (filtered out, or their topic is deleted, compacted or in \
-                 another broker group)"
+                ", {count} skipped (filtered out, already removed, or their topic is deleted, \
+                 compacted or in another broker group)"
             )
         }
         (count, SweepAction::Purge) => format!(", {count} skipped"),

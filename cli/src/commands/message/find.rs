@@ -1,14 +1,19 @@
-//! `raftmq message find`: finds messages by id, key or store time, and shows their state in each
-//! consumer group.
+//! `raftmq message find`: finds messages by id or key, or scans or follows a topic, and shows the
+//! state of each message in each consumer group.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use raftmq_client::Admin;
+use raftmq_client::{Admin, AdminError};
+use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::{
-    FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, TimeRange,
+    FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, Scan, ScanProgress,
 };
 use serde::Serialize;
 
@@ -20,30 +25,74 @@ use crate::commands::{AdminArgs, ReadArgs};
 use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
 use crate::progress::Progress;
-use crate::{logging, output, parse};
+use crate::{logging, output, parse, stop};
+
+/// The pause between two requests of `--follow` while no messages are waiting.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of messages that `--follow` requests at a time.
+const FOLLOW_COUNT: u32 = 100;
 
 #[derive(Args)]
-#[command(group(ArgGroup::new("what").required(true).args(["id", "key", "from"])))]
+#[command(group(ArgGroup::new("scan").multiple(true).conflicts_with("id").args([
+    "filter", "sql", "property", "body", "from", "to", "oldest_first", "cursor", "scan_limit",
+    "follow", "original_topic",
+])))]
 pub struct FindArgs {
-    /// Topic to which the message was sent
+    /// Topic to search; %DLQ%<group> holds the dead letters of a consumer group
     topic: String,
 
     /// Find the message with this id
-    #[arg(long)]
+    #[arg(long, conflicts_with = "key")]
     id: Option<String>,
 
-    /// Find messages with this key, newest first
+    /// Only messages with this key; without other conditions, this uses an index instead of a scan
     #[arg(long)]
     key: Option<String>,
 
-    /// Find messages stored at or after this time, oldest first: '2026-01-31 10:00' (local time)
-    /// or 10m (ten minutes ago)
+    /// Only messages with one of these tags, such as 'a || b'
+    #[arg(long, value_name = "TAGS")]
+    filter: Option<String>,
+
+    /// Only messages that match this SQL92 filter, such as "region = 'eu' AND size > 3"
+    #[arg(long, value_name = "EXPRESSION")]
+    sql: Option<String>,
+
+    /// Only messages with this property; may be repeated
+    #[arg(long, value_parser = parse::property, value_name = "NAME=VALUE")]
+    property: Vec<(String, String)>,
+
+    /// Only messages whose body contains this text (case-sensitive)
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    body: Option<String>,
+
+    /// Only dead letters or retries that were originally sent to this topic
+    #[arg(long, value_name = "TOPIC")]
+    original_topic: Option<String>,
+
+    /// Only messages stored at or after this time: '2026-01-31 10:00' (local time) or 10m (ten
+    /// minutes ago)
     #[arg(long, value_parser = parse_time_ms, value_name = "TIME")]
     from: Option<u64>,
 
-    /// With --from: find only messages stored before this time [default: now]
-    #[arg(long, value_parser = parse_time_ms, value_name = "TIME", requires = "from")]
+    /// Only messages stored before this time
+    #[arg(long, value_parser = parse_time_ms, value_name = "TIME")]
     to: Option<u64>,
+
+    /// Scan from old to new messages [default: newest first]
+    #[arg(long)]
+    oldest_first: bool,
+
+    /// Continue the scan that printed this cursor; repeat its other options
+    #[arg(long)]
+    cursor: Option<String>,
+
+    /// Number of messages to examine in each broker group, 1 to 50000 [default: 50000]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=50_000))]
+    scan_limit: Option<u32>,
+
+    /// Show the newest matches, and then new ones as they arrive, until Ctrl-C
+    #[arg(long, short, conflicts_with_all = ["to", "oldest_first", "cursor", "history"])]
+    follow: bool,
 
     /// Search only this queue [default: all queues]
     #[arg(long, value_name = "ID")]
@@ -57,7 +106,8 @@ pub struct FindArgs {
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     count: u32,
 
-    /// Show the delivery history of each message; this scans the log from that message onward
+    /// Show the delivery history of each message and its exact outcome in each consumer group; this
+    /// reads the log from that message onward
     #[arg(long)]
     history: bool,
 
@@ -72,34 +122,70 @@ fn parse_time_ms(text: &str) -> Result<u64, String> {
     parse::unix_time_ms(parse::past_time(text)?)
 }
 
+impl FindArgs {
+    fn scan(&self) -> Scan {
+        let text = |text: &Option<String>| text.clone().unwrap_or_default();
+        Scan {
+            from_ms: self.from.unwrap_or_default(),
+            to_ms: self.to.map_or(0, |to_ms| to_ms.max(1)),
+            tags: text(&self.filter),
+            sql: text(&self.sql),
+            key: text(&self.key),
+            properties: self.property.iter().cloned().collect(),
+            body_contains: text(&self.body),
+            oldest_first: self.oldest_first,
+            cursor: text(&self.cursor),
+            limit: self.scan_limit.unwrap_or_default(),
+            original_topic: text(&self.original_topic),
+        }
+    }
+
+    fn by(&self) -> By {
+        let scan = self.scan();
+        // The keys of dead letters are not indexed.
+        let is_indexed = scan == Scan { key: scan.key.clone(), ..Scan::default() }
+            && !self.topic.starts_with(DEAD_LETTER_PREFIX);
+        match (&self.id, &self.key) {
+            (Some(id), _) => By::MessageId(id.clone()),
+            (None, Some(key)) if is_indexed => By::Key(key.clone()),
+            (None, _) => By::Scan(scan),
+        }
+    }
+
+    fn request(&self, by: By, count: u32) -> FindMessagesRequest {
+        FindMessagesRequest {
+            topic: self.topic.clone(),
+            by: Some(by),
+            count,
+            queue_id: self.queue,
+            lite_topic: self.lite_topic.clone(),
+            local: self.read.local,
+            omit_bodies: false,
+        }
+    }
+}
+
 pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
-    let by = match (args.id, args.key, args.from) {
-        (Some(id), _, _) => By::MessageId(id),
-        (_, Some(key), _) => By::Key(key),
-        (_, _, from) => By::Stored(TimeRange {
-            from_ms: from.unwrap_or_default(),
-            to_ms: args.to.unwrap_or(u64::MAX),
-        }),
-    };
-    let local = args.read.local;
-    let request = FindMessagesRequest {
-        topic: args.topic.clone(),
-        by: Some(by),
-        count: args.count,
-        queue_id: args.queue,
-        lite_topic: args.lite_topic,
-        local,
-        omit_bodies: false,
-    };
     let admin = args.read.scoped_admin(&args.admin.admin()).await?;
-    let found = admin.call(request, AdminClient::find_messages).await?;
+    if args.follow {
+        let (signal, closed) = (pin!(stop::requested()?), pin!(output::closed()));
+        return tokio::select! {
+            () = signal => Ok(()),
+            () = closed => Ok(()),
+            result = follow(&admin, &args, output) => result,
+        };
+    }
+    let found = admin.call(args.request(args.by(), args.count), AdminClient::find_messages).await?;
     let mut views: Vec<_> = found.messages.into_iter().map(FoundView::new).collect();
+    let extent = found.scan.as_ref().map(|scan| extent(scan, found.cut));
     if views.is_empty() {
         Failure::check_complete(&found.missing_broker_groups)?;
-        let text = format!("no matching message found in topic {}", args.topic);
-        return Err(Failure::new(Exit::NotFound, text));
+        let is_partial = found.scan.is_some_and(|scan| scan.remaining_count > 0);
+        let part = if is_partial { "the scanned part of " } else { "" };
+        let text = format!("no matching message found in {part}topic {}", args.topic);
+        return Err(Failure::new(Exit::NotFound, text).details(extent));
     }
-    if found.cut {
+    if found.cut && extent.is_none() {
         logging::print("warning: too many messages have this key; older ones may be missing\n");
     }
     if args.history {
@@ -107,30 +193,94 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
         let mut progress = Progress::new(output, views.len() as u64);
         for (done, view) in (0..).zip(&mut views) {
             progress.show(done, "reading the log");
-            view.history = history(&admin, &args.topic, view, local).await?;
+            add_history(&admin, &args, view).await?;
         }
     }
     output.print(&views, |views| views.iter().map(text).collect())?;
+    if let Some(extent) = extent {
+        logging::print(&output::lines([extent]));
+    }
     Failure::check_complete(&found.missing_broker_groups)
 }
 
-/// Fetches a message's delivery history. Returns `None` if the message is not in a queue, because
-/// it has not entered one or has been deleted from it.
-async fn history(
-    admin: &Admin,
-    topic: &str,
-    found: &FoundView,
-    local: bool,
-) -> Result<Option<HistoryView>, Failure> {
+/// Describes how far a scan has come, and how to continue it.
+fn extent(scan: &ScanProgress, is_cut: bool) -> String {
+    let (count, bytes) =
+        (output::plural(scan.scanned_count, "message"), output::bytes(scan.scanned_bytes));
+    if scan.remaining_count == 0 {
+        return format!("scanned {count} ({bytes}); the scan is complete");
+    }
+    let reason = if is_cut { " and stopped at the limit" } else { "" };
+    format!(
+        "scanned {count} ({bytes}){reason}; to scan the other {}, add --cursor {}",
+        scan.remaining_count,
+        raftmq_proto::names::shell_quote(&scan.cursor)
+    )
+}
+
+/// Prints the newest matches and then every new one. It continues through outages, because the
+/// cursor is valid on any leader.
+async fn follow(admin: &Admin, args: &FindArgs, output: OutputArgs) -> Result<(), Failure> {
+    let (mut scan, mut warned) = (args.scan(), BTreeSet::new());
+    loop {
+        let is_first = !scan.oldest_first;
+        let count = if is_first { args.count } else { FOLLOW_COUNT };
+        let request = args.request(By::Scan(scan.clone()), count);
+        let mut is_waiting = true;
+        let warnings = match admin.call(request, AdminClient::find_messages).await {
+            Ok(mut found) => {
+                let progress = found.scan.unwrap_or_default();
+                if is_first {
+                    found.messages.reverse();
+                }
+                for message in found.messages {
+                    let view = FoundView { groups: Vec::new(), ..FoundView::new(message) };
+                    output.print(&view, text)?;
+                }
+                if progress.deleted_count > 0 {
+                    let count = output::plural(progress.deleted_count, "message");
+                    logging::print(&format!("warning: skipped {count} that had been deleted\n"));
+                }
+                is_waiting = progress.remaining_count == 0;
+                scan.cursor = if is_first { progress.end_cursor } else { progress.cursor };
+                scan.oldest_first = true;
+                let missing = found.missing_broker_groups.iter();
+                missing.map(|missing| format!("broker group {} is missing", missing.name)).collect()
+            }
+            Err(error @ AdminError::Rejected { code, .. })
+                if code != tonic::Code::ResourceExhausted =>
+            {
+                return Err(error.into());
+            }
+            Err(error) if is_first => return Err(error.into()),
+            Err(_) => BTreeSet::from(["the cluster is unavailable".to_owned()]),
+        };
+        for warning in warnings.difference(&warned) {
+            let text = format!("warning: {warning}; its messages will follow when it is back");
+            logging::print(&output::lines([text]));
+        }
+        warned = warnings;
+        if is_waiting {
+            tokio::time::sleep(FOLLOW_INTERVAL).await;
+        }
+    }
+}
+
+/// Adds a message's delivery history, and replaces the states of the groups with their outcomes. A
+/// message that has not entered a queue, or has been deleted from it, has no history.
+async fn add_history(admin: &Admin, args: &FindArgs, found: &mut FoundView) -> Result<(), Failure> {
     let ("in queue", Some(queue_id), Some(offset)) =
         (found.whereabouts, found.queue_id, found.queue_offset)
     else {
-        return Ok(None);
+        return Ok(());
     };
-    let request = MessageHistoryRequest { topic: topic.to_owned(), queue_id, offset, local };
+    let (topic, local) = (args.topic.clone(), args.read.local);
+    let request = MessageHistoryRequest { topic, queue_id, offset, local };
     let admin = admin.for_listed_group(&found.broker_group);
-    let response = admin.call(request, AdminClient::message_history).await?;
-    Ok(Some(HistoryView::from(response)))
+    let mut response = admin.call(request, AdminClient::message_history).await?;
+    found.groups = response.outcomes.drain(..).map(GroupView::from).collect();
+    found.history = Some(HistoryView::from(response));
+    Ok(())
 }
 
 #[derive(Serialize)]
@@ -167,6 +317,9 @@ struct GroupView {
     attempt: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     until: Option<String>,
+    /// The position to which an outcome applies.
+    #[serde(flatten)]
+    place: Option<PositionView>,
 }
 
 impl FoundView {
@@ -179,6 +332,7 @@ impl FoundView {
             Whereabouts::RolledBack => ("rolled back", false),
             Whereabouts::GivenUp => ("rolled back without an answer", false),
             Whereabouts::Gone => ("gone", false),
+            Whereabouts::Expired => ("expired", false),
         };
         Self {
             broker_group: found.broker_group.clone(),
@@ -198,16 +352,27 @@ impl FoundView {
 
 impl From<GroupState> for GroupView {
     fn from(group_state: GroupState) -> Self {
-        let is_inflight = group_state.state() == State::InFlight;
         Self {
             state: match group_state.state() {
                 State::NotReached => "not reached",
                 State::InFlight => "in flight",
                 State::HeldBack => "held back",
-                State::Consumed => "consumed",
+                State::Passed => "passed",
+                State::Acknowledged => "acknowledged",
+                State::Filtered => "filtered out",
+                State::SkippedByReset => "skipped by an offset reset",
+                State::StartedAfter => "skipped, because the group started after it",
+                State::OffsetCommitted => "passed by the committed offset of a pull consumer",
+                State::SentBack => "sent back for a retry",
+                State::DeadLettered => "in the dead-letter queue",
+                State::Redriven => "dead-lettered, then redriven",
+                State::Purged => "dead-lettered, then purged",
+                State::DeadLetterExpired => "dead-lettered, then expired",
+                State::DeadLetterRemoved => "dead-lettered, then removed",
             },
-            attempt: is_inflight.then_some(group_state.attempt),
-            until: is_inflight.then(|| output::time_ms(group_state.until_ms)),
+            attempt: (group_state.attempt > 0).then_some(group_state.attempt),
+            until: (group_state.until_ms > 0).then(|| output::time_ms(group_state.until_ms)),
+            place: group_state.place.map(PositionView::from),
             group: group_state.group,
         }
     }
@@ -215,7 +380,9 @@ impl From<GroupState> for GroupView {
 
 fn text(found: &FoundView) -> String {
     let mut text = found.message.as_ref().map(peek::text).unwrap_or_default();
-    if found.whereabouts != "in queue" {
+    if found.whereabouts == "expired" {
+        text += &format!("  stored {}, and since deleted by retention\n", found.since);
+    } else if found.whereabouts != "in queue" {
         let next = found.next.as_ref().map(|next| format!(", next at {next}")).unwrap_or_default();
         let checks =
             found.checks.map(|count| format!(", checked {}", output::plural(count, "time")));
@@ -226,7 +393,13 @@ fn text(found: &FoundView) -> String {
         let attempt =
             group.attempt.map(|attempt| format!(", attempt {attempt}")).unwrap_or_default();
         let until = group.until.as_ref().map(|time| format!(", until {time}")).unwrap_or_default();
-        let line = format!("  group {}: {}{attempt}{until}", group.group, group.state);
+        let note = match (group.state, &found.history, &group.place) {
+            ("passed", None, _) => " (--history shows how)".to_owned(),
+            ("passed", ..) => " (the scanned part of the log does not show how)".to_owned(),
+            (_, _, Some(place)) => format!("  ({})", place.text()),
+            _ => String::new(),
+        };
+        let line = format!("  group {}: {}{attempt}{until}{note}", group.group, group.state);
         text += &output::lines([line]);
     }
     for copy in &found.copies {
@@ -253,16 +426,16 @@ mod tests {
 
     #[test]
     fn state_is_shown_for_each_consumer_group() {
-        let state = |group: &str, state: State| {
-            let mut group_state =
-                GroupState { group: group.into(), attempt: 2, ..GroupState::default() };
-            group_state.set_state(state);
-            group_state
+        let state = |group: &str, state: State| GroupState {
+            group: group.into(),
+            state: state.into(),
+            ..GroupState::default()
         };
-        let groups = vec![state("one", State::InFlight), state("two", State::Consumed)];
+        let inflight = GroupState { attempt: 2, until_ms: 1000, ..state("one", State::InFlight) };
+        let groups = vec![inflight, state("two", State::Passed)];
         let shown = text(&FoundView::new(FoundMessage { groups, ..FoundMessage::default() }));
-        let expected = "  group one: in flight, attempt 2, until 1970-01-01T00:00:00Z\n  \
-                        group two: consumed\n";
+        let expected = "  group one: in flight, attempt 2, until 1970-01-01T00:00:01Z\n  \
+                        group two: passed (--history shows how)\n";
         assert_eq!(shown, expected);
     }
 }

@@ -66,7 +66,7 @@ impl From<HistoryEvent> for EventView {
                 Kind::HandedOut => "handed out",
                 Kind::Repeated => "handed out again to the same attempt",
                 Kind::HeldBack => "held back",
-                Kind::PassedOver => "passed over",
+                Kind::PassedOver => "filtered out",
                 Kind::Acked => "acknowledged",
                 Kind::InvisibleChanged => "invisible time changed",
                 Kind::Renewed => "renewed",
@@ -76,6 +76,9 @@ impl From<HistoryEvent> for EventView {
                 Kind::BecameDeadLetter => "stored as a dead letter",
                 Kind::Redriven => "redriven",
                 Kind::OffsetReset => "offset reset",
+                Kind::OffsetCommitted => "offset committed",
+                Kind::StartedAfter => "group started after it",
+                Kind::SentBack => "sent back for a retry",
             },
             place: event.place.map(PositionView::from),
             group: event.group,
@@ -83,7 +86,8 @@ impl From<HistoryEvent> for EventView {
             client_id: event.client_id,
             until: (event.until_ms > 0).then(|| output::time_ms(event.until_ms)),
             count: (event.count > 1).then_some(event.count),
-            cursor: (kind == Kind::OffsetReset).then_some(event.cursor),
+            cursor: matches!(kind, Kind::OffsetReset | Kind::OffsetCommitted | Kind::StartedAfter)
+                .then_some(event.cursor),
         }
     }
 }
@@ -117,7 +121,7 @@ impl EventView {
             text += &format!(", until {until}");
         }
         if let Some(cursor) = self.cursor {
-            text += &format!(" to {cursor}");
+            text += &format!(", next offset {cursor}");
         }
         if !self.group.is_empty() {
             text += &format!("  group {}", self.group);

@@ -71,7 +71,10 @@ impl PopAttempt<'_> {
                     attempt: grant.attempt,
                 }),
                 // The message does not match the filter, so it counts as consumed.
-                Ok(None) => self.submit(&Command::Ack(wire::Ack { receipt: Some(receipt) })).await,
+                Ok(None) => {
+                    let ack = wire::Ack { receipt: Some(receipt), filtered: true };
+                    self.submit(&Command::Ack(ack)).await;
+                }
                 Err(request_error) => {
                     undelivered.push((receipt, entry.message_group_hash));
                     if matches!(request_error, RequestError::Unavailable(_)) {

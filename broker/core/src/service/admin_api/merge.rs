@@ -10,6 +10,7 @@ use tonic::Status;
 
 use super::fan_out::{Parts, combine};
 use crate::admin;
+use crate::admin::scan::{Cursor, PAGE_BYTES_MAX};
 
 /// The broker groups that a request covers if its caller has not selected one.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +67,7 @@ pub(super) fn delete_group_scope(request: &wire::DeleteGroupRequest) -> Scope {
 }
 
 pub(super) fn dead_letters_scope(request: &wire::DeadLettersRequest) -> Scope {
-    if request.from_offset == 0 && request.to_offset.is_none() {
+    if request.from_offset == 0 && request.to_offset.is_none() && request.offsets.is_empty() {
         Scope::All
     } else {
         Scope::Single("the offsets of dead letters are specific to a broker group")
@@ -367,21 +368,85 @@ pub(super) fn peeked(
 }
 
 merge! {
-    found(request: FindMessagesRequest) -> FindMessagesResponse, label messages,
+    looked_up(request: FindMessagesRequest) -> FindMessagesResponse, label messages,
     add |sum, part| {
         sum.messages.extend(part.messages);
         sum.cut |= part.cut;
     },
     finish |merged| {
-        match request.by {
-            Some(By::Stored(_)) => merged.messages.sort_by_key(|found| found.since_ms),
-            _ => merged.messages.sort_by_key(|found| Reverse(found.since_ms)),
-        }
+        merged.messages.sort_by_key(|found| Reverse(found.since_ms));
         merged.messages.truncate(request.count.max(1) as usize);
         if merged.messages.len() > 1 {
             admin::check_response_size(merged.encoded_len())?;
         }
     },
+}
+
+pub(super) fn found(
+    request: &wire::FindMessagesRequest,
+    parts: Parts<wire::FindMessagesResponse>,
+) -> Merged<wire::FindMessagesResponse> {
+    match &request.by {
+        Some(By::Scan(scan)) => scanned(scan, request.count.max(1) as usize, parts),
+        _ => looked_up(request, parts),
+    }
+}
+
+/// Merges the pages of a scan by store time. The page ends where the first broker group has stopped,
+/// because that one may have further matches. The others continue at their first omitted message.
+fn scanned(
+    scan: &wire::Scan,
+    count: usize,
+    parts: Parts<wire::FindMessagesResponse>,
+) -> Merged<wire::FindMessagesResponse> {
+    // Increases in the direction of the scan.
+    let rank = |time_ms: u64| if scan.oldest_first { time_ms } else { u64::MAX - time_ms };
+    let (mut messages, mut stops, mut horizon) = (Vec::new(), Vec::new(), (u64::MAX, false));
+    for (name, part) in parts.found {
+        let progress = part.scan.unwrap_or_default();
+        if progress.remaining_count > 0 {
+            horizon = horizon.min((rank(progress.next_ms), part.cut));
+        }
+        messages.extend(part.messages.into_iter().map(|found| (stops.len(), found)));
+        stops.push((name, progress));
+    }
+    messages.sort_by_key(|(_, found)| rank(found.since_ms));
+    let mut bytes = 0;
+    let fitting = messages.iter().take(count).enumerate().take_while(|(index, (_, found))| {
+        bytes += found.encoded_len();
+        *index == 0 || bytes <= PAGE_BYTES_MAX
+    });
+    let (fitting, in_order) =
+        (fitting.count(), messages.partition_point(|(_, found)| rank(found.since_ms) <= horizon.0));
+    let cut = horizon.1 && in_order <= fitting && in_order < count;
+    for (part, omitted) in messages.split_off(fitting.min(in_order)).into_iter().rev() {
+        let end_cursor = std::mem::take(&mut stops[part].1.end_cursor);
+        stops[part].1 = wire::ScanProgress { end_cursor, ..omitted.before.unwrap_or_default() };
+    }
+    let (mut cursor, mut end_cursor) = (Cursor::parse(&scan.cursor)?, Cursor::default());
+    let mut sum = wire::ScanProgress::default();
+    for (name, stop) in &stops {
+        cursor.update(name, &stop.cursor)?;
+        end_cursor.update(name, &stop.end_cursor)?;
+        if stop.remaining_count > 0
+            && (sum.remaining_count == 0 || rank(stop.next_ms) < rank(sum.next_ms))
+        {
+            sum.next_ms = stop.next_ms;
+        }
+        sum.scanned_count += stop.scanned_count;
+        sum.scanned_bytes += stop.scanned_bytes;
+        sum.remaining_count += stop.remaining_count;
+        sum.deleted_count += stop.deleted_count;
+    }
+    (sum.cursor, sum.end_cursor) = (cursor.to_string(), end_cursor.to_string());
+    let label = |(part, found): (usize, wire::FoundMessage)| wire::FoundMessage {
+        broker_group: stops[part].0.clone(),
+        before: None,
+        ..found
+    };
+    let messages = messages.into_iter().map(label).collect();
+    let missing_broker_groups = parts.missing;
+    Ok(wire::FindMessagesResponse { messages, cut, scan: Some(sum), missing_broker_groups })
 }
 
 pub(super) fn history(

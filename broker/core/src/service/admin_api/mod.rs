@@ -57,6 +57,8 @@ const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 const USER_HEADER: &str = "x-raftmq-user";
 /// The header with the revision of that user, if the request stays within the broker group.
 const USER_REVISION_HEADER: &str = "x-raftmq-user-revision";
+/// The header of a request that was forwarded to the member that it names. It is not forwarded again.
+const LAST_HOP_HEADER: &str = "x-raftmq-last-hop";
 
 /// The result of an admin method: its response message, or a gRPC error status.
 pub type AdminResult<T> = Result<Response<T>, Status>;
@@ -83,8 +85,8 @@ pub enum AdminOrigin {
     /// A client that another protocol has already authenticated, followed by
     /// [`Node::confirm_users`].
     Client(AuthContext),
-    /// A peer that has already authorized the request. The request is not forwarded again within
-    /// this broker group.
+    /// A peer that has already authorized the request. The request is not forwarded again, except
+    /// from the leader to the member that another broker group's request names.
     PeerPort,
     /// An internal request of this node, which needs no permission.
     ThisNode,
@@ -98,7 +100,7 @@ enum Target {
     ConfirmedLeader,
     /// `Here` if the flag from the request is set, and `ConfirmedLeader` otherwise.
     HereIf(bool),
-    /// The node with the given ID.
+    /// The node with the given ID. In another broker group, it is reached through the leader.
     Member(u64),
     /// This node, or the leader of the target broker group if that is another group.
     AnyMember,
@@ -430,6 +432,7 @@ impl AdminService {
         let remote_group = selected.filter(|name| !name.is_empty() && name != local_group);
         let scope = match (spec.target, remote_group) {
             (Target::Anywhere, _) | (Target::HereIf(true), None) => Scope::Local,
+            (Target::Member(_), Some(_)) if node.trusts_broker_groups() => Scope::Owner,
             // `Unavailable` makes the CLI try its next address, which may be in the target group.
             (Target::Here | Target::HereIf(true) | Target::Member(_), Some(target_group)) => {
                 if self.is_cluster_wide {
@@ -489,13 +492,13 @@ impl AdminService {
     async fn execute<R, A>(
         &self,
         spec: &MethodSpec<R, A>,
-        request: Request<R>,
+        mut request: Request<R>,
         permit: Arc<ResponsePermit>,
     ) -> AdminResult<A> {
         let node = &self.node;
         let peer = match spec.target {
             Target::Anywhere | Target::Here | Target::HereIf(true) | Target::AnyMember => None,
-            Target::Member(node_id) => self.remote_member(node_id)?,
+            Target::Member(node_id) => self.remote_member(node_id, request.metadata_mut())?,
             Target::Leader | Target::ConfirmedLeader | Target::HereIf(false) => {
                 self.remote_leader().await?
             }
@@ -542,13 +545,18 @@ impl AdminService {
         Ok(Some(AdminClient::new(leader).max_decoding_message_size(RESPONSE_BYTES_MAX)))
     }
 
-    /// Returns a client for the member with the given ID, or `None` if that is this node.
-    fn remote_member(&self, node_id: u64) -> Result<Option<PeerAdminClient>, Status> {
+    /// Returns a client for the member with the given ID, or `None` if that is this node. Marks the
+    /// request in `metadata`, so that a stale address cannot make it circle.
+    fn remote_member(
+        &self,
+        node_id: u64,
+        metadata: &mut MetadataMap,
+    ) -> Result<Option<PeerAdminClient>, Status> {
         if node_id == self.node.config.node_id {
             return Ok(None);
         }
         let member = self.node.raft.members().into_iter().find(|member| member.node_id == node_id);
-        let member = member.filter(|_| !matches!(self.origin, AdminOrigin::PeerPort));
+        let member = member.filter(|_| metadata.insert(LAST_HOP_HEADER, 1.into()).is_none());
         let channel = member.and_then(|member| self.node.peers.peer_channel(&member.peer_address));
         let unknown =
             || Status::not_found(format!("node {node_id} is not a member of the broker group"));

@@ -309,7 +309,7 @@ fn receipt(applied: &Model, rng: &mut SeededRng) -> Option<wire::Receipt> {
 }
 
 fn ack(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
-    Some(Command::Ack(wire::Ack { receipt: Some(receipt(applied, rng)?) }))
+    Some(Command::Ack(wire::Ack { receipt: Some(receipt(applied, rng)?), filtered: false }))
 }
 
 fn change_invisible(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
@@ -417,7 +417,13 @@ fn reset(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
         }
     }
     Some(if rng.chance(50) {
-        Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues, reset_index: 0 })
+        Command::CommitOffsets(wire::CommitOffsets {
+            group_id,
+            topic_id,
+            queues,
+            reset_index: 0,
+            is_start: false,
+        })
     } else {
         Command::SetOffsets(wire::SetOffsets {
             group_id,

@@ -1,0 +1,168 @@
+// Overlays: form dialogs, confirmations, the detail drawer and toasts.
+
+import { commandBox } from './command.js';
+import { fill, h, rerender } from './dom.js';
+import { t } from './i18n.js';
+import { button, errorNotice, field, loading, notice, toneIcon } from './ui.js';
+
+const TOAST_MS = 4000;
+
+/** The live region that contains the toasts. The page layout includes it. */
+export const toasts = h('div', { class: 'toasts', role: 'status' });
+
+export function toast(text, tone = 'ok') {
+  const element = h('div', { class: `toast ${tone}` }, toneIcon(tone), h('span', {}, text));
+  toasts.append(element);
+  setTimeout(() => element.remove(), TOAST_MS);
+}
+
+const closeButton = (onclick) => button(t('Close'), onclick, { kind: 'ghost', icon: 'close', iconOnly: true });
+
+/** Closes the open drawer at once, if there is one. */
+export let closeDrawer = () => {};
+
+addEventListener('keydown', ({ key }) => key === 'Escape' && !document.querySelector(':modal, :popover-open') && closeDrawer());
+
+/** Opens a panel at the side of the page, and replaces any open one. It is modal only where it covers the whole page. */
+export function drawer({ title, subtitle, actions, onClose }, ...children) {
+  closeDrawer();
+  const close = () => {
+    if (!element.isConnected) return;
+    element.close();
+    element.remove();
+    dispatchEvent(new Event('drawer-closed'));
+    onClose?.();
+  };
+  const element = h('dialog', { class: 'drawer', 'aria-labelledby': 'drawer-title', onclose: close },
+    h('div', { class: 'dialog-header' },
+      h('div', { class: 'grow' }, h('h2', { id: 'drawer-title', tabindex: -1, autofocus: true }, title), subtitle && h('p', { class: 'muted small' }, subtitle)),
+      closeButton(close)),
+    h('div', { class: 'dialog-body', tabindex: 0 }, children),
+    actions && h('div', { class: 'dialog-footer' }, actions));
+  closeDrawer = close;
+  document.body.append(element);
+  element.show();
+  if (element.offsetWidth >= document.documentElement.clientWidth) {
+    element.removeAttribute('open');
+    element.showModal();
+  }
+  return element;
+}
+
+const checkboxes = (name, { label, choices, value }) => h('div', { class: 'field choices', role: 'group', 'aria-label': label }, h('span', {}, label),
+  h('div', {}, choices.map((it) => h('label', {}, h('input', { type: 'checkbox', name, value: it, checked: value.includes(it) }), h('code', {}, it)))));
+
+/**
+ * Opens a dialog that collects the inputs of an action and executes it.
+ *
+ * - With a `tone`, the `description` is a callout.
+ * - `fields` maps names to the options of `field`. A field with `when(values)` appears only while that returns true,
+ *   and one with `half` shares its line with the next one. One with `choices` is a row of checkboxes, whose value is an array.
+ * - `command(values)` returns the equivalent command line.
+ * - `preview(values)`, if given, renders what a destructive action would lose, which the user sees before confirming.
+ *   The command line gets `--execute` once the button executes the action.
+ * - `needsPreview(values)` returns whether these values make the action destructive.
+ * - `destructive` marks an action that needs no separate preview step, and `details` describes it.
+ * - `run(values, progress)` executes the action, and may return the URL fragment of the next page.
+ *   `progress(text)` shows a status, and returns false once the dialog is closed.
+ * - `isValid(values)` returns whether the button is enabled.
+ * - `submit` is the text of the button, and `success` that of the toast afterwards. `onDone` replaces rendering the page again.
+ */
+export function formDialog({
+  title, description, tone, details, fields = {}, command, preview, needsPreview = () => Boolean(preview), destructive, submit = title, success, run,
+  isValid = () => true, onDone = rerender,
+}) {
+  const controls = Object.entries(fields).map(([name, { when, half, ...options }]) => {
+    const element = options.choices ? checkboxes(name, options) : field(name, options);
+    element.classList.toggle('half', Boolean(half));
+    return { element, when };
+  });
+  const [inputs, result, commandLine] = [h('fieldset', {}, controls.map((it) => it.element)), h('div', { class: 'stack', 'aria-live': 'polite' }), commandBox()];
+  const [cancelButton, submitButton] = [button(t('Cancel'), () => dialog.close()), button(submit, null, { type: 'submit' })];
+  const form = h('form', {},
+    h('div', { class: 'dialog-header' }, h('h2', { id: 'dialog-title', class: 'grow' }, title), closeButton(() => dialog.close())),
+    h('div', { class: 'dialog-body' }, description && (tone ? notice(description, tone) : h('p', { class: 'muted' }, description)), details, controls.length > 0 && inputs, result, commandLine),
+    h('div', { class: 'dialog-footer' }, cancelButton, submitButton));
+  const dialog = h('dialog', { class: 'modal', 'aria-labelledby': 'dialog-title', onclose: () => dialog.remove() }, form);
+
+  /** Whether the button executes the action, rather than previewing it. */
+  let isReady = false;
+  let values;
+  const updateButton = () => {
+    const isConfirmation = isReady && needsPreview(values);
+    commandLine.update(command(values) + (isConfirmation ? ' --execute' : ''));
+    submitButton.disabled = !isValid(values);
+    submitButton.textContent = isReady ? submit : t('Preview');
+    submitButton.className = `button primary${isConfirmation || destructive ? ' danger' : ''}`;
+  };
+  const onInput = () => {
+    for (const { element, when } of controls.filter((it) => it.when)) {
+      element.hidden = element.querySelector('[name]').disabled = !when(Object.fromEntries(new FormData(form)));
+    }
+    const data = new FormData(form);
+    values = Object.fromEntries(data);
+    for (const name of Object.keys(fields).filter((it) => fields[it].choices)) values[name] = data.getAll(name);
+    isReady = !needsPreview(values);
+    updateButton();
+    fill(result);
+  };
+  const execute = async () => {
+    const next = await run(values, (text) => fill(result, notice(text)) && dialog.open);
+    const wasOpen = dialog.open;
+    dialog.close();
+    if (wasOpen && success) toast(typeof success === 'function' ? success(values) : success);
+    if (wasOpen && next && next !== location.hash) location.hash = next;
+    else onDone();
+  };
+  form.addEventListener('input', onInput);
+  // Some tools change a value without an input event. A change that is already known must not discard the preview.
+  form.addEventListener('change', ({ target }) => target.type === 'checkbox' || target.value === values[target.name] || onInput());
+  form.addEventListener('submit', async (event) => {
+    event.preventDefault();
+    const focused = document.activeElement;
+    inputs.disabled = submitButton.disabled = true;
+    try {
+      if (isReady) {
+        await execute();
+      } else {
+        fill(result, h('div', { class: 'preview' }, await preview(values)));
+        isReady = true;
+        updateButton();
+      }
+    } catch (error) {
+      fill(result, errorNotice(error));
+    }
+    inputs.disabled = submitButton.disabled = false;
+    if (!dialog.open) return;
+    focused.focus();
+    result.scrollIntoView({ block: 'nearest' });
+  });
+  document.body.append(dialog);
+  onInput();
+  (inputs.querySelector('[name]:enabled') ?? (destructive ? cancelButton : submitButton)).autofocus = true;
+  dialog.showModal();
+}
+
+/** Opens a dialog that confirms a deletion by making the user type the name. `preview()` renders what the deletion loses. */
+export function confirmDelete({ name, command, preview = async () => t('This cannot be undone.'), run, ...options }) {
+  const details = h('div', { 'aria-live': 'polite' }, loading());
+  const previewed = preview().then((content) => fill(details, h('div', { class: 'preview' }, content)));
+  previewed.catch((error) => fill(details, errorNotice(error)));
+  const [before, after] = t('Type {0} to confirm', '\n').split('\n');
+  formDialog({
+    ...options,
+    details,
+    destructive: true,
+    fields: { name: { label: [before, h('code', { class: 'literal' }, name), after] } },
+    isValid: (values) => values.name === name,
+    command: () => command,
+    run: async (_, progress) => {
+      await previewed;
+      return run(progress);
+    },
+  });
+}
+
+/** Renders a warning for each broker group that a preview does not include. */
+export const missingFromPreview = ({ missing_broker_groups = [] }) => missing_broker_groups.map(
+  ({ name, reason }) => notice(t('This preview does not include broker group {0}: {1}', name, reason), 'danger'));

@@ -1,0 +1,21 @@
+// Translation of UI texts. The English text is the lookup key, and `{0}` is a placeholder.
+
+import cluster from './zh-cluster.js';
+import messages from './zh-messages.js';
+import common from './zh.js';
+
+const CHINESE = { ...cluster, ...messages, ...common };
+
+/** The UI language, `zh` or `en`: the user's saved choice, or else the browser's language. */
+export const language = localStorage.getItem('language') ?? (navigator.language.startsWith('zh') ? 'zh' : 'en');
+
+export function setLanguage(chosen) {
+  localStorage.setItem('language', chosen);
+  location.reload();
+}
+
+/** Translates a text to the UI language and fills in its placeholders. */
+export function t(english, ...values) {
+  const text = (language === 'zh' && CHINESE[english]) || english;
+  return text.replace(/\{(\d)\}/g, (_, index) => values[index]);
+}

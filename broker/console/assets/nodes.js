@@ -1,0 +1,144 @@
+// The Nodes page: the members of each broker group, and changes of leadership and membership.
+
+import { get, inBrokerGroup, path, send } from './api.js';
+import { commandIn } from './command.js';
+import { confirmDelete, drawer, formDialog } from './dialog.js';
+import { h, href } from './dom.js';
+import { bytes, NONE, number, time } from './format.js';
+import { brokerGroupStatus, nodesUp, problemList, ROLES } from './health.js';
+import { t } from './i18n.js';
+import { table } from './table.js';
+import { action, badge, card, keyValues, linkButton, live, menu, meter, pageHeader, status } from './ui.js';
+
+const POLL_MS = 500;
+const REMOVAL_TIMEOUT_MS = 60_000;
+const sleep = () => new Promise((resolve) => setTimeout(resolve, POLL_MS));
+
+const transferLeader = (brokerGroup, member) => formDialog({
+  title: t('Transfer leadership'),
+  description: t('{0} will become the leader. Sends pause briefly.', member.broker_name),
+  command: () => commandIn(brokerGroup, 'cluster', 'transfer-leader', '--to', member.node_id),
+  success: t('Leadership transferred'),
+  run: async () => void await send('POST', inBrokerGroup('v1/cluster/leader', brokerGroup), { to_node_id: member.node_id }),
+});
+
+/** Opens the dialog that adds a node. If `replaced` is given, the new node replaces that member. */
+const addNode = (brokerGroup, replaced) => formDialog({
+  title: replaced ? t('Replace {0}', replaced.broker_name) : t('Add a node to {0}', brokerGroup),
+  submit: replaced ? t('Replace node') : t('Add node'),
+  destructive: Boolean(replaced),
+  description: t('Start the new node first, with an empty disk and a node ID that has never been used.'),
+  fields: { address: { label: t('Peer address of the new node'), placeholder: 'host:8082' } },
+  command: ({ address }) => commandIn(brokerGroup, 'cluster', ...(replaced ? ['replace-node', replaced.node_id] : ['add-node']), address || 'HOST:8082'),
+  success: t('Node added'),
+  run: async ({ address }, progress) => {
+    for (let has_begun = false; ; has_begun = true) {
+      const added = await send('POST', inBrokerGroup('v1/cluster/nodes', brokerGroup), { peer_address: address, replaced_node_id: replaced?.node_id, has_begun });
+      if (added.done) return;
+      if (!progress(t('The node has {0} of {1} log entries left to copy. The operation continues if you leave this page.', number(added.lag_entries), number(added.log_entries)))) return;
+      await sleep();
+    }
+  },
+});
+
+function removeNode(brokerGroup, { node_id, broker_name }) {
+  const url = inBrokerGroup(path`v1/cluster/nodes/${node_id}`, brokerGroup);
+  // The node that serves this console lists itself even after it has left the broker group.
+  const isMember = async () => (await get('v1/cluster', { broker_group: brokerGroup })).members
+    .some((it) => it.node_id === node_id && it.peer_address && it.status?.membership !== 'none');
+  confirmDelete({
+    title: t('Remove node {0}', broker_name),
+    submit: t('Remove node'),
+    name: broker_name,
+    command: commandIn(brokerGroup, 'cluster', 'remove-node', node_id, '--execute'),
+    preview: async () => t('Nodes that keep a copy of the data: {0}. This cannot be undone.', (await send('DELETE', url)).remaining_node_ids.join(', ') || NONE),
+    success: t('Node removed'),
+    run: async (progress) => {
+      await send('DELETE', url, { execute: true });
+      const deadline = Date.now() + REMOVAL_TIMEOUT_MS;
+      while (progress(t('Removing the node. The operation continues if you leave this page.')) && await isMember()) {
+        if (Date.now() > deadline) throw new Error(t('The node has not left yet. The removal continues in the background; check the node list.'));
+        await sleep();
+      }
+    },
+  });
+}
+
+function nodeStatus(member) {
+  if (!member.status) return member.is_up ? status(t('Up'), 'ok') : status(t('Down'), 'danger');
+  if (member.status.membership === 'none') return status(t('Not a member'));
+  if (member.leaving) return status(t('Leaving'), 'warning');
+  if (member.replaces) return status(t('Replacing node {0}', member.replaces), 'info');
+  return member.status.not_ready ? status(t('Not ready'), 'warning') : status(t('Up'), 'ok');
+}
+
+const roleBadge = ({ role }) => (role ? badge(ROLES[role], role === 'leader' && 'accent') : NONE);
+const diskUsed = ({ status: it }) => (it ? it.disk_total_bytes - it.disk_free_bytes : 0);
+const ifUp = (render) => (member) => (member.status ? render(member.status, member) : NONE);
+
+function diskTone({ status: it, disk_reserve_bytes: reserve }) {
+  if (it.disk_free_bytes < reserve) return 'danger';
+  return it.disk_free_bytes < Math.max(1.25 * reserve, 0.15 * it.disk_total_bytes) ? 'warning' : undefined;
+}
+
+const disk = ifUp(({ disk_total_bytes: total }, member) => (total
+  ? meter(t('{0}% of {1}', Math.round(100 * diskUsed(member) / total), bytes(total)), diskUsed(member), total, diskTone(member)) : NONE));
+
+function showNode(brokerGroup, member) {
+  const code = (text) => (text ? h('code', {}, text) : NONE);
+  const node = member.status;
+  drawer({
+    title: member.broker_name,
+    subtitle: [t('As of'), ' ', time(Date.now())],
+    actions: node && linkButton(t('Node settings'), href(['settings'], { broker_group: brokerGroup, node: member.node_id }), { icon: 'settings' }),
+  }, keyValues([
+    [t('Status'), nodeStatus(member)], member.unreachable && [t('Error'), code(member.unreachable)], [t('Role'), roleBadge(member)],
+    [t('Client address'), code(member.client_address)], [t('Peer address'), code(member.peer_address)],
+    ...(node ? [
+      [t('Version'), node.version], [t('Data directory'), code(node.data_dir)], [t('Disk used'), disk(member)], [t('Log size'), bytes(node.log_bytes)],
+      [t('Flush mode'), code(node.flush)], [t('Raft term'), number(node.term)], [t('Last log index'), number(node.last_log_index)],
+      [t('Commit index'), number(node.commit_index)], [t('Applied index'), number(node.applied_index)],
+      node.certificate_ends_ms > 0 && [t('Certificate expires'), time(node.certificate_ends_ms)],
+    ] : []),
+  ]));
+}
+
+function brokerGroupCard(summary, { cluster, problems }) {
+  const { name } = summary;
+  // A broker group that did not respond has only the summary.
+  const details = [cluster, ...cluster.other_broker_groups].find((it) => it.broker_group === name);
+  const members = summary.nodes.map((node) => ({ ...node, broker_name: node.name, ...details?.members.find((it) => it.node_id === node.node_id) }));
+  const actions = (member) => details && menu(member.broker_name, [
+    member.role !== 'leader' && member.status?.membership === 'voter' && { text: t('Make leader'), icon: 'leader', onclick: () => transferLeader(name, member) },
+    { text: t('Replace'), icon: 'refresh', onclick: () => addNode(name, member) },
+    { text: t('Remove'), icon: 'trash', danger: true, onclick: () => removeNode(name, member) },
+  ]);
+  return card({
+    title: [name, brokerGroupStatus(summary), members.length > 0 && h('span', { class: 'caption wide-only' }, nodesUp(members.filter((it) => it.is_up).length, members.length))],
+    actions: details && action(t('Add node'), () => addNode(name), { icon: 'plus', small: true, subject: name }),
+    flush: true,
+  }, table({
+    label: t('Nodes of {0}', name),
+    rows: members,
+    sort: { column: 0 },
+    key: (it) => it.broker_name,
+    onOpen: (it) => showNode(name, it),
+    empty: t('Its nodes are unknown.'),
+    columns: [
+      { title: t('Node'), cell: (it) => h('span', { class: 'link' }, it.broker_name), sort: (it) => it.node_id },
+      { title: t('Status'), cell: nodeStatus },
+      { title: t('Role'), cell: roleBadge },
+      { title: t('Client address'), class: 'mono wide-only', cell: (it) => it.client_address || NONE },
+      { title: t('Version'), class: 'wide-only', cell: (it) => it.version || NONE },
+      { title: t('Entries behind'), numeric: true, class: 'wide-only', cell: (it) => (details && it.role !== 'leader' ? number(it.lag_entries) : NONE), sort: (it) => it.lag_entries },
+      { title: t('Log size'), numeric: true, class: 'wide-only', cell: ifUp((it) => bytes(it.log_bytes)), sort: (it) => it.status?.log_bytes ?? 0 },
+      { title: t('Disk used'), numeric: true, class: 'wide-only', cell: disk, sort: diskUsed },
+      { class: 'actions', cell: actions },
+    ],
+  }), problemList(problems.filter(({ kind, subject }) => kind !== 'GROUP_LAGGING' && (subject === name || members.some((it) => it.broker_name === subject)))));
+}
+
+export const nodesPage = () => [
+  pageHeader({ title: t('Nodes'), description: t('The nodes of a broker group replicate one log. The broker group is available while a majority of them is up.') }),
+  live(() => get('v1/overview'), (overview) => overview.broker_groups.map((it) => brokerGroupCard(it, overview))).element,
+];

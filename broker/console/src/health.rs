@@ -1,0 +1,306 @@
+//! Derives the topology and the problems of the overview from the status of all nodes and name
+//! servers. The thresholds are those of `raftmq doctor`.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::broker_group_summary::State;
+use raftmq_proto::raftmq::problem::Severity::{Critical, Info, Warning};
+use raftmq_proto::raftmq::problem::{Kind, Severity};
+
+const DAY_MS: u64 = 86_400_000;
+/// The age of the oldest unconsumed message from which a consumer group is reported.
+const LAG_MAX_MS: u64 = 300_000;
+/// The remaining lifetime below which a certificate is reported.
+const RENEWAL_MS: u64 = 14 * DAY_MS;
+/// The time until a disk is full below which it is reported.
+const DISK_NOTICE_MS: u64 = 7 * DAY_MS;
+/// The tolerated clock difference. The nodes' clocks are read up to a second apart.
+const CLOCK_TOLERANCE_MS: u64 = 3000;
+
+#[derive(Default)]
+struct Problems(Vec<wire::Problem>);
+
+impl Problems {
+    fn add(&mut self, severity: Severity, kind: Kind, subject: &str, amount: u64, detail: &str) {
+        let (subject, detail) = (subject.to_owned(), detail.to_owned());
+        let (severity, kind) = (severity.into(), kind.into());
+        self.0.push(wire::Problem { severity, kind, subject, amount, detail });
+    }
+}
+
+/// Adds the topology and the problems to a merged overview. `may_query_others` is whether this
+/// node's TLS settings allow requests to other broker groups.
+pub(super) fn assess(
+    overview: wire::Overview,
+    mut name_servers: Vec<wire::NameServerStatus>,
+    may_query_others: bool,
+) -> wire::Overview {
+    let (mut problems, mut broker_groups) = (Problems::default(), Vec::new());
+    for missing in &overview.missing_broker_groups {
+        let (state, severity, kind) = if may_query_others {
+            (State::Down, Critical, Kind::BrokerGroupDown)
+        } else {
+            (State::Unknown, Warning, Kind::BrokerGroupUnknown)
+        };
+        problems.add(severity, kind, &missing.name, 0, &missing.reason);
+        let (name, nodes) = (missing.name.clone(), remembered_nodes(&name_servers, &missing.name));
+        broker_groups.push(wire::BrokerGroupSummary { name, state: state.into(), nodes });
+    }
+    let responding = overview.cluster.iter();
+    let responding =
+        responding.flat_map(|first| std::iter::once(first).chain(&first.other_broker_groups));
+    for status in responding {
+        broker_groups.push(summarize(status, &name_servers, &mut problems));
+    }
+    broker_groups.sort_by(|left, right| left.name.cmp(&right.name));
+
+    let down = name_servers.iter().filter(|server| !server.unreachable.is_empty());
+    let severity = if down.clone().count() == name_servers.len() { Critical } else { Warning };
+    for server in down {
+        problems.add(severity, Kind::NameServerDown, &server.address, 0, &server.unreachable);
+    }
+    let nodes = || broker_groups.iter().flat_map(|broker_group| &broker_group.nodes);
+    let versions = nodes().map(|node| node.version.as_str()).filter(|version| !version.is_empty());
+    let versions = Vec::from_iter(versions.collect::<BTreeSet<_>>());
+    if versions.len() > 1 {
+        problems.add(Info, Kind::MixedVersions, "", 0, &versions.join(", "));
+    }
+    if let Some(after_ms) = overview.disk_full_after_ms.filter(|ms| *ms < DISK_NOTICE_MS) {
+        let broker_group = match (overview.disk_full_broker_group.as_str(), &overview.cluster) {
+            ("", Some(only)) => &only.broker_group,
+            (name, _) => name,
+        };
+        let node = format!("{broker_group}-{}", overview.disk_full_node_id);
+        problems.add(Warning, Kind::DiskFilling, &node, after_ms, "");
+    }
+    for group in overview.lagging.iter().filter(|group| group.lag_ms > LAG_MAX_MS) {
+        problems.add(Info, Kind::GroupLagging, &group.name, group.lag_ms, "");
+    }
+    if overview.dead_letter_count > 0 {
+        problems.add(Info, Kind::DeadLetters, "", overview.dead_letter_count, "");
+    }
+    problems.0.sort_by_key(|problem| Reverse(problem.severity()));
+    name_servers.iter_mut().for_each(|server| server.nodes.clear());
+    wire::Overview {
+        node_count: nodes().count() as u32,
+        up_node_count: nodes().filter(|node| node.is_up).count() as u32,
+        name_servers,
+        broker_groups,
+        problems: problems.0,
+        ..overview
+    }
+}
+
+/// Returns the nodes of a broker group that have announced themselves to any name server.
+fn remembered_nodes(
+    name_servers: &[wire::NameServerStatus],
+    broker_group: &str,
+) -> Vec<wire::NodeSummary> {
+    let mut nodes = BTreeMap::new();
+    let announced = name_servers.iter().flat_map(|server| &server.nodes);
+    for node in announced.filter(|node| node.broker_group == broker_group) {
+        let summary = nodes.entry(node.node_id).or_insert_with(|| wire::NodeSummary {
+            node_id: node.node_id,
+            name: format!("{broker_group}-{}", node.node_id),
+            client_address: node.client_address.clone(),
+            ..Default::default()
+        });
+        summary.is_up |= !node.is_silent;
+    }
+    nodes.into_values().collect()
+}
+
+/// Summarizes a broker group that has responded, and adds its problems.
+fn summarize(
+    broker_group: &wire::ClusterStatusResponse,
+    name_servers: &[wire::NameServerStatus],
+    problems: &mut Problems,
+) -> wire::BrokerGroupSummary {
+    let (name, members) = (&broker_group.broker_group, &broker_group.members);
+    let statuses = || members.iter().filter_map(|member| member.status.as_ref());
+    let voters_up = statuses().filter(|status| status.membership == "voter").count() as u64;
+    let has_quorum = voters_up > u64::from(broker_group.voter_count / 2);
+    // A partitioned node may still claim to lead an older term.
+    let term = statuses().map(|status| status.term).max();
+    let is_leader =
+        |node: &wire::NodeStatusResponse| node.role == "leader" && Some(node.term) == term;
+    let is_down = !has_quorum || !statuses().any(is_leader);
+    if is_down {
+        let kind = if has_quorum { Kind::NoLeader } else { Kind::NoQuorum };
+        problems.add(Critical, kind, name, voters_up, "");
+    }
+    let mut clocks: Vec<_> = statuses().map(|status| status.clock_ms).collect();
+    clocks.sort_unstable();
+    let median_clock_ms = clocks.get(clocks.len() / 2).copied().unwrap_or_default();
+
+    let (mut nodes, mut is_degraded) = (Vec::new(), false);
+    for member in members {
+        let (node_id, name) = (member.node_id, member.broker_name.clone());
+        let Some(status) = &member.status else {
+            problems.add(Warning, Kind::NodeDown, &name, 0, &member.unreachable);
+            nodes.push(wire::NodeSummary { node_id, name, ..Default::default() });
+            is_degraded = true;
+            continue;
+        };
+        is_degraded |= !status.not_ready.is_empty();
+        // Without a leader no node is ready, which says nothing new.
+        if !status.not_ready.is_empty() && !is_down {
+            problems.add(Warning, Kind::NodeNotReady, &name, 0, &status.not_ready);
+        }
+        let skew_ms = status.clock_ms.abs_diff(median_clock_ms);
+        if skew_ms > CLOCK_TOLERANCE_MS {
+            problems.add(Warning, Kind::ClockSkew, &name, skew_ms, "");
+        }
+        check_node(member, status, name_servers, problems);
+        let is_deposed = status.role == "leader" && !is_leader(status);
+        nodes.push(wire::NodeSummary {
+            node_id,
+            name,
+            is_up: true,
+            role: if is_deposed { String::new() } else { status.role.clone() },
+            client_address: status.client_address.clone(),
+            version: status.version.clone(),
+        });
+    }
+    for absent in broker_group.absent_nodes.iter().filter(|absent| absent.is_waiting) {
+        let reason = "this node is waiting to be added to its broker group";
+        problems.add(Warning, Kind::NodeNotReady, &format!("{name}-{}", absent.node_id), 0, reason);
+        is_degraded = true;
+    }
+    let state = match (is_down, is_degraded) {
+        (true, _) => State::Down,
+        (false, true) => State::Degraded,
+        (false, false) => State::Healthy,
+    };
+    wire::BrokerGroupSummary { name: name.clone(), state: state.into(), nodes }
+}
+
+/// Adds the problems that a running node has by itself.
+fn check_node(
+    member: &wire::MemberStatus,
+    status: &wire::NodeStatusResponse,
+    name_servers: &[wire::NameServerStatus],
+    problems: &mut Problems,
+) {
+    let name = &member.broker_name;
+    // Every leader warns about a name server that is down, which is already a problem of its own.
+    let is_new = |warning: &&str| {
+        let mut down = name_servers.iter().filter(|server| !server.unreachable.is_empty());
+        !down.any(|server| warning.contains(&format!("name server {}:", server.address)))
+    };
+    let warnings = status.warnings.split("; ").filter(is_new).collect::<Vec<_>>().join("; ");
+    if !warnings.is_empty() && warnings != status.not_ready {
+        problems.add(Warning, Kind::NodeWarning, name, 0, &warnings);
+    }
+    let (free_bytes, reserve_bytes) = (status.disk_free_bytes, member.disk_reserve_bytes);
+    if status.disk_total_bytes > 0 && free_bytes < reserve_bytes + reserve_bytes / 4 {
+        let severity = if free_bytes < reserve_bytes { Critical } else { Warning };
+        problems.add(severity, Kind::DiskLow, name, free_bytes, "");
+    }
+    let left_ms = status.certificate_ends_ms.saturating_sub(status.clock_ms);
+    if status.certificate_ends_ms > 0 && left_ms < RENEWAL_MS {
+        let severity = if left_ms == 0 { Critical } else { Warning };
+        problems.add(severity, Kind::CertificateExpiring, name, left_ms, &status.certificate);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the overview of broker group `a`, whose nodes have `roles`. An empty role is down.
+    fn overview(roles: [&str; 3]) -> wire::Overview {
+        let member = |(node_id, role): (u64, &str)| wire::MemberStatus {
+            node_id,
+            broker_name: format!("a-{node_id}"),
+            status: (!role.is_empty()).then(|| wire::NodeStatusResponse {
+                role: role.to_owned(),
+                membership: "voter".to_owned(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let cluster = wire::ClusterStatusResponse {
+            broker_group: "a".to_owned(),
+            members: (1..).zip(roles).map(member).collect(),
+            voter_count: 3,
+            ..Default::default()
+        };
+        wire::Overview { cluster: Some(cluster), ..Default::default() }
+    }
+
+    fn problems(overview: &wire::Overview) -> Vec<(Severity, Kind, &str)> {
+        overview
+            .problems
+            .iter()
+            .map(|found| (found.severity(), found.kind(), found.subject.as_str()))
+            .collect()
+    }
+
+    #[test]
+    fn outage_degradation_and_dead_letters_have_separate_severities() {
+        let assessed = |roles| {
+            assess(wire::Overview { dead_letter_count: 1, ..overview(roles) }, Vec::new(), true)
+        };
+        let dead_letters = (Info, Kind::DeadLetters, "");
+        let node_down = |name| (Warning, Kind::NodeDown, name);
+        for (roles, state, up_count, expected) in [
+            (["leader", "follower", "follower"], State::Healthy, 3, vec![dead_letters]),
+            (["leader", "follower", ""], State::Degraded, 2, vec![node_down("a-3"), dead_letters]),
+            (["candidate"; 3], State::Down, 3, vec![(Critical, Kind::NoLeader, "a"), dead_letters]),
+            (
+                ["leader", "", ""],
+                State::Down,
+                1,
+                vec![
+                    (Critical, Kind::NoQuorum, "a"),
+                    node_down("a-2"),
+                    node_down("a-3"),
+                    dead_letters,
+                ],
+            ),
+        ] {
+            let overview = assessed(roles);
+            assert_eq!(problems(&overview), expected);
+            assert_eq!(overview.broker_groups[0].state(), state);
+            assert_eq!((overview.up_node_count, overview.node_count), (up_count, 3));
+        }
+    }
+
+    #[test]
+    fn name_server_is_reported_once_and_is_critical_only_if_it_is_the_last() {
+        let server = |address: &str, unreachable: &str| wire::NameServerStatus {
+            address: address.to_owned(),
+            unreachable: unreachable.to_owned(),
+            ..Default::default()
+        };
+        let mut overview = overview(["leader", "follower", "follower"]);
+        let leader = overview.cluster.as_mut().unwrap().members[0].status.as_mut().unwrap();
+        leader.warnings = "failed to register with name server n:1: refused".to_owned();
+        let one_up = vec![server("n:1", "refused"), server("n:2", "")];
+        let degraded = assess(overview.clone(), one_up, true);
+        assert_eq!(problems(&degraded), [(Warning, Kind::NameServerDown, "n:1")]);
+        let down = assess(overview, vec![server("n:1", "refused")], true);
+        assert_eq!(problems(&down), [(Critical, Kind::NameServerDown, "n:1")]);
+    }
+
+    #[test]
+    fn disk_certificate_and_clock_of_a_node_are_checked() {
+        let mut overview = overview(["leader", "follower", "follower"]);
+        let member = &mut overview.cluster.as_mut().unwrap().members[1];
+        member.disk_reserve_bytes = 100;
+        let status = member.status.as_mut().unwrap();
+        (status.disk_total_bytes, status.disk_free_bytes) = (1000, 110);
+        (status.clock_ms, status.certificate_ends_ms) = (5000, 4000);
+        assert_eq!(
+            problems(&assess(overview, Vec::new(), true)),
+            [
+                (Critical, Kind::CertificateExpiring, "a-2"),
+                (Warning, Kind::ClockSkew, "a-2"),
+                (Warning, Kind::DiskLow, "a-2")
+            ]
+        );
+    }
+}

@@ -1,0 +1,361 @@
+//! Records the time series of the console: the traffic of the broker group and of topics, and the
+//! lag of consumer groups.
+//!
+//! Every node reads its own replicated state, so a series continues across a leader change. The
+//! cost does not depend on the number of topics, because only [`SUBJECTS_MAX`] topics and as many
+//! consumer groups are sampled: all of them if there are no more, and otherwise the busiest and the
+//! most recently requested. An idle node repeats its last readings.
+
+use std::collections::BTreeMap;
+use std::mem::discriminant;
+use std::time::Duration;
+
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
+use raftmq_proto::raftmq::SeriesSpan as Span;
+use raftmq_raft_store::timer::sleep_aligned;
+
+use crate::series::{self, Kind};
+use raftmq_core::gauges::Lag;
+use raftmq_core::log::clock::now_ms;
+use raftmq_core::node::Node;
+
+/// The time between two readings.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two wake-ups beyond which the process has stalled or its clock has jumped.
+const STALL_MS: u64 = 20_000;
+/// The maximum number of sampled topics, and of sampled consumer groups.
+const SUBJECTS_MAX: usize = 100;
+/// The number of the busiest topics, and of the most lagging groups, that requests cannot evict.
+pub(super) const BUSY_MAX: usize = SUBJECTS_MAX / 2;
+/// The pause after reading the topics and groups, as a multiple of the time that it took. It limits
+/// the sampler to 2% of a CPU core even if they have millions of queues.
+const PAUSE_FACTOR: u32 = 50;
+/// The interval at which the leader adds its deliveries to the broker group's replicated total.
+const REPORT_INTERVAL_MS: u64 = 10_000;
+/// The time without such a report after which there have been no deliveries.
+const REPORT_TIMEOUT_MS: u64 = 16_000;
+/// The period over which a current rate is averaged.
+const RATE_WINDOW_MS: u64 = 10_000;
+/// The age of the last span beyond which the current rate is unknown.
+const RATE_AGE_MAX_MS: u64 = 60_000;
+
+/// What a series describes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    BrokerGroup,
+    Topic(TopicId),
+    Group(GroupId),
+}
+
+#[derive(Clone)]
+enum Reading {
+    /// The cumulative numbers of sent messages, and of received messages by consumer group.
+    /// If `is_reported`, the received messages grow only with the leader's periodic reports.
+    Totals { sent: u64, received: BTreeMap<GroupId, u64>, is_reported: bool },
+    /// The number of unconsumed messages, and the store time of the oldest.
+    Lag { count: u64, oldest_ms: Option<u64> },
+}
+
+#[derive(Default)]
+struct Tracked {
+    spans: Vec<Span>,
+    /// The last reading and its time, or `None` after a gap.
+    last: Option<(u64, Reading)>,
+    /// The time of the last report of deliveries, and the rate that it gave.
+    report: Option<(u64, f32)>,
+    is_busy: bool,
+    requested_at: Option<Instant>,
+}
+
+impl Tracked {
+    fn record(&mut self, to_ms: u64, reading: Reading) {
+        let previous = self.last.take().filter(|(from_ms, _)| *from_ms < to_ms);
+        if let Some((from_ms, previous)) = previous {
+            let rate = |count: u64| count as f32 * 1000.0 / (to_ms - from_ms) as f32;
+            let (kind, first, second) = match (&reading, previous) {
+                (
+                    Reading::Totals { sent, received, .. },
+                    Reading::Totals { sent: sent_before, received: before, .. },
+                ) => {
+                    // A group that has just started may have skipped millions of messages.
+                    let growth = |(id, count): (&GroupId, &u64)| {
+                        before.get(id).map_or(0, |before| count.saturating_sub(*before))
+                    };
+                    let received = received.iter().map(growth).sum();
+                    (Kind::Rates, rate(sent.saturating_sub(sent_before)), rate(received))
+                }
+                (Reading::Lag { count, oldest_ms }, _) => {
+                    let age_ms = oldest_ms.map_or(0, |oldest_ms| to_ms.saturating_sub(oldest_ms));
+                    (Kind::Lag, *count as f32, age_ms as f32)
+                }
+                _ => unreachable!("the readings of one subject have the same type"),
+            };
+            series::push(&mut self.spans, Span { from_ms, to_ms, first, second }, kind);
+            if matches!(reading, Reading::Totals { is_reported: true, .. }) {
+                self.spread_report(from_ms, to_ms, second);
+            }
+        }
+        self.last = Some((to_ms, reading));
+    }
+
+    /// Spreads the deliveries in the last span over the time that their report covers. Until the
+    /// next report arrives or is overdue, the receive rate stays at that of the previous one.
+    fn spread_report(&mut self, from_ms: u64, to_ms: u64, span_rate: f32) {
+        let mut set_rate = |since_ms: u64, rate: f32| {
+            let recent = self.spans.iter_mut().rev().take_while(|span| span.to_ms > since_ms);
+            recent.for_each(|span| span.second = rate);
+        };
+        let overdue = self.report.take_if(|(at_ms, _)| to_ms.abs_diff(*at_ms) > REPORT_TIMEOUT_MS);
+        if let Some((at_ms, _)) = overdue {
+            set_rate(at_ms, 0.0);
+        }
+        if span_rate > 0.0 {
+            let unreported_ms = to_ms.saturating_sub(REPORT_INTERVAL_MS);
+            let since_ms = self.report.map_or(unreported_ms, |(at_ms, _)| at_ms).min(from_ms);
+            let rate = span_rate * (to_ms - from_ms) as f32 / (to_ms - since_ms) as f32;
+            set_rate(since_ms, rate);
+            self.report = Some((to_ms, rate));
+        } else if let Some((_, rate)) = self.report {
+            set_rate(from_ms, rate);
+        }
+    }
+}
+
+type Subjects = BTreeMap<Subject, Tracked>;
+
+/// Returns the series of `subject`. At the limit, a new series replaces the least recently
+/// requested one of its type that is not busy.
+fn track(subjects: &mut Subjects, subject: Subject) -> &mut Tracked {
+    if !subjects.contains_key(&subject) {
+        let peers =
+            subjects.iter().filter(|(other, _)| discriminant(*other) == discriminant(&subject));
+        if peers.clone().count() >= SUBJECTS_MAX
+            && let Some((&evicted, _)) =
+                peers.min_by_key(|(_, peer)| (peer.is_busy, peer.requested_at))
+        {
+            subjects.remove(&evicted);
+        }
+    }
+    subjects.entry(subject).or_default()
+}
+
+/// The time series of one node.
+#[derive(Default)]
+pub(super) struct Sampler {
+    subjects: Mutex<Subjects>,
+}
+
+impl Sampler {
+    /// Takes a reading every [`INTERVAL`]. Never returns.
+    pub(super) async fn run(&self, node: &Node) {
+        let (mut woke_ms, mut read_index, mut pause_end) = (0, None, Instant::now());
+        loop {
+            sleep_aligned(INTERVAL).await;
+            // After a late wake-up, the next one can be too close for a meaningful rate.
+            if now_ms().abs_diff(woke_ms) < INTERVAL.as_millis() as u64 / 2 {
+                continue;
+            }
+            let (status, time_ms) = (node.raft.status(), now_ms());
+            let has_stalled = time_ms.abs_diff(std::mem::replace(&mut woke_ms, time_ms)) > STALL_MS;
+            // A node that is cut off would report no traffic, and one that catches up too much.
+            if has_stalled || !status.not_ready.is_empty() {
+                self.subjects.lock().values_mut().for_each(|tracked| tracked.last = None);
+                continue;
+            }
+            if read_index == Some(status.applied_index) && self.repeat_readings(time_ms) {
+                continue;
+            }
+            let totals = read(node, Subject::BrokerGroup, &[]);
+            self.record(vec![(Subject::BrokerGroup, time_ms, totals)]);
+            if Instant::now() < pause_end {
+                read_index = None;
+                continue;
+            }
+            let subjects = self.select(node);
+            let read_all = move |node: &Node| {
+                let started_at = Instant::now();
+                let unstarted = node.unstarted_ids(|_| true);
+                let read = |subject| (subject, now_ms(), read(node, subject, &unstarted));
+                (subjects.into_iter().map(read).collect(), started_at.elapsed())
+            };
+            if let Some((readings, duration)) = node.spawn_blocking(read_all).await {
+                self.record(readings);
+                pause_end = Instant::now() + duration * PAUSE_FACTOR;
+                read_index = Some(status.applied_index);
+            }
+        }
+    }
+
+    /// Records the last readings again. Returns `false` if a series has none.
+    fn repeat_readings(&self, time_ms: u64) -> bool {
+        let mut subjects = self.subjects.lock();
+        if subjects.values().any(|tracked| tracked.last.is_none()) {
+            return false;
+        }
+        for tracked in subjects.values_mut() {
+            if let Some((_, reading)) = tracked.last.clone() {
+                tracked.record(time_ms, reading);
+            }
+        }
+        true
+    }
+
+    /// Records readings with their times, and drops the series of subjects that no longer exist.
+    fn record(&self, readings: Vec<(Subject, u64, Option<Reading>)>) {
+        let mut subjects = self.subjects.lock();
+        subjects.entry(Subject::BrokerGroup).or_default();
+        for (subject, time_ms, reading) in readings {
+            match (reading, subjects.get_mut(&subject)) {
+                (Some(reading), Some(tracked)) => tracked.record(time_ms, reading),
+                _ => drop(subjects.remove(&subject)),
+            }
+        }
+    }
+
+    /// Returns the topics and consumer groups to read, after adding all of them if they fit.
+    fn select(&self, node: &Node) -> Vec<Subject> {
+        let state = node.state.read();
+        let mut subjects = self.subjects.lock();
+        subjects.retain(|subject, _| match subject {
+            Subject::BrokerGroup => true,
+            Subject::Topic(id) => state.topics.contains_key(id),
+            Subject::Group(id) => state.groups.contains_key(id),
+        });
+        let fitting = |count| if count <= SUBJECTS_MAX { count } else { 0 };
+        let topics = state.topics.keys().take(fitting(state.topics.len()));
+        let groups = state.groups.keys().take(fitting(state.groups.len()));
+        let topics = topics.copied().map(Subject::Topic);
+        for subject in topics.chain(groups.copied().map(Subject::Group)) {
+            track(&mut subjects, subject);
+        }
+        subjects.keys().copied().filter(|subject| *subject != Subject::BrokerGroup).collect()
+    }
+
+    /// Replaces the busy subjects, of which there must be at most [`BUSY_MAX`] of each type.
+    pub(super) fn set_busy(&self, busy: &[Subject]) {
+        let mut subjects = self.subjects.lock();
+        for (subject, tracked) in subjects.iter_mut() {
+            tracked.is_busy = busy.contains(subject);
+        }
+        for subject in busy {
+            track(&mut subjects, *subject).is_busy = true;
+        }
+    }
+
+    /// Returns the spans of `subject` that end after `from_ms`, and samples it from now on.
+    pub(super) fn spans(&self, subject: Subject, from_ms: u64) -> Vec<Span> {
+        let mut subjects = self.subjects.lock();
+        let tracked = track(&mut subjects, subject);
+        tracked.requested_at = Some(Instant::now());
+        tracked.spans[tracked.spans.partition_point(|span| span.to_ms <= from_ms)..].to_vec()
+    }
+
+    /// Returns the current send and receive rates of a topic, and samples it from now on.
+    pub(super) fn rates(&self, topic_id: TopicId) -> Option<[f64; 2]> {
+        let spans = self.spans(Subject::Topic(topic_id), now_ms().saturating_sub(RATE_AGE_MAX_MS));
+        let to_ms = spans.last()?.to_ms;
+        series::over(&spans, to_ms.saturating_sub(RATE_WINDOW_MS), to_ms, Kind::Rates)
+    }
+}
+
+/// Reads the state of `subject`, or returns `None` if it does not exist. `unstarted` lists the
+/// consumers that have started only in other broker groups. Blocks on the state store for a group.
+fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Reading> {
+    match subject {
+        Subject::BrokerGroup => {
+            let state = node.state.read();
+            let [sent, received] = state.totals(state.time_ms).map(|total| total.current);
+            let received = [(GroupId(0), received)].into();
+            Some(Reading::Totals { sent, received, is_reported: true })
+        }
+        Subject::Topic(topic_id) => {
+            let sent = stored_count(node, topic_id)?;
+            let all: Vec<_> = node.state.read().consumer_states.ids_for_topic(topic_id).collect();
+            let passed = |ids: GroupTopic| Some((ids.group, Lag::compute(node, ids)?.passed));
+            let received = all.into_iter().filter_map(passed).collect();
+            Some(Reading::Totals { sent, received, is_reported: false })
+        }
+        Subject::Group(group_id) => {
+            let mut all: Vec<_> = {
+                let state = node.state.read();
+                state.groups.get(&group_id)?;
+                state.consumer_states.ids_for_group(group_id).collect()
+            };
+            all.extend(unstarted.iter().filter(|ids| ids.group == group_id));
+            let (time_ms, mut count, mut age_ms) = (now_ms(), 0, 0);
+            for ids in all {
+                let Some(lag) = Lag::compute(node, ids) else { continue };
+                count += lag.ready + lag.inflight;
+                age_ms = lag.oldest_age_ms(node, ids.topic, time_ms).max(age_ms);
+            }
+            Some(Reading::Lag { count, oldest_ms: (age_ms > 0).then(|| time_ms - age_ms) })
+        }
+    }
+}
+
+/// Returns the number of messages ever added to the queues of a topic, including its lite topics.
+fn stored_count(node: &Node, topic_id: TopicId) -> Option<u64> {
+    let (mut count, mut from) = (0, QueueId(0));
+    loop {
+        let state = node.state.read();
+        let queues = state.topics.get(&topic_id)?.queues_from(from);
+        let is_complete = state.step(queues, |(queue_id, queue)| {
+            from = queue_id.next();
+            count += queue.max.get();
+        });
+        if is_complete {
+            return Some(count);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_evict_neither_busy_topics_nor_groups() {
+        let sampler = Sampler::default();
+        let (busy, group) = (Subject::Topic(TopicId(1)), Subject::Group(GroupId(1)));
+        sampler.set_busy(&[busy]);
+        sampler.spans(group, 0);
+        for id in 2..1000 {
+            sampler.spans(Subject::Topic(TopicId(id)), 0);
+        }
+        let subjects = sampler.subjects.lock();
+        assert_eq!(subjects.len(), SUBJECTS_MAX + 1);
+        for kept in [busy, group, Subject::Topic(TopicId(999))] {
+            assert!(subjects.contains_key(&kept), "{kept:?}");
+        }
+    }
+
+    #[test]
+    fn periodic_reports_of_deliveries_give_a_steady_rate_until_they_end() {
+        let mut tracked = Tracked::default();
+        for second in (0..=60).step_by(2) {
+            let received = [(GroupId(0), second.min(30) / 10 * 50)].into();
+            tracked.record(second * 1000, Reading::Totals { sent: 0, received, is_reported: true });
+            if (10..=40).contains(&second) {
+                assert!(tracked.spans.iter().all(|span| span.second == 5.0), "{second}");
+            }
+        }
+        let rates: Vec<_> = tracked.spans.iter().map(|span| span.second).collect();
+        assert_eq!(rates, [[5.0; 15], [0.0; 15]].concat());
+    }
+
+    #[test]
+    fn rates_omit_a_groups_start_position_and_the_time_of_a_gap() {
+        let totals = |sent, received: &[(u32, u64)]| {
+            let received = received.iter().map(|(id, count)| (GroupId(*id), *count)).collect();
+            Reading::Totals { sent, received, is_reported: false }
+        };
+        let mut tracked = Tracked::default();
+        tracked.record(1000, totals(100, &[(1, 50)]));
+        tracked.record(3000, totals(120, &[(1, 56), (2, 120)]));
+        tracked.last = None;
+        tracked.record(9000, totals(900, &[(1, 56)]));
+        assert_eq!(tracked.spans, [Span { from_ms: 1000, to_ms: 3000, first: 10.0, second: 3.0 }]);
+    }
+}

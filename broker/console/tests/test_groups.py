@@ -1,0 +1,39 @@
+"""Tests the consumer group pages."""
+
+PAGES = {
+    "groups": ("#/groups", "billing", "tenant-00000-sync"),
+    "group": ("#/groups/billing", "orders", "127.0.0.1:", "Connected", "Time lag"),
+}
+
+
+def groups(browser, cluster):
+    """Creates and updates a group, resets its offsets to each kind of position, and deletes it."""
+    here = cluster.here
+    browser.open("#/groups")
+    browser.act("Create consumer group", "create_group", name="archive", attempts="5", fifo=True)
+    assert here.get("groups/archive")["group"].items() >= {"max_attempts": 5, "fifo": True}.items()
+    browser.act("Edit", "update_group", rate="200", attempts="9")
+    assert here.get("groups/archive")["group"].items() >= {"max_attempts": 9, "receive_rate_max": 200}.items()
+    for title, paused in [("Pause", True), ("Resume", False)]:
+        browser.act(title, "update_group")
+        assert here.get("groups/archive")["group"]["paused"] == paused
+        browser.sees("Resume" if paused else "Pause")
+    cluster.receive("archive", "payments")
+    browser.press("Reset offsets")
+    for to, extra in [("earliest", []), ("time", ["at"]), ("offset", ["offset"])]:
+        browser.fill("dialog", to=to)
+        shown = browser.js("[...document.querySelectorAll('dialog [name]')].filter((it) => it.checkVisibility()).map((it) => it.name)")
+        assert shown == ["topic", "queue", "to", *extra], shown
+    browser.press("Cancel")
+    [queue] = here.get("groups/archive")["progress"]
+    queue_key = "queue " + f"{queue['broker_group']}:0".lstrip(":")
+    for offset, place in [(0, {"to": "earliest"}), (3, {"to": "latest"}), (1, {"to": "offset", "offset": "1", "queue": queue_key}), (0, {"to": "time", "at": "2020-01-01T00:00"})]:
+        command = browser.act("Reset offsets", "reset_offset", preview="New offset", topic="payments", **place)
+        assert [it["next_offset"] for it in here.get("groups/archive")["progress"]] == [offset], place
+        # Without a queue, the dialog resets the offsets in all broker groups, and so must its command.
+        assert ("--queue 0" in command) if "queue" in place else ("--broker-group" not in command), command
+    browser.act("Delete", "delete_group", preview="payments", name="archive")
+    assert here.status("GET", "groups/archive") == 404
+
+
+PARTS = [groups]

@@ -1,0 +1,246 @@
+//! Lists the clients that are connected to this node, for operators.
+
+use std::collections::{BTreeSet, HashMap};
+
+use raftmq_proto::ClientKey;
+use raftmq_proto::names::RETRY_PREFIX;
+use serde::{Deserialize, Serialize};
+
+use super::index::Client;
+use super::{ClientKind, ClientRegistry, Profile};
+
+/// The maximum number of names in each list of a [`ClientSummary`].
+pub const NAMES_MAX: usize = 20;
+/// The producer group that every Java remoting client reports, even if it only consumes.
+const INTERNAL_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
+/// The `MQVersion` ordinal of RocketMQ 4.0.0-SNAPSHOT. From there on, each version has one ordinal
+/// for its snapshot and one for its release, and the minor and patch numbers count to 9.
+const VERSION_4_ORDINAL: i32 = 212;
+
+/// Selects a page of clients.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ClientFilter {
+    /// The lowercase text that the client's ID, address, user, or a topic or group must contain.
+    pub search: String,
+    /// Whether the client must be a producer.
+    pub only_producers: bool,
+    /// Whether the client must be a consumer.
+    pub only_consumers: bool,
+    /// The encoded `ClientKey` after which the page starts, or empty for the first page.
+    pub after: String,
+    /// The maximum number of clients.
+    pub count: usize,
+}
+
+impl ClientFilter {
+    fn is_in(&self, text: &str) -> bool {
+        self.search.is_empty() || text.to_lowercase().contains(&self.search)
+    }
+}
+
+/// What a listing needs of a consumer group's topics. It is computed once for all members.
+#[derive(Default)]
+struct GroupTopics {
+    /// Whether the search text is in any of the topics.
+    is_match: bool,
+    /// The first names, up to one more than [`NAMES_MAX`].
+    first: Vec<String>,
+}
+
+/// A page of one node's clients.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ClientPage {
+    /// The clients, sorted by ID and user.
+    pub clients: Vec<ClientSummary>,
+    /// The number of matching clients on all pages.
+    pub total_count: u64,
+}
+
+/// A client and its connections to one node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ClientSummary {
+    /// The encoded `ClientKey`.
+    pub key: String,
+    /// The client's protocol and role.
+    pub kind: ClientKind,
+    /// The programming language of the client library.
+    pub language: String,
+    /// The version of the client library, or empty if it is unknown.
+    pub version: String,
+    /// Whether the client has declared itself a producer.
+    pub is_producer: bool,
+    /// The published topics, the producer groups, the consumer groups and the subscribed topics.
+    /// A list has more than [`NAMES_MAX`] names if it was cut off.
+    pub names: [Vec<String>; 4],
+    /// The `ip:port` of the most recent connection.
+    pub address: String,
+    /// The time since which the client has been connected, as Unix time in milliseconds.
+    pub connected_ms: u64,
+    /// The number of open connections.
+    pub connection_count: u32,
+}
+
+/// Returns the value by which the client with an encoded `ClientKey` is sorted: its ID and its user.
+pub fn sort_key(key: &str) -> (&str, &str) {
+    (ClientKey::id_of(key), ClientKey::user_of(key).unwrap_or_default())
+}
+
+impl ClientRegistry {
+    /// Returns a page of the connected clients. gRPC consumers register no subscriptions, so
+    /// `topics_of` returns the topics of a consumer group for them.
+    pub(crate) fn list(
+        &self,
+        filter: &ClientFilter,
+        topics_of: impl Fn(&str) -> Vec<String>,
+    ) -> ClientPage {
+        let mut keys: Vec<_> = {
+            let index = self.index.lock();
+            let connected = index.by_id.iter().filter(|(_, client)| client.is_connected());
+            connected.map(|(key, _)| key.clone()).collect()
+        };
+        let _permit = self.memory.working_permit(keys.iter().map(|key| key.len() + 24).sum());
+        keys.sort_unstable_by(|left, right| sort_key(left).cmp(&sort_key(right)));
+        let (mut page, mut topics_by_group) = (ClientPage::default(), HashMap::new());
+        let no_topics = GroupTopics::default();
+        for key in keys {
+            // Lock per client, because every request contends for the lock. `topics_of` takes the
+            // state lock, so it runs without this one.
+            let grpc_group = self.index.lock().by_id.peek(&key).and_then(|client| {
+                let is_grpc = client.profile.kind != ClientKind::Classic;
+                client.profile.groups.keys().next().filter(|_| is_grpc).cloned()
+            });
+            let group_topics = grpc_group.map_or(&no_topics, |group| {
+                &*topics_by_group.entry(group).or_insert_with_key(|group| {
+                    let mut first = topics_of(group);
+                    let is_match = first.iter().any(|topic| filter.is_in(topic));
+                    first.sort_unstable();
+                    first.truncate(NAMES_MAX + 1);
+                    first.shrink_to_fit();
+                    GroupTopics { is_match, first }
+                })
+            });
+            let index = self.index.lock();
+            let Some(client) = index.by_id.peek(&key) else { continue };
+            if is_match(&key, client, group_topics, filter) {
+                page.total_count += 1;
+                if page.clients.len() < filter.count && sort_key(&key) > sort_key(&filter.after) {
+                    page.clients.push(summarize(&key, client, &group_topics.first));
+                }
+            }
+        }
+        page
+    }
+}
+
+/// Returns the lists of [`ClientSummary::names`], which may contain duplicates.
+fn names<'a>(
+    client: &'a Client,
+    group_topics: &'a [String],
+) -> [Box<dyn Iterator<Item = &'a String> + 'a>; 4] {
+    let profile = &client.profile;
+    let subscribed = profile.groups.values().flat_map(|member| member.filters.keys());
+    [
+        Box::new(client.published_topics.iter()),
+        Box::new(profile.producer_groups.iter().filter(|name| *name != INTERNAL_PRODUCER_GROUP)),
+        Box::new(profile.groups.keys()),
+        Box::new(subscribed.filter(|topic| !topic.starts_with(RETRY_PREFIX)).chain(group_topics)),
+    ]
+}
+
+fn is_producer(profile: &Profile) -> bool {
+    profile.kind == ClientKind::Producer
+        || profile.producer_groups.iter().any(|name| name != INTERNAL_PRODUCER_GROUP)
+}
+
+fn is_match(key: &str, client: &Client, group_topics: &GroupTopics, filter: &ClientFilter) -> bool {
+    let profile = &client.profile;
+    (!filter.only_producers || is_producer(profile))
+        && (!filter.only_consumers || !profile.groups.is_empty())
+        && (group_topics.is_match
+            || filter.is_in(key)
+            || filter.is_in(&client.local_address)
+            || names(client, &[]).into_iter().flatten().any(|name| filter.is_in(name)))
+}
+
+fn summarize(key: &str, client: &Client, group_topics: &[String]) -> ClientSummary {
+    let profile = &client.profile;
+    ClientSummary {
+        key: key.to_owned(),
+        kind: profile.kind,
+        language: profile.language.clone(),
+        version: version(profile),
+        is_producer: is_producer(profile),
+        names: names(client, group_topics).map(|names| {
+            let mut first = BTreeSet::new();
+            for name in names {
+                first.insert(name);
+                if first.len() > NAMES_MAX {
+                    break;
+                }
+            }
+            first.into_iter().cloned().collect()
+        }),
+        address: client.local_address.clone(),
+        connected_ms: client.connected_ms,
+        connection_count: client.streams.len() as u32,
+    }
+}
+
+/// Returns the version of the client library. Among remoting clients, only the Java client sends its
+/// own version; the others send a constant.
+fn version(profile: &Profile) -> String {
+    let is_java = profile.kind == ClientKind::Classic && profile.language == "JAVA";
+    if is_java && profile.version >= VERSION_4_ORDINAL {
+        let number = (profile.version - VERSION_4_ORDINAL) / 2;
+        return format!("{}.{}.{}", 4 + number / 100, number / 10 % 10, number % 10);
+    }
+    format!("{:.64}", profile.release)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::clients::test_profile;
+
+    #[test]
+    fn connected_clients_are_filtered_and_paged() {
+        let clients = ClientRegistry::new(Arc::default());
+        let (stream, _receiver) = mpsc::channel(1);
+        let mut remoting = Profile { version: 409, ..test_profile(ClientKind::Classic, &["h"]) };
+        remoting.producer_groups.insert(INTERNAL_PRODUCER_GROUP.to_owned());
+        for (key, profile) in [
+            (ClientKey::new(Some("zoe"), "a"), test_profile(ClientKind::Producer, &[])),
+            (ClientKey::new(Some("amy"), "b"), test_profile(ClientKind::PushConsumer, &["g"])),
+            (ClientKey::new(Some("bob"), "b"), remoting),
+        ] {
+            clients.register(&key, profile, None).unwrap();
+            clients.stream_opened(&key, stream.clone());
+        }
+        clients.register("elsewhere", test_profile(ClientKind::Producer, &[]), Some(2)).unwrap();
+        let list = |filter| clients.list(&filter, |_| vec!["Orders".to_owned()]);
+        let users = |filter| {
+            let page: ClientPage = list(filter);
+            let users = page.clients.iter().map(|client| sort_key(&client.key).1);
+            (users.collect::<Vec<_>>().join(" "), page.total_count)
+        };
+        let all = || ClientFilter { count: 9, ..Default::default() };
+        assert_eq!(users(ClientFilter { count: 2, ..all() }), ("zoe amy".into(), 3));
+        let after = ClientKey::new(Some("amy"), "b").to_string();
+        assert_eq!(users(ClientFilter { after, ..all() }), ("bob".into(), 3));
+        assert_eq!(users(ClientFilter { only_producers: true, ..all() }), ("zoe".into(), 1));
+        assert_eq!(users(ClientFilter { only_consumers: true, ..all() }), ("amy bob".into(), 2));
+        assert_eq!(users(ClientFilter { search: "order".into(), ..all() }), ("amy".into(), 1));
+        assert_eq!(list(all()).clients[2].version, "4.9.8");
+
+        for (address, via_node) in [("10.0.0.1:5", None), ("10.0.0.1:6", Some(2))] {
+            let address = address.to_owned();
+            let profile = Profile { address, ..test_profile(ClientKind::Producer, &[]) };
+            clients.register(&ClientKey::new(Some("zoe"), "a"), profile, via_node).unwrap();
+        }
+        assert_eq!(list(all()).clients[0].address, "10.0.0.1:5");
+    }
+}
