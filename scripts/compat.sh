@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make compat`: runs the official RocketMQ clients of every language against real brokers.
+# `make compat`: runs the official RocketMQ clients of every language, and the examples, against real brokers.
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
@@ -8,5 +8,5 @@ scripts/setup.sh test
 step "client drivers" build_client_drivers
 step build build_debug
 # The client scenarios share one cluster, so nextest's process per test does not suit them.
-step "client tests" cargo_workspace test --no-fail-fast --test clients --test sign_in --test spring
+step "client tests" cargo_workspace test --no-fail-fast --test clients --test sign_in --test examples
 echo "make compat passed in $SECONDS s"

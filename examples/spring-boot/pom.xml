@@ -8,8 +8,8 @@
     <version>3.5.16</version>
   </parent>
 
-  <groupId>shop</groupId>
-  <artifactId>shop</artifactId>
+  <groupId>example</groupId>
+  <artifactId>spring-boot-example</artifactId>
   <version>1</version>
 
   <properties>
@@ -29,7 +29,7 @@
   </dependencies>
 
   <build>
-    <finalName>shop</finalName>
+    <finalName>example</finalName>
     <plugins>
       <plugin>
         <groupId>org.springframework.boot</groupId>
