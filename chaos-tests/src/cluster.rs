@@ -161,6 +161,22 @@ impl Cluster {
         .await
     }
 
+    /// Starts another broker group that registers with this cluster's name servers, and waits until
+    /// its nodes are ready. The result controls only these nodes. `options` must name the broker
+    /// group.
+    pub(crate) async fn start_sibling(
+        &self,
+        directory: &Path,
+        brokers: usize,
+        options: &[&str],
+    ) -> anyhow::Result<Self> {
+        let name_servers = format!("--name-servers={}", self.endpoints().join(","));
+        let options = [options, &[name_servers.as_str()]].concat();
+        let size = ClusterSize { name_servers: 0, brokers };
+        let site_for = |name: &str| ServerPlacement::loopback(directory, name);
+        Self::start_at(directory, size, &options, site_for).await
+    }
+
     /// Returns the number of broker groups.
     pub fn broker_group_count(&self) -> usize {
         1 + self.other_groups.len()
@@ -237,6 +253,11 @@ impl Cluster {
     /// Returns the number of name servers, including any that are down.
     pub fn name_server_count(&self) -> usize {
         self.name_servers.len()
+    }
+
+    /// Returns a name server's process ID, or `None` if it is down.
+    pub(crate) fn name_server_pid(&self, number: usize) -> Option<u32> {
+        self.name_servers[number].process.as_ref().map(Process::pid)
     }
 
     /// Kills a name server with SIGKILL.

@@ -10,7 +10,7 @@ use futures::{StreamExt as _, stream};
 use raftmq_chaos_tests::check::{self, Finding, Verdict};
 use raftmq_chaos_tests::drill::{self, Drill, Options, Requirement};
 use raftmq_chaos_tests::report::Run;
-use raftmq_chaos_tests::{Shard, compare, history, probe, selftest};
+use raftmq_chaos_tests::{Shard, compare, history, probe, selftest, soak};
 
 /// Prints a line. A closed pipe, as in `chaos list | head`, is not an error.
 macro_rules! say {
@@ -26,6 +26,7 @@ Examples:
   chaos suite ci --shard 1/4          run a quarter of the drills, once each
   chaos suite messages --jobs 6       run every fault against every messaging feature
   chaos compare                       run the same faults against RaftMQ and Apache RocketMQ
+  chaos soak --minutes 60             run two broker groups with failures for an hour
   chaos selftest                      verify that injected bugs are detected
   chaos check chaos-runs/kill-leader-7/history.jsonl
 
@@ -88,6 +89,17 @@ enum Command {
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=16))]
         jobs: u8,
     },
+    /// Run two broker groups with tiered storage, backups and node failures for a long time
+    ///
+    /// Requires Java and Maven. Writes summary.md and soak-memory.svg.
+    Soak {
+        /// Duration of the load, to which the setup and the final checks add a few minutes
+        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=360))]
+        minutes: u64,
+        /// Seed for the order, kind and duration of the failures
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
     /// Rerun the checkers on a recorded history
     Check {
         /// Path of the run's history.jsonl; report.json must be in the same directory
@@ -149,6 +161,10 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
             let budget = Duration::from_secs(60 * budget);
             let suite = SuiteOptions { budget, shard, allow_missing, seed, jobs: jobs.into() };
             runner.suite(&name, &suite).await
+        }
+        Command::Soak { minutes, seed } => {
+            let directory = drill::directory(&runner.runs, "soak", seed);
+            Box::pin(soak::run(&directory, Duration::from_secs(60 * minutes), seed)).await
         }
         Command::Check { history } => {
             let events = history::read(&history)?;

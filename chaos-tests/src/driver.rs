@@ -427,6 +427,11 @@ impl Driver {
         self.output.lock().events.get(id).cloned().unwrap_or_default()
     }
 
+    /// Removes and returns the events of all clients, keyed by client ID.
+    pub(crate) fn take_events(&self) -> HashMap<String, Vec<Value>> {
+        std::mem::take(&mut self.output.lock().events)
+    }
+
     /// Waits until the client `id` has at least `count` events, and returns them. A simple consumer
     /// is polled while waiting.
     pub async fn wait_for_events(&self, id: &str, count: usize) -> anyhow::Result<Vec<Value>> {

@@ -231,8 +231,9 @@ impl Consumer {
     pub fn operations(&self) -> Vec<ExternalOperation> {
         let mut events = self.driver.events(&self.id);
         if self.driver.client == Client::RemotingGo {
-            // This client redelivers messages after a broker restart (docs/reference/compatibility.md) and reports
-            // every delivery as attempt 1, so drop the duplicates.
+            // This client redelivers messages after a broker restart
+            // (docs/reference/compatibility.md) and reports every delivery as attempt 1, so drop
+            // the duplicates.
             let mut seen = HashSet::new();
             events.retain(|event| {
                 seen.insert((event["queue"].to_string(), event["offset"].as_u64()))
@@ -341,7 +342,7 @@ pub fn ensure_one_reader(events: &[Value]) -> anyhow::Result<()> {
 }
 
 /// Converts a driver event into a receive operation and its acknowledgement.
-fn delivery_operations(
+pub(crate) fn delivery_operations(
     topic: &str,
     group: &str,
     started_ns: u64,

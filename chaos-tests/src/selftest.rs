@@ -2,9 +2,10 @@
 //! (chaos test).
 //!
 //! This would expose a checker that never fails. It requires a `raftmq` binary built with the
-//! injected bugs (`chaos-tests/planted-bugs.sh chaos`). The table in `docs/internals/planted-bugs.md` lists
-//! the drill and the checkers that should detect each bug. Failures of other checkers do not count,
-//! because they can occur on a busy machine without the bug.
+//! injected bugs (`chaos-tests/planted-bugs.sh chaos`). The table in
+//! `docs/internals/planted-bugs.md` lists the drill and the checkers that should detect each bug.
+//! Failures of other checkers do not count, because they can occur on a busy machine without the
+//! bug.
 
 use std::path::Path;
 use std::time::Instant;

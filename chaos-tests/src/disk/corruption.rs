@@ -79,8 +79,8 @@ pub fn truncate_tail(data: &Path, random: &mut impl Rng) -> anyhow::Result<Strin
     Ok(format!("truncated {cut_bytes} of {length} flushed bytes from {}", file.display()))
 }
 
-/// Reads the flushed length of the active `segment` from the flush checkpoint (`docs/internals/formats.md`).
-/// Fails if the segment contains no flushed frame.
+/// Reads the flushed length of the active `segment` from the flush checkpoint
+/// (`docs/internals/formats.md`). Fails if the segment contains no flushed frame.
 fn flushed_bytes(data: &Path, segment: &Path) -> anyhow::Result<u64> {
     let mut offset = [0_u8; 8];
     File::open(data.join("log/synced"))?.read_exact_at(&mut offset, 8)?;

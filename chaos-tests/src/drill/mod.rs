@@ -23,7 +23,7 @@ use rand_chacha::ChaCha8Rng;
 pub use self::catalog::{find, suite};
 pub use self::loads::{Load, loads};
 pub use self::plans::PLANS;
-pub(crate) use self::run::binary_version;
+pub(crate) use self::run::{abort_finding, binary_version, finding};
 pub use self::run::{directory, prepare, run};
 use crate::check::{Checker, Expectations};
 use crate::cluster::ClusterSize;

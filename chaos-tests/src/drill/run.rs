@@ -230,7 +230,7 @@ async fn wait_for_tasks(tracker: &TaskTracker, timeout: Duration) -> bool {
 
 /// Converts the error that aborted a run into a finding. A safety or liveness violation fails the
 /// run. A harness error proves nothing about the cluster, so its verdict is unknown.
-fn abort_finding(error: &anyhow::Error) -> Finding {
+pub(crate) fn abort_finding(error: &anyhow::Error) -> Finding {
     let (checker, verdict, note) = match ClusterFailure::find(error) {
         Some(ClusterFailure::Assertion(_)) => {
             ("assertion", Verdict::Fail, "the cluster violated an assertion")
@@ -244,7 +244,7 @@ fn abort_finding(error: &anyhow::Error) -> Finding {
 }
 
 /// Builds a finding for violations that no checker can detect in the history.
-fn finding(checker: &str, verdict: Verdict, texts: Vec<String>, note: &str) -> Finding {
+pub(crate) fn finding(checker: &str, verdict: Verdict, texts: Vec<String>, note: &str) -> Finding {
     let violation = |text| Violation { text, events: Vec::new() };
     Finding {
         checker: checker.to_owned(),

@@ -5,8 +5,8 @@
 //! executes JSON commands and reports each received message as an event.
 //!
 //! Scenarios run concurrently on a shared cluster of three brokers, and each uses separate topics
-//! and groups. Most clients use one driver process for all scenarios. `docs/reference/compatibility.md` must have a
-//! table row for each scenario, which a test checks.
+//! and groups. Most clients use one driver process for all scenarios.
+//! `docs/reference/compatibility.md` must have a table row for each scenario, which a test checks.
 //!
 //! If `SECOND_BROKER_GROUP` is set, the shared cluster has a second broker group. The remoting
 //! scenarios must pass with both kinds of cluster (`make extended SHARD=two-groups`).
@@ -61,7 +61,8 @@ const MEASURED: [&str; 5] = [
     "dead_followers_queues_recover_after_a_route_refresh",
 ];
 
-/// The scenarios that are skipped for a client, with the reason that `docs/reference/compatibility.md` shows.
+/// The scenarios that are skipped for a client, with the reason that
+/// `docs/reference/compatibility.md` shows.
 const UNSUPPORTED: [(Client, &str, &[&str]); 21] = [
     (Client::Rust, "no push consumer", &["failed_messages_are_retried_then_dead_lettered"]),
     (Client::Rust, "no push consumer", &["dead_lettering_unblocks_a_message_group"]),
@@ -225,11 +226,11 @@ fn main() -> anyhow::Result<()> {
         };
         let cell = |client: &Client| match skip_reason(*client) {
             _ if !clients.contains(client) => "–".to_owned(),
-            Some(reason) => format!("❌ {reason}"),
+            Some(reason) => format!("✗ {reason}"),
             None => "✓".to_owned(),
         };
         let cells: Vec<_> = all.iter().map(cell).collect();
-        documented.push(format!("| `{name}` | {} |", cells.join(" | ")));
+        documented.push(format!("<!-- {name} --> | {} |", cells.join(" | ")));
         for client in clients.iter().copied().filter(|client| skip_reason(*client).is_none()) {
             let fixture = Arc::clone(&fixture);
             let test =
@@ -238,7 +239,7 @@ fn main() -> anyhow::Result<()> {
             trials.push(trial.with_ignored_flag(MEASURED.contains(&name)));
         }
     }
-    trials.push(Trial::test("clients_md_has_a_row_for_each_scenario", move || {
+    trials.push(Trial::test("compatibility_page_has_a_row_for_each_scenario", move || {
         Ok(ensure_documented(&documented)?)
     }));
     let conclusion = libtest_mimic::run(&arguments, trials);
@@ -248,8 +249,8 @@ fn main() -> anyhow::Result<()> {
     conclusion.exit()
 }
 
-/// Checks that `docs/reference/compatibility.md` has a line ending with each of `row_suffixes`. Its table has a
-/// column for each client, and gives the reason for every skipped scenario.
+/// Checks that `docs/reference/compatibility.md` has a line ending with each of `row_suffixes`. Its
+/// table has a column for each client, and gives the reason for every skipped scenario.
 fn ensure_documented(row_suffixes: &[String]) -> anyhow::Result<()> {
     let page = include_str!("../../../docs/reference/compatibility.md");
     for suffix in row_suffixes {

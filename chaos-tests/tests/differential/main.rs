@@ -159,8 +159,8 @@ fn documentation_lists_the_intended_differences() -> anyhow::Result<()> {
     }
     ensure!(
         page == generated,
-        "the section \"What differs\" of docs/reference/compatibility.md is stale; regenerate it with: \
-         UPDATE_DOCS=1 cargo test --workspace --test differential"
+        "the section \"What differs\" of docs/reference/compatibility.md is stale; regenerate it \
+         with: UPDATE_DOCS=1 cargo test --workspace --test differential"
     );
     Ok(())
 }

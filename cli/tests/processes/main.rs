@@ -19,5 +19,6 @@ mod members;
 mod observability;
 mod permissions;
 mod recover;
+mod released;
 mod security;
 mod whole_cluster;

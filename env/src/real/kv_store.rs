@@ -31,6 +31,9 @@ const LEVEL0_COMPACTION_TRIGGER: i32 = 12;
 /// The maximum size of the RocksDB manifest, which grows with every new file, is read on every
 /// start and is copied into every snapshot. RocksDB's default is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// The format of RocksDB's table files. The default of the bundled RocksDB is newer than the oldest
+/// supported system RocksDB can read, and both kinds of builds must open each other's stores.
+const TABLE_FORMAT_VERSION: i32 = 5;
 /// The maximum number of open files. A low descriptor limit reduces it.
 const OPEN_FILES_MAX: u64 = 256;
 /// The part of RocksDB's error message that indicates a full disk, for which there is no error
@@ -94,6 +97,7 @@ impl KvStore {
         options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
         let mut table = rocksdb::BlockBasedOptions::default();
         let cache = rocksdb::Cache::new_lru_cache(BLOCK_CACHE_BYTES);
+        table.set_format_version(TABLE_FORMAT_VERSION);
         table.set_block_cache(&cache);
         table.set_bloom_filter(10.0, false);
         options.set_block_based_table_factory(&table);

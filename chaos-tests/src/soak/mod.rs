@@ -1,0 +1,238 @@
+//! The soak test: a long run of two broker groups with tiered storage, backups and node failures,
+//! under steady load from the official Java clients of both protocols.
+//!
+//! The run repeats one cycle of [`Step`]s. A slow machine completes fewer cycles, and failed sends
+//! and slow recoveries are only reported. `docs/internals/reliability.md` lists the checks.
+
+mod servers;
+mod traffic;
+mod usage;
+mod verdict;
+
+use std::fmt::Write as _;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use tokio::time::{interval, sleep};
+
+use self::servers::{BROKER_GROUPS, Failure, Servers, Victim};
+use self::traffic::Traffic;
+use self::usage::{Sample, Sampler};
+use crate::check::{Finding, Verdict};
+use crate::drill::{abort_finding, binary_version};
+use crate::history::Recorder;
+use crate::{ClusterFailure, paths};
+
+/// The number of cycles in a run, if the machine is fast enough.
+const CYCLES: u32 = 12;
+/// The minimum time between two steps.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The range of durations of a failure, in seconds.
+const FAILURE_SECONDS: std::ops::RangeInclusive<u64> = 3..=15;
+/// The time after which the run continues although the lagging consumers are still behind.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(90);
+/// The timeout for all consumers to finish at the end. A message whose response was lost in a
+/// leader crash stays reserved for its push consumer for two minutes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+
+/// One step of a cycle. Steps never overlap, so at most one server is down at a time.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// Fails a server, and waits until it has recovered.
+    Fail(Victim),
+    /// Sends a burst of large messages, and then lets the lagging consumers catch up.
+    CatchUp,
+    /// Fails a node of this broker group while it serves a backup, and then backs up the cluster.
+    BackUp(usize),
+}
+
+/// Returns the steps of the cycle with this number.
+fn cycle(number: usize, random: &mut ChaCha8Rng) -> Vec<Step> {
+    let mut steps = vec![Step::Fail(Victim::NameServer)];
+    for group in 0..BROKER_GROUPS.len() {
+        steps.extend([Victim::Leader(group), Victim::Follower(group)].map(Step::Fail));
+    }
+    steps.shuffle(random);
+    steps.extend([Step::CatchUp, Step::BackUp(number % BROKER_GROUPS.len())]);
+    steps
+}
+
+/// Prints a line. A closed standard output must not end the run.
+fn say(line: &str) {
+    let _written = writeln!(std::io::stdout(), "{line}");
+}
+
+/// Runs the soak test for `duration`, or for one cycle if that takes longer. Writes `summary.md`,
+/// `soak-memory.svg`, `samples.csv`, the history and the logs to `directory`. The servers' data is
+/// kept only if a check fails.
+///
+/// # Errors
+/// Fails if the servers or clients cannot be started, or the report cannot be written.
+pub async fn run(directory: &Path, duration: Duration, seed: u64) -> anyhow::Result<Verdict> {
+    std::fs::create_dir_all(directory)?;
+    let directory = &directory.canonicalize()?;
+    let (launched, subject) = (Instant::now(), describe_binary()?);
+    say(&format!("soak test of {subject} in {}", directory.display()));
+    tokio::task::spawn_blocking(Traffic::build_drivers).await??;
+    let recorder = Recorder::create(&directory.join("history.jsonl"))?;
+    let sampler = Sampler::default();
+    let mut servers = Box::pin(Servers::start(directory, sampler.clone())).await?;
+    let traffic = Traffic::start(directory, &servers.endpoints()).await?;
+    // Fill the brokers' caches, so that any later growth of their memory is suspect.
+    for _ in 0..2 {
+        traffic.send_burst().await;
+    }
+    servers.fill_caches().await;
+
+    recorder.mark("faults");
+    let (begin, mut samples) = (Instant::now(), Vec::new());
+    let mut outcome = tokio::select! {
+        outcome = Box::pin(run_cycles(&mut servers, &traffic, duration, seed)) => outcome,
+        error = monitor(&traffic, &sampler, &mut samples) => Err(error),
+    };
+    let elapsed = begin.elapsed();
+    recorder.mark("stop");
+    traffic.stop_sending().await;
+    if outcome.is_ok() {
+        say("waiting for the consumers to finish");
+        // The checkers report the messages that are still missing after the timeout.
+        outcome = traffic.catch_up(DRAIN_TIMEOUT).await.map(drop);
+    }
+    recorder.merge(traffic.finish())?;
+    if outcome.is_ok() {
+        say("reading all replicas, and restoring the last backups");
+        recorder.mark("drained");
+        outcome = Box::pin(servers.record_contents(&recorder)).await;
+    }
+    recorder.mark(if outcome.is_ok() { "end" } else { "given_up" });
+    let tally = servers.finish();
+    let cores = usage::cpu_seconds() / launched.elapsed().as_secs_f64();
+
+    let events = recorder.events()?;
+    let mut findings = verdict::check_history(&events);
+    findings.extend(usage::check(&samples));
+    findings.extend(verdict::check_run(&events, &tally));
+    findings.extend(outcome.as_ref().err().map(abort_finding));
+    let verdict = Verdict::worst(findings.iter().map(|finding| finding.verdict));
+    let mut summary = format!(
+        "# Soak test\n\n**{verdict:?}**: {subject}, seed {seed}, {:.1} minutes under load. The \
+         servers, clients and harness\nused {cores:.2} CPU cores on average.\n\n",
+        elapsed.as_secs_f64() / 60.0
+    );
+    summary += &findings_table(&findings)?;
+    summary += &verdict::describe_traffic(&events)?;
+    summary += &tally.describe()?;
+    summary += &usage::describe(&samples)?;
+    std::fs::write(directory.join("summary.md"), &summary)?;
+    std::fs::write(directory.join(usage::PLOT_FILE), usage::plot(&samples)?)?;
+    std::fs::write(directory.join("samples.csv"), usage::to_csv(&samples)?)?;
+    if verdict == Verdict::Pass {
+        std::fs::remove_dir_all(directory.join(servers::DATA_DIRECTORY))?;
+    }
+    say(&format!("\n{summary}\nThe report is in {}.", directory.display()));
+    Ok(verdict)
+}
+
+async fn run_cycles(
+    servers: &mut Servers,
+    traffic: &Traffic,
+    duration: Duration,
+    seed: u64,
+) -> anyhow::Result<()> {
+    let (begin, mut random) = (Instant::now(), ChaCha8Rng::seed_from_u64(seed));
+    for number in 0.. {
+        let steps = cycle(number, &mut random);
+        let slot = duration / CYCLES / steps.len() as u32;
+        for (position, step) in (1..).zip(&steps) {
+            if number > 0 && begin.elapsed() >= duration {
+                return Ok(());
+            }
+            let failure = Failure {
+                is_kill: random.random_bool(0.6),
+                duration: Duration::from_secs(random.random_range(FAILURE_SECONDS)),
+                choice: random.random(),
+            };
+            let outcome = match *step {
+                Step::Fail(victim) => servers.fail(victim, failure).await,
+                Step::CatchUp => catch_up(servers, traffic).await,
+                Step::BackUp(group) => servers.back_up_with_failure(group, failure).await,
+            };
+            match outcome {
+                Err(error) if is_timeout(&error) => servers.note(format!("{step:?}: {error:#}")),
+                outcome => outcome?,
+            }
+            servers.restart_crashed()?;
+            let due = slot * (number as u32 * steps.len() as u32 + position);
+            sleep(due.saturating_sub(begin.elapsed()).max(PAUSE_MIN)).await;
+        }
+    }
+    Ok(())
+}
+
+fn is_timeout(error: &anyhow::Error) -> bool {
+    matches!(ClusterFailure::find(error), Some(ClusterFailure::Timeout(_)))
+}
+
+/// Pushes the backlog of the lagging consumers out of the caches and off the local disks, and lets
+/// them consume it. Nothing else reads old messages meanwhile, so all reads from tiered storage are
+/// theirs.
+async fn catch_up(servers: &mut Servers, traffic: &Traffic) -> anyhow::Result<()> {
+    servers.let_survivors_lead().await?;
+    traffic.send_burst().await;
+    sleep(servers::OFFLOAD_TIME).await;
+    let before = servers.tier_read_bytes().await;
+    let missing = traffic.catch_up(CATCH_UP_TIMEOUT).await?;
+    servers.count_tier_reads(&before).await;
+    if missing > 0 {
+        servers.note(format!("{missing} deliveries took more than {CATCH_UP_TIMEOUT:?}"));
+    }
+    servers.fill_caches().await;
+    Ok(())
+}
+
+/// Samples the servers' resource usage and prints the progress. Returns only if a client exits.
+async fn monitor(traffic: &Traffic, sampler: &Sampler, samples: &mut Vec<Sample>) -> anyhow::Error {
+    let (begin, mut ticks) = (Instant::now(), interval(SAMPLE_INTERVAL));
+    let mut next_progress = PROGRESS_INTERVAL;
+    loop {
+        ticks.tick().await;
+        if let Err(error) = traffic.collect_deliveries() {
+            return error;
+        }
+        let latest = sampler.sample(begin.elapsed());
+        if begin.elapsed() >= next_progress {
+            next_progress += PROGRESS_INTERVAL;
+            let (minute, memory) = (begin.elapsed().as_secs() / 60, usage::progress(&latest));
+            say(&format!("minute {minute}: {}; {memory}", traffic.progress()));
+        }
+        samples.extend(latest);
+    }
+}
+
+/// Returns the version and checksum of the binary under test.
+fn describe_binary() -> anyhow::Result<String> {
+    let checksum = Command::new("sha256sum").arg(paths::binary()?).output()?.stdout;
+    let checksum: String = String::from_utf8_lossy(&checksum).chars().take(16).collect();
+    Ok(format!("{} (SHA-256 `{checksum}…`)", binary_version()?))
+}
+
+fn findings_table(findings: &[Finding]) -> anyhow::Result<String> {
+    let mut text = "| check | result | details |\n|---|---|---|\n".to_owned();
+    for Finding { checker, verdict, note, .. } in findings {
+        writeln!(text, "| {checker} | {} | {note} |", format!("{verdict:?}").to_lowercase())?;
+    }
+    for finding in findings.iter().filter(|finding| finding.violation_count > 0) {
+        writeln!(text, "\nViolations of `{}` ({}):\n", finding.checker, finding.violation_count)?;
+        for violation in finding.violations.iter().take(10) {
+            writeln!(text, "- {}", violation.text)?;
+        }
+    }
+    Ok(text)
+}

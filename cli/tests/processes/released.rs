@@ -1,0 +1,160 @@
+//! Compatibility with released versions. This version must serve the data directory, the tiered
+//! storage and the backup that the binary of each release has written.
+//!
+//! `broker/state/tests/apply/released.rs` covers every command kind and its effect on the state.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use raftmq_chaos_tests::launch;
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, PORT, client, eventually};
+use crate::recover::messages;
+
+/// Returns the directory that holds one archive per released version.
+fn archive_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
+}
+
+fn tar(action: &str, archive: &Path, directory: &Path, extra_args: &[&str]) {
+    let mut tar = Command::new("tar");
+    tar.args([action, "--gzip", "--file"]).arg(archive).arg("--directory").arg(directory);
+    assert!(tar.args(extra_args).status().unwrap().success(), "{tar:?}");
+}
+
+/// Returns a stopped single-node broker group whose messages never expire, however old they are.
+fn stopped_node() -> Cluster {
+    let mut cluster = Cluster::new(1);
+    cluster.nodes[0].dir = cluster.dir.path().join("data");
+    let tier = format!("--tiered-storage-url={}", cluster.dir.path().join("tier").display());
+    cluster.options = vec!["--retention=0".to_owned(), tier];
+    cluster
+}
+
+/// Returns what the broker group has stored, as far as it does not depend on the current time.
+fn contents(cluster: &Cluster) -> Value {
+    let orders = messages(cluster, "orders");
+    let found = |by: &str| cluster.ok(&format!("message find orders {by}"))[0]["message"].clone();
+    json!({
+        "by_id": found(&format!("--id {}", orders[0]["message_id"].as_str().unwrap())),
+        "by_key": found("--key order-1"),
+        "orders": orders,
+        "prices": messages(cluster, "prices"),
+        "lag": cluster.ok("group describe billing")["total"]["lag_count"],
+        "topics": cluster.ok("topic list"),
+        "groups": cluster.ok("group list"),
+        "users": cluster.ok("user list"),
+        "policies": cluster.ok("policy list"),
+    })
+}
+
+/// Returns whether `actual` equals `expected`, apart from fields that later versions have added.
+fn includes(actual: &Value, expected: &Value) -> bool {
+    match (actual, expected) {
+        (Value::Object(_), Value::Object(fields)) => {
+            fields.iter().all(|(name, field)| includes(&actual[name], field))
+        }
+        (Value::Array(actual), Value::Array(expected)) => {
+            actual.len() == expected.len()
+                && actual.iter().zip(expected).all(|(actual, expected)| includes(actual, expected))
+        }
+        _ => actual == expected,
+    }
+}
+
+/// Extracts each archive, lets `prepare` change the files, and checks what a node then serves.
+fn check_archives(prepare: impl Fn(&Path)) {
+    let files = std::fs::read_dir(archive_dir()).unwrap();
+    let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    assert!(!archives.is_empty(), "no release archives found; see docs/internals/releasing.md");
+    for archive in archives {
+        let mut cluster = stopped_node();
+        let root = cluster.dir.path().to_owned();
+        tar("--extract", &archive, &root, &[]);
+        let expected = std::fs::read(root.join("expected.json")).unwrap();
+        let expected: Value = serde_json::from_slice(&expected).unwrap();
+        prepare(&root);
+        cluster.run(0);
+        cluster.wait_for_voters(&[1]);
+        let (actual, stored) = (contents(&cluster), &expected["contents"]);
+        assert!(includes(&actual, stored), "{archive:?}: {actual:#}\nexpected {stored:#}");
+        let handle = expected["recall_handle"].as_str().unwrap();
+        client(&format!("message recall orders {handle}"), &cluster.nodes[0].client());
+    }
+}
+
+#[test]
+fn released_data_directory_and_tiered_storage_are_served() {
+    check_archives(|_| ());
+}
+
+#[test]
+fn released_snapshot_rebuilds_the_state_store() {
+    check_archives(|root| std::fs::remove_dir_all(root.join("data/state")).unwrap());
+}
+
+#[test]
+fn released_backup_is_restored() {
+    check_archives(|root| {
+        for directory in ["data", "tier"] {
+            std::fs::remove_dir_all(root.join(directory)).unwrap();
+        }
+        std::fs::create_dir(root.join("tier")).unwrap();
+        let mut restore = crate::cluster::command(&["backup", "restore", "backups"]);
+        let restored = restore.arg("--data-dir=data").current_dir(root).output().unwrap();
+        assert!(restored.status.success(), "{restored:?}");
+    });
+}
+
+/// The broker is the binary in `RAFTMQ_BIN` if that is set. With the binary of a release, the
+/// archive also proves that builds with the system's RocksDB can read the bundled version's files.
+#[test]
+#[ignore = "archives the data of this version; see docs/internals/releasing.md"]
+fn write_data_fixture_for_this_release() {
+    let mut cluster = stopped_node();
+    let root = cluster.dir.path().to_owned();
+    std::fs::create_dir(root.join("tier")).unwrap();
+    let binary = std::env::var_os("RAFTMQ_BIN").unwrap_or(env!("CARGO_BIN_EXE_raftmq").into());
+    let (node, mut broker) = (&mut cluster.nodes[0], Command::new(binary));
+    broker.args(launch::broker_args(1, &node.dir, &node.host, PORT, &[(1, node.peer())], ""));
+    broker.args(["--segment-size=4KiB", "--local-retention=0", "--retention-check-interval=200ms"]);
+    broker.args(&cluster.options);
+    node.spawn(broker);
+    cluster.wait_for_voters(&[1]);
+    for line in [
+        "topic create orders --type mixed --queues 2",
+        "topic create prices --type compacted --queues 1",
+        "group create billing --max-attempts 5 --backoff 1s,5s",
+        "user create root --super --secret-key fixture-secret-1",
+        "user create shop --secret-key fixture-secret-2",
+        "policy create shop --resources Topic:orders --actions Pub --source-ips 10.0.0.0/8",
+    ] {
+        cluster.ok(line);
+    }
+    let endpoint = cluster.nodes[0].client();
+    let send = |line: &str| client(&format!("message send {line}"), &endpoint).remove(0);
+    send("orders first --tag new --key order-1 --property region=eu");
+    send("orders ordered --message-group customer-1");
+    send(&format!("orders {} --count 12", "0123456789".repeat(80)));
+    eventually("the first segment is in tiered storage only", || {
+        (!root.join("data/log/00000000000000000000.log").exists()).then_some(())
+    });
+    send("prices 10 --key apple");
+    send("prices 12 --key apple");
+    send("orders last");
+    // The message is due in nine years, close to the maximum delay.
+    let recall_handle = send("orders reminder --delay 80000h")["recall_handle"].clone();
+    client("message receive orders --group billing --count 3", &endpoint);
+    // A backup also makes the node write a snapshot.
+    cluster.ok(&format!("backup create {}", root.join("backups").display()));
+    let expected = json!({ "contents": contents(&cluster), "recall_handle": recall_handle });
+    std::fs::write(root.join("expected.json"), format!("{expected:#}")).unwrap();
+    cluster.nodes[0].stop();
+
+    std::fs::create_dir_all(archive_dir()).unwrap();
+    let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
+    // RocksDB's info log contains details of the local machine, and the ballast file has no data.
+    let files = ["--exclude=LOG*", "--exclude=spare", "data", "tier", "backups", "expected.json"];
+    tar("--create", &archive, &root, &files);
+}
