@@ -1,6 +1,6 @@
 # Each target calls one script. CONTRIBUTING.md describes the test tiers.
 
-.PHONY: help run check fmt test compat extended sim chaos bench release
+.PHONY: help run check fmt test compat extended sim chaos soak bench docs release
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' Makefile
@@ -29,9 +29,15 @@ sim: ## Run the deterministic simulation: SEEDS=1..200, optionally with PLAN=swa
 chaos: ## Run one failure drill: DRILL=kill-leader SEED=1, or no DRILL to list the drills
 	@chaos-tests/run.sh $(if $(DRILL),drill $(DRILL) --seed $(or $(SEED),1),list)
 
+soak: ## Run two broker groups under load and failures: BINARY=path/to/raftmq MINUTES=60 SEED=1
+	@scripts/setup.sh java
+	@$(if $(BINARY),RAFTMQ_BIN='$(abspath $(BINARY))') chaos-tests/run.sh soak --minutes $(or $(MINUTES),60) --seed $(or $(SEED),1)
+
 bench: ## Compare RaftMQ with other brokers on an idle machine; SUITE=list lists the other suites
 	@benchmarks/run.sh $(SUITE)
 
-release: ## Build the release archives (docs/guides/upgrade.md)
-	@ROCKSDB_COMPILE=1 scripts/setup.sh build
-	deploy/release.sh
+docs: ## Build the documentation site into target/site, and check its links
+	@scripts/docs.sh
+
+release: ## Build the archive, Debian package, image and chart in target/release-VERSION
+	@deploy/release.sh

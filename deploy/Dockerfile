@@ -1,4 +1,4 @@
-# Builds the image that deploy/image.sh assembles:
+# Builds the image of `make release` on any machine that has a container builder:
 #   docker build -f deploy/Dockerfile -t raftmq:0.1.0 .
 # The project's tests do not build this file, because the test machines cannot pull the base image.
 FROM rust:1-bookworm AS build
@@ -6,13 +6,16 @@ RUN apt-get update \
     && apt-get install -y --no-install-recommends libclang-dev python3 ca-certificates
 WORKDIR /src
 COPY . .
-# For backups in object stores: --build-arg FEATURES=object-store
-ARG FEATURES=
-RUN ROCKSDB_COMPILE=1 cargo build --profile dist --locked -p raftmq --features "$FEATURES" \
+RUN ROCKSDB_COMPILE=1 cargo build --profile dist --locked --package raftmq --features object-store \
     && deploy/image.sh target/dist/raftmq /image
 
+# Keep this stage in line with build_image in release.sh.
 FROM scratch
 COPY --from=build /image /
+LABEL org.opencontainers.image.title=RaftMQ \
+    org.opencontainers.image.description="Raft-replicated message broker for RocketMQ clients" \
+    org.opencontainers.image.licenses=Apache-2.0
+ENV PATH=/usr/bin
 # The user is numeric because Kubernetes can verify runAsNonRoot only for numeric users.
 USER 10001:10001
 WORKDIR /data

@@ -2,7 +2,7 @@
 # image.sh BINARY DIRECTORY: builds the root filesystem of the image in DIRECTORY. It contains the
 # raftmq binary, its shared libraries, a shell for hooks and kubectl exec, and an SBOM (sbom.py).
 # The libraries are copied from the build machine, so they always match the binary.
-# deploy/Dockerfile runs this script in its build stage. Run the image with the entry point
+# release.sh and the Dockerfile both run this script. Run the image with the entry point
 # /usr/bin/raftmq as any non-root user. The broker writes only to /data.
 set -euo pipefail
 
@@ -32,10 +32,11 @@ printf 'root:x:0:0:root:/:/usr/sbin/nologin\nraftmq:x:%s:%s:raftmq:/data:/bin/sh
     > "$root/etc/passwd"
 printf 'root:x:0:\nraftmq:x:%s:\n' $uid > "$root/etc/group"
 # Only the object store client connects to external servers and needs public CA certificates.
-if [[ ${FEATURES:-} == *object-store* ]]; then
-    install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
-fi
-"$here/sbom.py" "$root/usr/share/sbom/raftmq.cdx.json" "$root"
+# The build machine's own bundle is not copied, because it also contains locally trusted CAs.
+mkdir -p "$root/etc/ssl/certs"
+awk 1 /usr/share/ca-certificates/mozilla/*.crt > "$root/etc/ssl/certs/ca-certificates.crt"
+install -D -m 644 "$here/../LICENSE" "$root/usr/share/doc/raftmq/LICENSE"
+"$here/sbom.py" "$root/usr/share/sbom/raftmq.cdx.json" "$root/usr/share/doc/raftmq/THIRD-PARTY-LICENSES" "$root"
 
 # Verifies that no library is missing. chroot requires root.
 if [ "$(id -u)" -eq 0 ]; then chroot --userspec=12345:0 "$root" /usr/bin/raftmq --version; fi

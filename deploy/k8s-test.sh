@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# k8s-test.sh: runs the procedures of README.md against the chart on a real Kubernetes cluster,
+# k8s-test.sh: runs the procedures of docs/guides/kubernetes.md against the chart on a real Kubernetes cluster,
 # under load from official clients (k8s_load.py). Each part installs the chart from scratch, with
 # TLS and users. It needs root and the single-node cluster in $K8S_LAB (default: ../shared/k8s,
 # relative to the checkout). Exit code 3 means that a prerequisite is missing.
 #
 #   PARTS=    the part_* functions to run, such as "install scale" (default: all)
 #   JOBS=     the number of parts that run at the same time (default: 3); "disks" always runs alone
-#   BINARY=   a release binary (default: built with Cargo)
+#   RELEASE=  a directory that `make release` wrote, whose image, chart and binary are tested
+#   BINARY=   without RELEASE: the binary to test with the chart in helm/ (default: built with Cargo)
 #   OLD=      the binary of the previous version, for the part "upgrade"
 #   BENCH_S=  the duration of each measurement of the part "disks", in seconds (default: 15)
 #   HELM=     the path of helm, if it is not in PATH
@@ -135,7 +136,7 @@ part_upgrade() {
         options=(--set-string "broker.env.RAFTMQ_FEATURE_LEVEL=$("$old_binary" broker --help |
             grep -A 3 -e --feature-level | grep -oP 'default: \K[0-9]+')")
     else
-        ctr_ image tag "docker.io/library/raftmq:$tag"{,-old} > /dev/null
+        ctr_ image tag "$(ctr_ image list --quiet | grep "/raftmq:$tag$")"{,-old} > /dev/null
     fi
     install --set "image.tag=$tag-old,brokerGroups.broker-b.nodes=3" "${options[@]}"
     start_load
@@ -319,6 +320,17 @@ load_image() {
     "$lab/load-image.sh" "$work/image" "raftmq:$2" --entrypoint /usr/bin/raftmq --user 10001
 }
 
+# load_release DIRECTORY: imports the released image, and selects the released chart and binary.
+load_release() {
+    local image name
+    image=$(echo "$1"/raftmq-*-"$(uname -m)".oci.tar)
+    name=$(tar --extract --to-stdout --file "$image" manifest.json | json 'it[0]["RepoTags"][0]')
+    ctr_ image import "$image" > /dev/null
+    ctr_ image tag "$name" "${name%:*}:$tag" > /dev/null
+    tar --extract --strip-components 1 --directory "$work" --file "$1"/raftmq-*-"$(uname -m)"-linux.tar.gz
+    binary=$work/bin/raftmq chart=$(echo "$1"/raftmq-*.tgz)
+}
+
 # Creates the namespace, the Secret, and the pod in which commands run. That pod knows only the
 # address of the name servers.
 prepare() {
@@ -354,10 +366,10 @@ spec:
 YAML
 }
 
-# Installs the chart as README.md describes, with requests low enough for one small machine.
+# Installs the chart as docs/guides/kubernetes.md describes, with requests low enough for one small machine.
 install() {
     [ -d security ] || prepare
-    helm install raftmq "$here/helm" --set "image.tag=$tag,spread=preferred" \
+    helm install raftmq "$chart" --set "image.tag=$tag,spread=preferred" \
         --set={broker,namesrv,definitions,backup}.resources.requests.cpu=10m \
         --set broker.resources.requests.memory=128Mi "$@" > /dev/null
     settle
@@ -376,7 +388,7 @@ uninstall() {
 
 change() {
     note "helm upgrade $*"
-    helm upgrade raftmq "$here/helm" --reset-then-reuse-values "$@" > /dev/null
+    helm upgrade raftmq "$chart" --reset-then-reuse-values "$@" > /dev/null
 }
 
 settle() {
@@ -504,11 +516,11 @@ main() {
     # In a subshell, because common.sh changes the directory.
     (
         source "$here/../scripts/common.sh"
-        [ -n "${BINARY:-}" ] || { scripts/setup.sh build; build_release; }
+        [ -n "${BINARY:-}${RELEASE:-}" ] || { scripts/setup.sh build; build_release; }
         scripts/setup.sh java go python
         for client in $clients; do DRIVER_OUT=$target/clients/$client chaos-tests/clients/driver.sh build "$client"; done
     )
-    [ -x "$binary" ] || cannot "$binary is not an executable"
+    [ -n "${RELEASE:-}" ] || [ -x "$binary" ] || cannot "$binary is not an executable"
     for part in $parts; do declare -F "part_$part" > /dev/null || cannot "unknown part $part"; done
     # Defines KUBECONFIG, PATH, K8S_NODE, and ctr_, which manages the cluster's containers.
     # shellcheck source=/dev/null
@@ -523,7 +535,8 @@ main() {
         started_lab=yes
         "$lab/up.sh"
     fi
-    load_image "$binary" "$tag"
+    chart=$here/helm
+    if [ -n "${RELEASE:-}" ]; then load_release "$(realpath "$RELEASE")"; else load_image "$binary" "$tag"; fi
     for part in $parts; do
         [ "$part" != disks ] || continue
         while [ "$(jobs -pr | wc -l)" -ge "${JOBS:-3}" ]; do wait -n || true; done

@@ -6,7 +6,7 @@ The script prints "running" once every client has received from both topics, and
 The file "stop-TOPIC" stops one producer early. Failed sends are retried, as an application would do.
 
 Exits with 1 if a message is lost or out of order, or if a send failed. "stop" contains a regular expression for the
-topics on which sends may fail, because some sends can use only one node (see "Clients" in README.md).
+topics on which sends may fail, because some sends can use only one node (see "Clients" in docs/guides/kubernetes.md).
 """
 
 import itertools
@@ -130,7 +130,7 @@ def main():
         address = classic if client.startswith("classic") else grpc
         if client == "classic-go":  # This client accepts a host name only in a URL.
             address = f"http://{address}"
-        # The timeout is for remoting clients. See "Clients" in README.md.
+        # The timeout is for remoting clients. See "Clients" in docs/guides/kubernetes.md.
         connection = {"name_server": address, "access_key": "app", "secret_key": secret_key, "timeout_ms": 10_000}
         for kind in ("normal", "fifo"):
             flow = Flow(driver, client, kind, connection)

@@ -27,6 +27,15 @@ step() {
     echo "<== $name: $((SECONDS - start)) s"
 }
 
+workspace_version() {
+    sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml
+}
+
+# newest_symbol_version BINARY PREFIX: prints the newest version that the binary needs, such as GLIBC_2.34.
+newest_symbol_version() {
+    readelf --version-info "$1" | sed -n "s/.*Name: \($2_[0-9.]*\) .*/\1/p" | sort --version-sort | tail -n 1
+}
+
 # cargo_workspace SUBCOMMAND ARGUMENT...: always selects the whole workspace. Any other selection
 # enables other features in the dependencies, so Cargo would compile them a second time.
 cargo_workspace() {
@@ -45,10 +54,10 @@ build_release() {
     export RAFTMQ_BIN=$CARGO_TARGET_DIR/release/raftmq
 }
 
-# Builds target/dist/raftmq like a release archive: with LTO, and with the bundled RocksDB.
+# Builds target/dist/raftmq, the binary that is released: with LTO, the bundled RocksDB and object storage.
 build_dist() {
     ROCKSDB_COMPILE=1 scripts/setup.sh build
-    ROCKSDB_COMPILE=1 cargo build --locked --profile dist --package raftmq
+    ROCKSDB_COMPILE=1 cargo build --profile dist --locked --package raftmq --features object-store
 }
 
 # Installs the toolchains of the official clients and builds a driver for each of them.

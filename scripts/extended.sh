@@ -114,10 +114,18 @@ run_shard() {
         scripts/setup.sh python helm
         deploy/check.sh
         ;;
+    docs) ## the documentation site, with its links and anchors
+        scripts/docs.sh
+        ;;
+    package) ## `make release`, then the artifacts in a clean Debian under systemd; RELEASE=DIR skips the build; needs root
+        [ -n "${RELEASE:-}" ] || deploy/release.sh
+        deploy/package-test.sh
+        ;;
     lint) ## licences and advisories of dependencies, shell scripts, and the GitHub workflow
         scripts/setup.sh cargo-deny shellcheck actionlint
         check_dependencies
         shellcheck --external-sources .ci/run {scripts,benchmarks,benchmarks/java,chaos-tests,simulation,fuzz,broker/console/tests}/*.sh
+        shellcheck --external-sources deploy/{release,image,libraries,package-test}.sh deploy/package/debian/{post,pre}*
         actionlint
         ;;
     *) fail "unknown shard \"$1\"; \`make extended\` lists the shards" ;;

@@ -209,8 +209,22 @@ require() {
     prometheus) has prometheus promtool || add prometheus prometheus ;;
     browser)
         { has chromedriver && /usr/bin/python3 -c 'import selenium'; } 2> /dev/null \
-            || add "chromium chromium-driver python3-selenium fonts-wqy-microhei" \
-                "chromium chromedriver python3-selenium wqy-microhei-fonts"
+            || add "chromium chromium-driver python3-selenium fonts-inter fonts-jetbrains-mono fonts-noto-cjk" \
+                "chromium chromedriver python3-selenium rsms-inter-fonts jetbrains-mono-fonts google-noto-sans-cjk-fonts"
+        ;;
+    release)
+        [ "$manager" = apt-get ] || fail "\`make release\` needs Debian or Ubuntu; see docs/guides/install.md"
+        has dpkg-shlibdeps readelf git jq python3 skopeo umoci || add "dpkg-dev binutils git jq python3 skopeo umoci" ""
+        [ -d /usr/share/ca-certificates/mozilla ] || add ca-certificates ""
+        ;;
+    package-test)
+        [ "$manager" = apt-get ] || fail "the test of the Debian package needs Debian or Ubuntu"
+        has debootstrap systemd-nspawn lintian jq pgrep || add "debootstrap systemd-container lintian jq procps" ""
+        [ -f /usr/share/keyrings/debian-archive-keyring.gpg ] || add debian-archive-keyring ""
+        has skopeo umoci || add "skopeo umoci" ""
+        require prometheus
+        require helm
+        conda_tool docker-compose docker-compose
         ;;
     shellcheck) has shellcheck || add shellcheck ShellCheck ;;
     actionlint) conda_tool actionlint actionlint ;;
@@ -218,6 +232,8 @@ require() {
     minio) conda_tool minio minio-server ;;
     nextest) conda_tool cargo-nextest cargo-nextest ;;
     cargo-deny) has cargo-deny || from_conda cargo-deny cargo-deny || cargo_tool cargo-deny@0.20.2 ;;
+    mdbook) has mdbook || from_conda mdbook mdbook=0.5 || cargo_tool mdbook@0.5.2 ;;
+    lychee) has lychee || from_conda lychee lychee=0.23 || cargo_tool lychee@0.23.0 ;;
     cargo-fuzz) has cargo-fuzz || cargo_tool cargo-fuzz@0.13.1 ;;
     *) fail "unknown requirement \"$1\"; see \`require\` in scripts/setup.sh" ;;
     esac

@@ -65,7 +65,7 @@ spread: hosts
 
 security:
   # The Secret with the certificates and the bootstrap user. Empty selects <release>-security.
-  # deploy/README.md shows how to create it.
+  # docs/guides/kubernetes.md shows how to create it.
   existingSecret: ""
   # Enables TLS between servers, and offers it to clients.
   tls: true
@@ -127,7 +127,7 @@ backup:
   extraVolumes: []
   extraVolumeMounts: []
 
-# Access for clients outside Kubernetes. See "From outside the cluster" in deploy/README.md.
+# Access for clients outside Kubernetes. See "From outside the cluster" in docs/guides/kubernetes.md.
 external:
   # `none`, `loadBalancers` (one per node), `oneLoadBalancer` (one per broker group) or `nodePorts`.
   access: none
@@ -137,7 +137,7 @@ external:
   # Cloud-specific annotations for the external Services.
   annotations: {}
 
-# An Ingress for the console and the HTTP API. See "Console" in deploy/README.md.
+# An Ingress for the console and the HTTP API. See "Console" in docs/guides/kubernetes.md.
 ingress:
   enabled: false
   className: ""

@@ -12,7 +12,7 @@
 # connection attempt gets no response in either case, and an attempt that was routed to the deleted
 # pod never will, so clients should use a short connect timeout and retry.
 ---
-# Without certificates (README.md), the peer and admin ports grant full access, so only brokers may
+# Without certificates (docs/guides/kubernetes.md), the peer and admin ports grant full access, so only brokers may
 # connect to both, and the chart's jobs to the admin port. Run commands inside a broker pod:
 #   kubectl exec raftmq-broker-1 -- raftmq cluster status
 apiVersion: networking.k8s.io/v1
@@ -238,7 +238,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          # Optional extra settings for all servers. See README.md.
+          # Optional extra settings for all servers. See docs/guides/kubernetes.md.
           envFrom:
             - configMapRef: {name: raftmq-security, optional: true}
             # Object store credentials, such as AWS_ACCESS_KEY_ID.

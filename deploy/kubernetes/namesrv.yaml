@@ -160,7 +160,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          # Optional extra settings for all servers. See README.md.
+          # Optional extra settings for all servers. See docs/guides/kubernetes.md.
           envFrom:
             - configMapRef: {name: raftmq-security, optional: true}
           args: [namesrv]

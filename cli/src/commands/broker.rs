@@ -9,7 +9,7 @@ use raftmq_proto::raftmq::setting::Source;
 use crate::config::{BrokerSettings, ConfigArgs, EnvArgIds, RuntimeSettings, broker_to_file};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
-use crate::{logging, memory, output, recorder, stop};
+use crate::{logging, memory, output, recorder, stop, systemd};
 
 const AFTER_HELP: &str = "\
 For a three-node broker group, give each machine a different node_id, client_advertise and data_dir:
@@ -67,6 +67,7 @@ pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
         // Startup can block while the node waits for a peer to supply data that its disk has lost.
         () = &mut stop => return Ok(()),
     };
+    systemd::notify_listening();
     tokio::select! {
         () = stop => {
             broker.shutdown().await;

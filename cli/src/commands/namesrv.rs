@@ -6,7 +6,7 @@ use raftmq_namesrv::{NameServer, StartError};
 use crate::config::{ConfigArgs, NamesrvSettings, namesrv_to_file};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
-use crate::{output, recorder, stop};
+use crate::{output, recorder, stop, systemd};
 
 const AFTER_HELP: &str = "\
 Every setting is available as a flag, an environment variable and a config file key (with _ for -):
@@ -42,6 +42,7 @@ pub async fn run(args: NamesrvArgs) -> Result<(), Failure> {
     let stop = stop::requested()?;
     config.descriptors = raise_limit(1);
     let server = NameServer::start(config, recorder::install()?).await?;
+    systemd::notify_listening();
     stop.await;
     server.shutdown().await;
     Ok(())

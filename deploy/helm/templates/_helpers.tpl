@@ -178,7 +178,7 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
-# Optional extra settings for all servers. See README.md.
+# Optional extra settings for all servers. See docs/guides/kubernetes.md.
 envFrom:
   - configMapRef: {name: {{ .Release.Name }}-security, optional: true}
 {{- end }}

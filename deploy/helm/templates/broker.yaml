@@ -99,7 +99,7 @@ spec:
   selector:
     matchLabels: {{ $selector }}
 ---
-# Without certificates (README.md), the peer and admin ports grant full access, so only brokers may
+# Without certificates (docs/guides/kubernetes.md), the peer and admin ports grant full access, so only brokers may
 # connect to both, and the chart's jobs to the admin port. Run commands inside a broker pod:
 #   kubectl exec {{ $name }}-1 -- raftmq cluster status
 apiVersion: networking.k8s.io/v1
