@@ -148,7 +148,7 @@ def check_alerts(repository):
     for alert in alerts:
         if f"runbook_url: docs/guides/runbooks.md#{alert.lower()}\n" not in rules:
             wrong.append(f"alerts.yml: no runbook_url for {alert}")
-        if "\n    raftmq " not in sections.get(alert, ""):
+        if "\nraftmq " not in sections.get(alert, ""):
             wrong.append(f"docs/guides/runbooks.md: no section with a raftmq command for {alert}")
         if f"alertname: {alert}, exp_alerts: []" not in tests:
             wrong.append(f"alerts_test.yml: no non-firing test for {alert}")

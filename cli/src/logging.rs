@@ -201,7 +201,8 @@ pub fn level() -> Option<Setting> {
     let changed_from = Some(first).filter(|initial| *initial != value);
     let source = changed_from.as_ref().map_or(source, |_| Source::RunTime);
     let key = LOG_LEVEL.to_owned();
-    Some(Setting { key, value, source: source.into(), after_restart: changed_from })
+    let (source, after_restart) = (source.into(), changed_from);
+    Some(Setting { key, value, source, after_restart, ..Setting::default() })
 }
 
 /// Like [`set_level`], for the configured value that a restart would apply again.

@@ -33,8 +33,13 @@ mod output;
 mod parse;
 mod progress;
 mod recorder;
+#[cfg(test)]
+mod reference_test;
+#[cfg(test)]
+mod repository;
 mod status;
 mod stop;
+mod systemd;
 mod variables;
 
 use std::process::ExitCode;
@@ -220,50 +225,7 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use std::error::Error;
-    use std::path::Path;
-    use std::{fs, io};
-
-    use clap::error::ErrorKind;
-
     use super::*;
-
-    #[test]
-    fn commands_in_the_documentation_parse() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let entries = ["", "docs", "deploy", "grafana"]
-            .map(|directory| fs::read_dir(root.join(directory)).unwrap());
-        let files = entries.into_iter().flatten().map(|entry| entry.unwrap().path());
-        let (mut count, mut failures) = (0, Vec::new());
-        for page in files.filter(|path| path.extension().is_some_and(|extension| extension == "md"))
-        {
-            let text = fs::read_to_string(&page).unwrap();
-            let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
-            let lines = text.lines().chain(quoted).map(str::trim);
-            for line in lines.filter(|line| line.starts_with("raftmq ")) {
-                // Text in single quotes is one argument.
-                let parts = line.split('\'').zip([" ", "_"].into_iter().cycle());
-                let command: String = parts.map(|(part, space)| part.replace(' ', space)).collect();
-                let is_word = |word: &&str| !word.starts_with(['#', '|', '&', ';', '<', '>']);
-                let words: Vec<_> = command.split_whitespace().take_while(is_word).collect();
-                count += 1;
-                // With `--help`, clap stops before it checks for missing required arguments.
-                let parsed = Cli::try_parse_from(words.iter().copied().chain(["--help"]));
-                let Err(error) = parsed else { continue };
-                let has_placeholder =
-                    words.iter().any(|word| word.chars().all(|letter| letter.is_ascii_uppercase()));
-                match error.kind() {
-                    ErrorKind::DisplayHelp => (),
-                    ErrorKind::InvalidValue | ErrorKind::ValueValidation if has_placeholder => (),
-                    // The command names a file on the reader's machine.
-                    _ if error.source().is_some_and(|cause| cause.is::<io::Error>()) => (),
-                    _ => failures.push(format!("{}: {line}\n{error}", page.display())),
-                }
-            }
-        }
-        assert!(failures.is_empty(), "{}", failures.join("\n"));
-        assert!(count > 100, "only {count} commands were found: has the notation changed?");
-    }
 
     /// Calls `visit` with the full name and the definition of every command.
     fn walk(name: &str, command: &clap::Command, visit: &mut impl FnMut(&str, &clap::Command)) {

@@ -28,8 +28,8 @@ pub fn down_remedy(name: &str) -> String {
         "if its disks are intact, start its nodes. Do not start them with empty disks, because \
          they would form an empty broker group. If a majority of the disks is lost, run `raftmq \
          cluster recover` on a surviving one; if all are lost, run `raftmq backup restore LOCATION \
-         --broker-group {name} --data-dir DIRECTORY` (docs/guides/backup.md). To give it up, run `raftmq \
-         cluster drain-broker-group {name} --forget`"
+         --broker-group {name} --data-dir DIRECTORY` (docs/guides/backup.md). To give it up, run \
+         `raftmq cluster drain-broker-group {name} --forget`"
     )
 }
 

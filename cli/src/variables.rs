@@ -8,7 +8,7 @@ use raftmq_proto::names;
 const PREFIX: &str = "RAFTMQ_";
 
 /// The variables that a profile can replace, without the prefix. All others belong to a flag.
-const CLIENT_VARIABLES: [&str; 8] = [
+pub const CLIENT_VARIABLES: [&str; 8] = [
     "PROFILE",
     "ENDPOINT",
     "ADMIN",

@@ -1,10 +1,23 @@
-//! Checks that the files, functions, tests and link targets named in the documentation exist.
+//! Checks that the files, functions, tests and link targets named in the documentation exist, that
+//! the site lists every page, and that the translations match their originals.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../src/repository.rs"]
+mod repository;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use repository::{files, root};
+
+/// Each English page that has a Chinese translation, with that translation.
+const TRANSLATIONS: [(&str, &str); 3] = [
+    ("README.md", "README.zh-CN.md"),
+    ("docs/getting-started.md", "docs/zh/getting-started.md"),
+    ("docs/guides/migrate.md", "docs/zh/migrate.md"),
+];
 
 #[test]
 fn every_file_named_in_the_documentation_exists() {
@@ -12,7 +25,8 @@ fn every_file_named_in_the_documentation_exists() {
     for page in pages() {
         for quoted in code_spans(&page) {
             let path = quoted.split("::").next().unwrap_or_default();
-            if path.contains('/') && path.ends_with(".rs") && !root().join(path).is_file() {
+            let exists = || root().join(path).is_file() || page.with_file_name(path).is_file();
+            if path.contains('/') && path.ends_with(".rs") && !exists() {
                 missing.push(format!("{}: {path}", page.display()));
             }
         }
@@ -91,7 +105,7 @@ fn every_link_resolves_to_a_file_and_heading() {
                 "" => page.clone(),
                 _ => page.parent().unwrap().join(path),
             };
-            if !target.exists() || !(heading.is_empty() || has_heading(&target, heading)) {
+            if !resolves(&target, heading) {
                 broken.push(format!("{}: {link}", page.display()));
             }
         }
@@ -99,11 +113,71 @@ fn every_link_resolves_to_a_file_and_heading() {
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
 }
 
+/// Covers the paths in error messages, help texts, alerts and comments.
 #[test]
-fn chinese_readme_matches_the_english_readme() {
-    let (english, chinese) = (untranslated("README.md"), untranslated("README.zh-CN.md"));
-    let different: Vec<_> = english.symmetric_difference(&chinese).map(String::as_str).collect();
-    assert!(different.is_empty(), "present in only one README:\n{}", different.join("\n"));
+fn every_page_named_in_the_source_code_exists() {
+    let extensions = ["rs", "proto", "py", "js", "sh", "toml", "yml", "yaml", "json", "txt", "env"];
+    let (mut count, mut broken) = (0, Vec::new());
+    for file in files(&extensions) {
+        let text = fs::read_to_string(&file).unwrap();
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/._-#".contains(c));
+        for word in words.filter(|word| word.starts_with("docs/") && word.contains(".md")) {
+            let word = word.trim_end_matches('.');
+            let (path, heading) = word.split_once('#').unwrap_or((word, ""));
+            count += 1;
+            if !resolves(&root().join(path), heading) {
+                broken.push(format!("{}: {word}", file.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "missing pages or headings:\n{}", broken.join("\n"));
+    assert!(count > 100, "only {count} paths were found: has the notation changed?");
+}
+
+#[test]
+fn the_site_lists_every_page() {
+    let docs = root().join("docs");
+    let summary = fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
+    let listed: Vec<_> =
+        links(&summary).chain(["SUMMARY.md"]).map(|link| docs.join(link)).collect();
+    let mut missing = pages();
+    missing.retain(|page| page.starts_with(&docs) && !listed.contains(page));
+    assert!(missing.is_empty(), "add these pages to docs/SUMMARY.md: {missing:#?}");
+}
+
+#[test]
+fn pages_for_users_contain_no_test_commands() {
+    const MARKS: [&str; 8] = [
+        "make test",
+        "make compat",
+        "make extended",
+        "make chaos",
+        "cargo test",
+        "cargo nextest",
+        "k8s-test.sh",
+        ".rs::",
+    ];
+    let sections = ["getting-started.md", "concepts", "guides", "reference", "zh"];
+    let sections = sections.map(|section| root().join("docs").join(section));
+    let mut found = Vec::new();
+    for page in pages().iter().filter(|page| sections.iter().any(|part| page.starts_with(part))) {
+        let text = fs::read_to_string(page).unwrap();
+        let marks = MARKS.iter().filter(|mark| text.contains(**mark));
+        found.extend(marks.map(|mark| format!("{}: {mark}", page.display())));
+    }
+    assert!(found.is_empty(), "move these to docs/internals:\n{}", found.join("\n"));
+}
+
+#[test]
+fn chinese_pages_match_their_originals() {
+    let mut different = Vec::new();
+    for (english, chinese) in TRANSLATIONS {
+        for (page, other) in [(english, chinese), (chinese, english)] {
+            let only = &untranslated(page) - &untranslated(other);
+            different.extend(only.iter().map(|part| format!("only in {page}: {part}")));
+        }
+    }
+    assert!(different.is_empty(), "{}", different.join("\n"));
 }
 
 /// Returns the language-independent parts of a page: commands, names, links, numbers and the
@@ -111,21 +185,49 @@ fn chinese_readme_matches_the_english_readme() {
 fn untranslated(page: &str) -> BTreeSet<String> {
     let page = root().join(page);
     let text = fs::read_to_string(&page).unwrap();
-    let code = text.split("```").skip(1).step_by(2).flat_map(str::lines);
-    let commands = code.map(|line| line.split("  #").next().unwrap_or_default().trim_end());
+    let mut parts = BTreeSet::from_iter(code_spans(&page));
+    let (mut headings, mut is_fenced, mut may_be_code) = (0, false, true);
+    for line in text.lines() {
+        let is_code = is_fenced || (may_be_code && line.starts_with("    "));
+        if line.trim_start().starts_with("```") {
+            is_fenced = !is_fenced;
+        } else if is_code {
+            // Comments are translated.
+            let padded = format!(" {line}");
+            let code = padded.split(" # ").next().and_then(|code| code.split(" // ").next());
+            parts.insert(code.unwrap_or_default().trim().to_owned());
+        } else if line.starts_with('#') {
+            headings += 1;
+        }
+        may_be_code = is_code || line.is_empty();
+    }
     let numbers = text.split(|c: char| !c.is_ascii_digit() && c != '.');
-    let headings = text.lines().filter(|line| line.starts_with('#')).count();
-    commands
-        .chain(links(&text).filter(|link| !link.starts_with("README") && !link.starts_with('#')))
-        .chain(numbers.map(|number| number.trim_matches('.')))
-        .map(str::to_owned)
-        .chain(code_spans(&page))
-        .chain([format!("{headings} headings")])
-        .collect()
+    parts.extend(numbers.map(|number| number.trim_matches('.').to_owned()));
+    parts.extend(links(&text).filter_map(|link| untranslated_link(&page, link)));
+    parts.insert(format!("{headings} headings"));
+    parts
+}
+
+/// Returns the target of a link on `page` in a form that is the same for a page and its
+/// translation, or `None` for a link within the page.
+fn untranslated_link(page: &Path, link: &str) -> Option<String> {
+    let (path, heading) = link.split_once('#').unwrap_or((link, ""));
+    if path.is_empty() {
+        return None;
+    }
+    let Ok(target) = page.with_file_name(path).canonicalize() else { return Some(link.to_owned()) };
+    let target = target.strip_prefix(root().canonicalize().unwrap()).unwrap().to_str().unwrap();
+    let translated = TRANSLATIONS.iter().find(|pair| [pair.0, pair.1].contains(&target));
+    Some(translated.map_or_else(|| format!("{target}#{heading}"), |pair| pair.0.to_owned()))
 }
 
 fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0))
+}
+
+/// Returns whether `target` exists and, unless `anchor` is empty, has that heading.
+fn resolves(target: &Path, anchor: &str) -> bool {
+    target.exists() && (anchor.is_empty() || has_heading(target, anchor))
 }
 
 /// Returns whether `page` has a heading with this anchor, derived by GitHub's rules.
@@ -155,24 +257,7 @@ fn is_test(path: &str, name: &str) -> bool {
 }
 
 fn pages() -> Vec<PathBuf> {
-    let names = [
-        "ARCHITECTURE.md",
-        "CONTRIBUTING.md",
-        "README.md",
-        "README.zh-CN.md",
-        "SECURITY.md",
-        "deploy/README.md",
-        "grafana/README.md",
-    ];
-    let mut pages = Vec::from(names.map(|name| root().join(name)));
-    for directory in ["docs", "docs/decisions"] {
-        let entries = fs::read_dir(root().join(directory)).unwrap();
-        let paths = entries.map(|entry| entry.unwrap().path());
-        pages.extend(
-            paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")),
-        );
-    }
-    pages
+    files(&["md"])
 }
 
 /// Returns the inline code spans of `page`, skipping fenced code blocks.
@@ -181,16 +266,11 @@ fn code_spans(page: &Path) -> Vec<String> {
     let mut in_block = false;
     let mut quoted = Vec::new();
     for line in text.lines() {
-        if line.starts_with("```") {
+        if line.trim_start().starts_with("```") {
             in_block = !in_block;
         } else if !in_block {
             quoted.extend(line.split('`').skip(1).step_by(2).map(str::to_owned));
         }
     }
     quoted
-}
-
-/// Returns the root directory of the repository.
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }

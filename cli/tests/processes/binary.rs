@@ -589,12 +589,13 @@ fn a_message_is_found_with_its_history() {
     ] {
         let found = admin(&format!("message find orders {by}")).json();
         assert_eq!(found[0]["message"]["message_id"], id, "{by}: {found}");
-        assert_eq!(found[0]["groups"][0]["state"], "consumed", "{by}: {found}");
+        assert_eq!(found[0]["groups"][0]["state"], "passed", "{by}: {found}");
     }
     let history = admin(&format!("message find orders --id {id} --history")).json();
     let events = history[0]["history"]["events"].as_array().unwrap().clone();
     let names: Vec<&Value> = events.iter().map(|event| &event["event"]).collect();
     assert_eq!(names, ["stored", "handed out", "acknowledged"], "{history}");
+    assert_eq!(history[0]["groups"][0]["state"], "acknowledged", "{history}");
     assert_eq!((&events[1]["group"], &events[1]["attempt"]), (&"readers".into(), &1.into()));
     assert_ne!(events[1]["client_id"].as_str().unwrap(), "");
     let find = format!("message find orders --id {id} --history --admin 127.0.0.1:{}", port + 102);
@@ -603,7 +604,7 @@ fn a_message_is_found_with_its_history() {
 
     assert_eq!(admin("message find orders --key order-18").code(), 3);
     assert_eq!(admin("message find nowhere --key order-17").code(), 3);
-    assert_eq!(admin("message find orders").code(), 2);
+    assert_eq!(admin("message find orders --id 1 --body x").code(), 2);
     assert_eq!(admin("message find orders --id 1 --key 2").code(), 2);
     assert_eq!(dev.terminate().code(), Some(0));
 }

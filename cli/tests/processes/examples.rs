@@ -1,5 +1,5 @@
-//! Executes the examples in all `--help` texts, and the commands in `docs/guides/runbooks.md`, against a
-//! real cluster.
+//! Executes the examples in all `--help` texts, and the commands in `docs/guides/runbooks.md`,
+//! against a real cluster.
 //!
 //! An example must succeed unless `OUTCOMES` says otherwise. The examples of a page run in order,
 //! through a shell, and share the cluster. `Fixture::prepare` creates what an example assumes, and
@@ -37,6 +37,7 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq backup create s3:*", Skipped("it needs a bucket and the object-store feature")),
     ("raftmq config set", Skipped("the text names the command without its arguments")),
     ("raftmq message receive demo --group readers --follow", Runs("hello")),
+    ("raftmq message find demo --follow", Runs("hello")),
     ("raftmq migrate --from raftmq:*", Exits(0, "")),
     ("raftmq migrate *", Runs("orders")),
     ("raftmq mirror *", Runs("orders")),
@@ -48,6 +49,7 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq group reset-offset *", Exits(6, "--execute")),
     ("raftmq dlq redrive GROUP", Exits(6, "--execute")),
     ("raftmq dlq redrive readers", Exits(6, "--execute")),
+    ("raftmq dlq redrive readers --offset 3,7", Exits(6, "--execute")),
 ];
 
 /// The options that are appended to the examples of a command.
@@ -103,7 +105,9 @@ fn runbook_commands(page: &str) -> Vec<String> {
     let spans = page.split('`').skip(1).step_by(2).filter(|span| span.starts_with("raftmq "));
     let spans = spans.map(|span| span.replace('\n', " "));
     let mut seen = BTreeSet::new();
-    let commands = indented_commands(page).into_iter().chain(spans);
+    let blocks = page.split("```sh").skip(1).filter_map(|rest| rest.split("```").next());
+    let lines = blocks.flat_map(|block| indented_commands(&block.replace('\n', "\n  ")));
+    let commands = lines.chain(spans);
     commands.filter(|command| seen.insert(command.clone())).collect()
 }
 

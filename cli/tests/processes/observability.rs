@@ -1,6 +1,6 @@
 //! Tests of the log and the metrics of brokers and name servers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use raftmq_proto::metric_help;
@@ -171,8 +171,10 @@ fn scraped_metrics_have_help_and_unambiguous_labels() {
             assert!(node.counter(&format!("process_{name}")) > 0, "{name}: {page}");
         }
         assert!(page.contains("\nprocess_cpu_seconds_total "), "{page}");
+        assert_types_and_labels_are_documented(&page);
         for line in page.lines() {
-            if let Some((name, _)) = line.strip_prefix("# TYPE ").and_then(|it| it.split_once(' '))
+            if let Some((name, _)) =
+                line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
             {
                 assert!(page.contains(&format!("# HELP {name} ")), "{name} has no help text");
             }
@@ -183,6 +185,59 @@ fn scraped_metrics_have_help_and_unambiguous_labels() {
             );
         }
     }
+}
+
+/// Returns the type, the labels and the description of each metric on the reference page, by name.
+fn documented_metrics() -> BTreeMap<String, [String; 3]> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
+    let text = std::fs::read_to_string(path).unwrap();
+    let metric = |line: &str| match line.split('|').map(str::trim).collect::<Vec<_>>()[..] {
+        [_, name, kind @ ("counter" | "gauge" | "histogram"), labels, help, _] => {
+            Some((name.replace('`', ""), [kind, labels, help].map(str::to_owned)))
+        }
+        _ => None,
+    };
+    text.lines().filter_map(metric).collect()
+}
+
+/// Asserts that every series of a `scrape` has the type and the labels on the reference page.
+fn assert_types_and_labels_are_documented(scrape: &str) {
+    let (documented, mut expected) = (documented_metrics(), BTreeSet::new());
+    for line in scrape.lines() {
+        if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
+        {
+            let row = documented.get(name);
+            let [documented_kind, labels, _] = row.unwrap_or_else(|| panic!("no row for {name}"));
+            assert_eq!(kind, documented_kind, "{name}");
+            let node_labels = if name.starts_with("rocketmq_") {
+                "cluster, node_type, node_id, member_id"
+            } else {
+                "cluster, broker_group, node_id"
+            };
+            let labels = labels.replace("*node*", node_labels).replace('`', "");
+            expected = labels.split_terminator(", ").map(str::to_owned).collect();
+        } else if !line.is_empty() && !line.starts_with('#') {
+            let before_values = line.split('"').filter_map(|part| part.strip_suffix('='));
+            let labels = before_values.filter_map(|part| part.rsplit(['{', ',']).next());
+            let labels = labels.filter(|label| *label != "le").map(str::to_owned);
+            assert_eq!(labels.collect::<BTreeSet<_>>(), expected, "{line}");
+        }
+    }
+}
+
+#[test]
+fn reference_page_describes_every_metric() {
+    let mut documented = documented_metrics();
+    for (name, help) in metric_help::ALL {
+        let row = documented.remove(*name).filter(|[.., description]| description == help);
+        let [kind, ..] = row.unwrap_or_else(|| {
+            panic!("docs/reference/metrics.md needs a row for {name} with the text: {help}")
+        });
+        assert_eq!(kind == "counter", name.ends_with("_total"), "{name} is listed as a {kind}");
+    }
+    documented.retain(|name, _| !name.starts_with("process_"));
+    assert!(documented.is_empty(), "these metrics do not exist: {:?}", documented.keys());
 }
 
 /// Returns the path and the code, without unit tests, of every source file of the `raftmq` binary.
