@@ -109,7 +109,9 @@ async fn pages_cover_every_match_once_in_both_directions() {
     }
     for invalid in [
         wire::Scan { cursor: "nonsense".into(), ..all() },
-        wire::Scan { cursor: "broker-a:999999.0.0.0.0".into(), ..all() },
+        wire::Scan { cursor: "broker-a:1.999999.0.0.0.0".into(), ..all() },
+        // The cursor of another topic.
+        wire::Scan { cursor: "broker-a:999.1.0.0.0.0".into(), ..all() },
         wire::Scan { sql: "tens <".into(), ..all() },
         wire::Scan { body_contains: "x".repeat(1025), ..all() },
         wire::Scan { limit: 50_001, ..all() },

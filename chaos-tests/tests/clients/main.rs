@@ -213,8 +213,10 @@ fn main() -> anyhow::Result<()> {
         failover::dead_followers_queues_recover_after_a_route_refresh,
     ];
     let mut trials = Vec::new();
-    let columns: Vec<_> = all.iter().map(|client| client.name()).collect();
-    let mut documented = vec![format!("| test | {} |", columns.join(" | "))];
+    // The page's columns are in the order of `all`.
+    let columns =
+        "Java | Go | Python | Node.js | Rust | Java 5 remoting | Java 4 remoting | Go remoting";
+    let mut documented = vec![format!("| feature | {columns} |")];
     for (name, clients, scenario) in
         grpc_scenarios.into_iter().chain(common_scenarios).chain(remoting_scenarios)
     {

@@ -120,6 +120,7 @@ fn dead_letters_of_all_broker_groups_are_listed_redriven_and_purged() {
     let ambiguous = http(a, "POST /v1/dead-letters/g/purge?from_offset=1&execute=true", "");
     assert_eq!(ambiguous["error"]["code"], "INVALID_ARGUMENT");
     assert_eq!(a.cli("dlq redrive g --offset 0 --execute").code(), 2);
+    assert_eq!(a.cli("dlq purge g --offset a:0 --broker-group b --execute").code(), 2);
     assert_eq!(a.cli("dlq redrive g --offset a:0,b:1").code(), 6);
     assert_eq!(a.ok("dlq redrive g --offset a:0,b:1 --execute")["done_count"], 2);
     let left = a.ok("dlq peek g");

@@ -41,6 +41,8 @@ type Key = (LogIndex, QueueId, QueueOffset);
 /// The position of a scan in one broker group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Position {
+    /// The broker group's ID of the scanned topic.
+    topic_id: TopicId,
     /// Separates the older messages from this and the newer ones.
     key: Key,
     /// The sum over all queues of the offsets before `key`. It reveals deleted messages.
@@ -67,8 +69,9 @@ impl Cursor {
             let mut numbers = numbers.split('.').map(|number| number.parse::<i64>().ok());
             let mut next = || u64::try_from(numbers.next()??).ok();
             let queue_id = |number| u32::try_from(number).ok().map(QueueId);
+            let topic_id = TopicId(next()?.try_into().ok()?);
             let key = (LogIndex(next()?), queue_id(next()?)?, QueueOffset(next()?));
-            Some((name.to_owned(), Position { key, passed: next()?, since_ms: next()? }))
+            Some((name.to_owned(), Position { topic_id, key, passed: next()?, since_ms: next()? }))
         };
         text.split_terminator(',').map(part).collect::<Option<_>>().map(Self).ok_or_else(|| {
             Status::invalid_argument("invalid cursor; use the cursor of an earlier response")
@@ -96,10 +99,11 @@ impl Cursor {
 impl fmt::Display for Cursor {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (name, position)) in self.0.iter().enumerate() {
-            let Position { key: (log_index, queue_id, offset), passed, since_ms } = position;
+            let Position { topic_id, key: (log_index, queue_id, offset), passed, since_ms } =
+                position;
             let separator = if index == 0 { "" } else { "," };
             let key = format_args!("{log_index}.{queue_id}.{offset}");
-            write!(formatter, "{separator}{name}:{key}.{passed}.{since_ms}")?;
+            write!(formatter, "{separator}{name}:{topic_id}.{key}.{passed}.{since_ms}")?;
         }
         Ok(())
     }
@@ -160,9 +164,15 @@ impl Scan {
     ) -> Result<Scanned, Status> {
         let (started, name) = (Instant::now(), &node.config.broker_group);
         let start = self.cursor.get(name);
+        if start.is_some_and(|start| start.topic_id != topic_id) {
+            return Err(Status::invalid_argument(
+                "the cursor belongs to another topic, or to a deleted topic of this name; start \
+                 again without a cursor",
+            ));
+        }
         let since_ms = self.cursor.0.values().map(|position| position.since_ms).min().unwrap_or(0);
         let mut merge = Merge::new(node, topic_id, queues, &self.request, start, since_ms);
-        let end = Position { key: merge.end, passed: merge.offset_sum, since_ms: now_ms };
+        let end = Position { topic_id, key: merge.end, passed: merge.offset_sum, since_ms: now_ms };
         let passed_before = start.map_or(merge.passed, |start| start.passed);
         let (mut scanned_count, mut scanned_bytes, mut lost) = (0, 0, 0);
         let (mut matches, mut page_bytes) = (Vec::new(), 0);
@@ -173,7 +183,8 @@ impl Scan {
                 let deleted = merge.passed.saturating_sub(examined) + lost;
                 let passed = if merge.is_forward { merge.passed.max(examined) } else { 0 };
                 wire::ScanProgress {
-                    cursor: cursor.with(name, Position { key: merge.boundary(), passed, since_ms }),
+                    cursor: cursor
+                        .with(name, Position { topic_id, key: merge.boundary(), passed, since_ms }),
                     scanned_count,
                     scanned_bytes,
                     remaining_count: merge.remaining,
@@ -394,10 +405,11 @@ mod tests {
 
     #[test]
     fn cursor_keeps_the_positions_of_other_broker_groups() {
-        let mut cursor = Cursor::parse("a:1.2.3.4.5,b:6.7.8.9.0").unwrap();
-        cursor.update("b", "a:0.0.0.0.0,b:7.0.0.10.0").unwrap();
-        assert_eq!(cursor.to_string(), "a:1.2.3.4.5,b:7.0.0.10.0");
-        for invalid in ["a", "a:1.2", "a:1.4294967296.3.4.5", "a:1.2.3.18446744073709551615.5"] {
+        let mut cursor = Cursor::parse("a:1.1.2.3.4.5,b:2.6.7.8.9.0").unwrap();
+        cursor.update("b", "a:1.0.0.0.0.0,b:2.7.0.0.10.0").unwrap();
+        assert_eq!(cursor.to_string(), "a:1.1.2.3.4.5,b:2.7.0.0.10.0");
+        for invalid in ["a", "a:1.2", "a:1.1.4294967296.3.4.5", "a:1.1.2.3.18446744073709551615.5"]
+        {
             assert!(Cursor::parse(invalid).is_err(), "{invalid}");
         }
     }

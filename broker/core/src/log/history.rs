@@ -626,6 +626,27 @@ mod tests {
         History::new(Names::default(), b"id", vec![position])
     }
 
+    #[test]
+    fn client_cannot_forge_a_retry_with_a_message_id_that_names_the_position() {
+        let copy = |message_id: &str| {
+            let message = wire::Message { message_id: message_id.to_owned(), ..Default::default() };
+            NewMessage {
+                queue_id: QueueId(0),
+                tag_hash: 0,
+                message_group_hash: 0,
+                key_hashes: Vec::new(),
+                visibility: Visibility::Immediate,
+                message_id: "2-0-5-0".into(),
+                id_rule: command::IdRule::Unique,
+                expansion_bytes: 0,
+                record: Record::new(message).bytes().clone(),
+                record_offset: 0,
+            }
+        };
+        assert!(!history().send_back(IDS.group, &copy("2-0-5-0")));
+        assert!(history().send_back(IDS.group, &copy("id")));
+    }
+
     fn pop(part: wire::QueuePop, visible_at_ms: u64, renew: &str) -> Command {
         Command::Pop(wire::Pop {
             group_id: IDS.group.get(),

@@ -142,6 +142,13 @@ async fn sweep_cluster(
             "offsets are per broker group; write --offset BROKER_GROUP:OFFSET, or add --broker-group",
         ));
     }
+    if let Some(scope) = admin.broker_group()
+        && let Some(other) = selected.keys().find(|name| !name.is_empty() && **name != scope)
+    {
+        return Err(Failure::usage(format!(
+            "--offset names broker group {other}, but --broker-group is {scope}; remove one of them"
+        )));
+    }
     let mut parts: Vec<_> =
         selected.iter().map(|(name, offsets)| (*name, Selection::Offsets(offsets))).collect();
     if parts.is_empty() {
