@@ -408,7 +408,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             // in the latest response. Every broker must therefore list all broker groups.
             let request = v2::QueryAssignmentRequest { endpoints: None, ..request };
             let request = Request::from_parts(metadata, Default::default(), request);
-            let mut assignments = self.service.node.cluster_assignments(&request).await;
+            let mut assignments = self.service.node.cluster_assignments(&request).await?;
             let mut lists_own_group = false;
             for queue in assignments.iter_mut().filter_map(|one| one.message_queue.as_mut()) {
                 queue.topic = Some(topic.clone());

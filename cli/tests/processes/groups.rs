@@ -2,8 +2,11 @@
 //! group can be drained (emptied for removal).
 
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
+use std::process::Stdio;
 
+use raftmq_chaos_tests::process::Process;
 use raftmq_proto::remoting::{Frame, codes};
 use serde_json::Value;
 
@@ -109,13 +112,13 @@ fn metadata_propagates_to_every_broker_group() {
 #[test]
 fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
     use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
-    use raftmq_proto::v2::{QueryAssignmentRequest, Resource};
+    use raftmq_proto::v2::{Code, QueryAssignmentRequest, Resource};
 
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
     broker_groups.a.ok("topic create t");
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let assigned_by = |cluster: &Cluster| -> Vec<String> {
+    let assigned_by = |cluster: &Cluster| -> Result<Vec<String>, Code> {
         let named = |name: &str| Some(Resource { name: name.to_owned(), ..Default::default() });
         let request =
             QueryAssignmentRequest { topic: named("t"), group: named("g"), endpoints: None };
@@ -126,14 +129,43 @@ fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
             let channel = tonic::transport::Endpoint::from_shared(address).unwrap().connect_lazy();
             MessagingServiceClient::new(channel).query_assignment(request).await.unwrap()
         });
-        let assignments = response.into_inner().assignments.into_iter();
-        assignments.map(|one| one.message_queue.unwrap().broker.unwrap().name).collect()
+        let response = response.into_inner();
+        let queues = response.assignments.into_iter().map(|one| one.message_queue.unwrap());
+        match response.status.unwrap().code() {
+            Code::Ok => Ok(queues.map(|queue| queue.broker.unwrap().name).collect()),
+            code => Err(code),
+        }
     };
     for cluster in [&broker_groups.a, &broker_groups.b] {
-        eventually("both are assigned", || (assigned_by(cluster) == ["a-1", "b-1"]).then_some(()));
+        eventually("both are assigned", || {
+            (assigned_by(cluster).ok()? == ["a-1", "b-1"]).then_some(())
+        });
     }
     broker_groups.name_servers.nodes[0].kill();
-    assert_eq!(assigned_by(&broker_groups.b), ["b-1"]);
+    // A consumer keeps its assignments after an error, but would replace them with a partial list.
+    assert_eq!(assigned_by(&broker_groups.b), Err(Code::HaNotAvailable));
+}
+
+#[test]
+fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
+    let mut broker_groups = BrokerGroups::start();
+    broker_groups.a.ok("topic create t");
+    broker_groups.run_b();
+    let name_server = broker_groups.name_servers.nodes[0].client();
+    let mut follow = command(&["message", "receive", "t", "--follow", "--group", "g"]);
+    follow.args(["--endpoint", &name_server]).stdout(Stdio::piped());
+    let mut process = Process::spawn("follow", &mut follow).unwrap();
+    let mut lines = BufReader::new(process.take_stdout().unwrap()).lines().map(Result::unwrap);
+    let mut send_and_receive = |cluster: &Cluster, body: &str| {
+        client(&format!("message send t {body}"), &cluster.nodes[0].client());
+        assert!(lines.any(|line| line.trim() == body));
+    };
+    send_and_receive(&broker_groups.a, "first");
+    send_and_receive(&broker_groups.b, "second");
+    broker_groups.b.nodes[0].signal("STOP");
+    send_and_receive(&broker_groups.a, "third");
+    broker_groups.b.nodes[0].signal("CONT");
+    send_and_receive(&broker_groups.b, "fourth");
 }
 
 #[test]

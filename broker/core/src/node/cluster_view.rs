@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::Node;
 use super::remote_consumers::RemoteConsumers;
+use crate::error::RequestError;
 use crate::peers::request_with_timeout;
 
 /// The timeout for a request to a name server.
@@ -157,13 +158,17 @@ impl Node {
     }
 
     /// Returns the assignments of all broker groups, from the first name server that has some. The
-    /// list is empty if the cluster has no other broker group, or no name server responds.
+    /// list is empty if the cluster has no other broker group, or the topic is not registered yet.
+    ///
+    /// # Errors
+    /// Fails if no name server has any route. A push consumer then keeps its current assignments,
+    /// whereas a partial list would make it stop receiving from the other broker groups.
     pub async fn cluster_assignments(
         &self,
         request: &tonic::Request<v2::QueryAssignmentRequest>,
-    ) -> Vec<v2::Assignment> {
-        if !self.state.read().has_other_groups {
-            return Vec::new();
+    ) -> Result<Vec<v2::Assignment>, RequestError> {
+        if self.config.name_servers.is_empty() || !self.state.read().has_other_groups {
+            return Ok(Vec::new());
         }
         let mut responses = FuturesUnordered::new();
         for address in &self.config.name_servers {
@@ -179,13 +184,22 @@ impl Node {
                 MessagingServiceClient::new(channel).query_assignment(query).await
             });
         }
+        let mut is_unregistered = false;
         while let Some(response) = responses.next().await {
-            let assignments = response.map(|response| response.into_inner().assignments);
-            if let Some(assignments) = assignments.ok().filter(|list| !list.is_empty()) {
-                return assignments;
+            let Ok(response) = response.map(tonic::Response::into_inner) else { continue };
+            match response.status.unwrap_or_default().code() {
+                v2::Code::Ok => return Ok(response.assignments),
+                v2::Code::TopicNotFound => is_unregistered = true,
+                _ => (),
             }
         }
-        Vec::new()
+        is_unregistered.then(Vec::new).ok_or_else(|| {
+            RequestError::Unavailable(format!(
+                "cannot assign the queues of all broker groups, because no name server returned \
+                 the topic's route; check the name servers at {}",
+                self.config.name_servers.join(", ")
+            ))
+        })
     }
 
     /// Queries all name servers concurrently for what they know about this cluster.
