@@ -235,8 +235,18 @@ impl Consumer {
         self.receive_via_route(route, ReceiveOptions { wait, ..options }).await
     }
 
-    /// Receives from the next queue of `route`, round-robin.
-    async fn receive_via_route(
+    /// Receives messages like [`Consumer::receive`], but only from the brokers of `route`. With
+    /// [`Route::by_broker_group`], a caller can poll all broker groups concurrently.
+    ///
+    /// # Errors
+    /// See [`Consumer::receive`].
+    ///
+    /// # Panics
+    /// Panics if `route` has no queue.
+    ///
+    /// # Cancel safety
+    /// See [`Consumer::receive`].
+    pub async fn receive_via_route(
         &self,
         route: &Route,
         options: ReceiveOptions,

@@ -36,8 +36,14 @@ pub struct Broker {
 }
 
 impl Route {
-    /// Splits the route into one route per broker group.
-    pub(crate) fn by_broker_group(&self) -> Vec<Route> {
+    /// Returns the name of the first broker's group, which is the only one in each result of
+    /// [`Route::by_broker_group`].
+    pub fn broker_group(&self) -> &str {
+        self.brokers.first().map_or("", |broker| broker_group_of(&broker.name))
+    }
+
+    /// Splits the route into one route per broker group, sorted by name.
+    pub fn by_broker_group(&self) -> Vec<Route> {
         let mut broker_groups: BTreeMap<&str, Vec<MessageQueue>> = BTreeMap::new();
         for queue in &self.queues {
             let broker_group = broker_group_of(&self.brokers[queue.broker].name);

@@ -1,10 +1,13 @@
 //! `raftmq message receive`: receives and acknowledges messages as a member of a consumer group.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use raftmq_client::{Consumer, ConsumerOptions, Delivery, ReceiveOptions};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use raftmq_client::{Consumer, ConsumerOptions, Delivery, ReceiveOptions, Route, RpcError};
 use raftmq_proto::names;
 use serde::Serialize;
 use tracing::warn;
@@ -141,35 +144,41 @@ async fn follow(
         wait: POLL_MIN,
         invisible: args.invisible_duration,
     };
-    let (mut is_failing, mut last_warning) = (false, None::<Instant>);
+    let poll = |route: Route| async move {
+        let result = consumer.receive_via_route(&route, options).await;
+        if result.as_ref().is_err_and(RpcError::is_retryable) {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        (route, result)
+    };
+    let (mut polls, mut polled_groups) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut last_warning = None::<Instant>;
     loop {
-        let receive = async {
-            if is_failing {
-                tokio::time::sleep(RETRY_DELAY).await;
+        // Each broker group has its own long poll, so that an unhealthy one delays no other.
+        for route in consumer.route().by_broker_group() {
+            if polled_groups.insert(route.broker_group().to_owned()) {
+                polls.push(poll(route));
             }
-            consumer.receive_round_robin(options).await
-        };
+        }
         // Only the wait is interrupted, so every printed message is also acknowledged.
-        let result = tokio::select! {
+        let (route, result) = tokio::select! {
             biased;
             () = &mut signal => return Ok(()),
             () = &mut closed => return Ok(()),
-            result = receive => result,
+            Some(polled) = polls.next() => polled,
         };
+        polled_groups.remove(route.broker_group());
         let received = match result {
             Ok(received) => received,
             Err(error) if error.is_retryable() => {
-                // With several broker groups, failures alternate with successes.
                 if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
                     warn!(%error, "failed to receive; retrying");
                     last_warning = Some(Instant::now());
                 }
-                is_failing = true;
                 continue;
             }
             Err(error) => return Err(error.into()),
         };
-        is_failing = false;
         let (arrived, mut printed) = (SystemTime::now(), 0);
         for delivery in &received.deliveries {
             let view = DeliveryView::new(delivery, &received.address, arrived);
