@@ -91,6 +91,26 @@ async fn only_an_acknowledged_message_is_reported_as_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn scan_ends_near_the_acknowledgement_after_a_restart() {
+    let mut cluster = start(1, 1).await;
+    create_group(&cluster, "g", wire::start::Kind::Earliest).await;
+    send(&cluster, 0, 0..1).await;
+    cluster::ack(&mut cluster.client(0).await, "t", "g", &receive(&cluster, "g").await).await;
+    for number in 0..12 {
+        let message = cluster::message("t", &format!("large-{number}"), &"x".repeat(1 << 20));
+        let sent = cluster::send(&mut cluster.client(0).await, vec![message]).await;
+        assert_eq!(cluster::code(&sent.status), v2::Code::Ok);
+    }
+    cluster.stop_node(0).await;
+    cluster.start_node(0).await;
+    cluster.leader().await;
+    let request = wire::MessageHistoryRequest { topic: "t".into(), ..Default::default() };
+    let history = cluster.admin(0).await.message_history(request).await.unwrap().into_inner();
+    assert_eq!(history.outcomes[0].state(), State::Acknowledged);
+    assert!(history.read_bytes < 8 << 20, "the scan read {} bytes", history.read_bytes);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn group_that_starts_at_the_end_has_started_after_older_messages() {
     let cluster = start(1, 1).await;
     create_group(&cluster, "g", wire::start::Kind::Latest).await;

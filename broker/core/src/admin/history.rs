@@ -291,7 +291,8 @@ impl Scan<'_> {
         }
         let outcome = |(index, group_id, state): &(usize, GroupId, wire::GroupState)| {
             let place = Some(self.history.names.position(&self.history.positions[*index]));
-            if response.cut && self.is_reset_since(*index, *group_id, LogIndex(next)) {
+            // A reset in the entries that were not replayed may have changed the outcome.
+            if response.cut && self.last_reset(*index, *group_id) >= Some(LogIndex(next)) {
                 return wire::GroupState { place, ..state.clone() };
             }
             wire::GroupState { place, ..self.outcome(*index, *group_id, state, next >= self.end) }
@@ -307,10 +308,7 @@ impl Scan<'_> {
         {
             self.explained_after = self.explained_after.max(position.entry.enqueued_index());
             for (group_id, reported) in find::group_states(self.node, position) {
-                let state = self.node.state.read();
-                let consumer =
-                    state.consumer_states.get(&GroupTopic::new(group_id, position.topic_id));
-                let reset_at = consumer.map_or(LogIndex(0), |consumer| consumer.last_reset_index);
+                let reset_at = self.last_reset(index, group_id).unwrap_or_default();
                 self.explained_after = self.explained_after.max(reset_at);
                 self.states.push((index, group_id, reported));
             }
@@ -345,14 +343,12 @@ impl Scan<'_> {
         })
     }
 
-    /// Returns whether the group's cursor was reset at `since` or later. The outcome that a replay of
-    /// the earlier entries has found may then no longer hold.
-    fn is_reset_since(&self, index: usize, group_id: GroupId, since: LogIndex) -> bool {
+    /// Returns the log index of the group's last offset reset in the queue of position `index`.
+    fn last_reset(&self, index: usize, group_id: GroupId) -> Option<LogIndex> {
         let position = &self.history.positions[index];
         let state = self.node.state.read();
-        let consumer = state.consumer_states.get(&GroupTopic::new(group_id, position.topic_id));
-        let cursor = consumer.and_then(|consumer| consumer.cursor(position.queue_id));
-        cursor.is_some_and(|cursor| cursor.reset.as_ref().is_some_and(|reset| reset.index >= since))
+        let consumer = state.consumer_states.get(&GroupTopic::new(group_id, position.topic_id))?;
+        Some(consumer.cursor(position.queue_id)?.reset?.index)
     }
 
     /// Returns whether the rest of the log cannot add to the history.
