@@ -48,8 +48,10 @@ build_debug() {
     cargo_workspace build --bins --test docs
 }
 
-# Builds the release binary, and makes the test harness start it instead of the debug binary.
+# Builds the release binary, and makes the test harness start it instead of the debug binary. If
+# RAFTMQ_BIN already names a binary, such as a release candidate, nothing is built.
 build_release() {
+    [ -z "${RAFTMQ_BIN:-}" ] || return 0
     cargo build --locked --release --package raftmq
     export RAFTMQ_BIN=$CARGO_TARGET_DIR/release/raftmq
 }

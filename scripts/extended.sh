@@ -2,7 +2,8 @@
 # `make extended SHARD=name`: the slow tests, in shards of at most 15 minutes on two cores once
 # everything is built. Without an argument it lists the shards; `--names` prints only their names.
 #
-#   SEED=N   the seed of the chaos shards (default: 1)
+#   SEED=N            the seed of the chaos shards (default: 1)
+#   RAFTMQ_BIN=PATH   the absolute path of the binary to test, such as a release candidate
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
@@ -19,13 +20,13 @@ upgrade_drill() {
     build_debug
     local old=${OLD:-$CARGO_TARGET_DIR/debug/raftmq} level
     level=$("$old" broker --print-config | sed -n 's/^feature_level = //p')
-    RAFTMQ_OLD=$old RAFTMQ_FEATURE_LEVEL=$level chaos-tests/run.sh drill upgrade --seed "${SEED:-1}"
+    RAFTMQ_BIN=$CARGO_TARGET_DIR/debug/raftmq RAFTMQ_OLD=$old RAFTMQ_FEATURE_LEVEL=$level chaos-tests/run.sh drill upgrade --seed "${SEED:-1}"
 }
 
 object_store() {
     cargo test --locked --package raftmq --package raftmq-raft-store --features raftmq/object-store \
         --lib --bins --test docs -- backup objects
-    python3 benchmarks/object_store.py "$CARGO_TARGET_DIR/debug/raftmq"
+    python3 benchmarks/object_store.py "${RAFTMQ_BIN:-$CARGO_TARGET_DIR/debug/raftmq}"
 }
 
 check_dependencies() {
@@ -108,7 +109,7 @@ run_shard() {
     dashboards) ## dashboards and alerts against a real Prometheus
         scripts/setup.sh python prometheus
         build_debug
-        RAFTMQ=$CARGO_TARGET_DIR/debug/raftmq grafana/check.sh
+        RAFTMQ=${RAFTMQ_BIN:-$CARGO_TARGET_DIR/debug/raftmq} grafana/check.sh
         ;;
     chart) ## the Helm chart and the manifests against the Kubernetes schemas
         scripts/setup.sh python helm
