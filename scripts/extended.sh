@@ -78,7 +78,7 @@ run_shard() {
     large) ## large variants of Rust tests, with new random seeds; a 10 GiB backup needs 40 GiB of space
         PROPTEST_CASES=100 cargo_workspace test --test apply model::
         RAFTMQ_LITE_TOPICS=100000 cargo_workspace test --test nodes many_lite_topics
-        cargo_workspace test --test processes -- --ignored --nocapture --test-threads 1
+        cargo_workspace test --test processes -- --ignored --skip write_data_fixture --nocapture --test-threads 1
         ;;
     upgrade) ## a rolling downgrade and upgrade under load; OLD=path/to/raftmq names the last release
         build_client_drivers
