@@ -2,9 +2,8 @@
 //! group can be drained (emptied for removal).
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader};
+use std::fs::File;
 use std::net::TcpStream;
-use std::process::Stdio;
 
 use raftmq_chaos_tests::process::Process;
 use raftmq_proto::remoting::{Frame, codes};
@@ -142,7 +141,7 @@ fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
         });
     }
     broker_groups.name_servers.nodes[0].kill();
-    // A consumer keeps its assignments after an error, but would replace them with a partial list.
+    // The Java client keeps its assignments after an error, but would adopt a partial list.
     assert_eq!(assigned_by(&broker_groups.b), Err(Code::HaNotAvailable));
 }
 
@@ -153,19 +152,25 @@ fn follow_receives_from_every_broker_group_and_outlasts_a_frozen_one() {
     broker_groups.run_b();
     let name_server = broker_groups.name_servers.nodes[0].client();
     let mut follow = command(&["message", "receive", "t", "--follow", "--group", "g"]);
-    follow.args(["--endpoint", &name_server]).stdout(Stdio::piped());
-    let mut process = Process::spawn("follow", &mut follow).unwrap();
-    let mut lines = BufReader::new(process.take_stdout().unwrap()).lines().map(Result::unwrap);
-    let mut send_and_receive = |cluster: &Cluster, body: &str| {
+    let path = broker_groups.a.dir.path().join("follow.out");
+    let file = File::create(&path).unwrap();
+    follow.args(["--endpoint", &name_server]).stdout(file.try_clone().unwrap()).stderr(file);
+    let _process = Process::spawn("follow", &mut follow).unwrap();
+    let send_and_receive = |cluster: &Cluster, body: &str| {
         client(&format!("message send t {body}"), &cluster.nodes[0].client());
-        assert!(lines.any(|line| line.trim() == body));
+        eventually("the message is printed", || {
+            Some(std::fs::read_to_string(&path).unwrap()).filter(|text| text.contains(body))
+        })
     };
     send_and_receive(&broker_groups.a, "first");
     send_and_receive(&broker_groups.b, "second");
     broker_groups.b.nodes[0].signal("STOP");
     send_and_receive(&broker_groups.a, "third");
+    // The messages must arrive before the long poll of the frozen broker group times out.
+    let printed = send_and_receive(&broker_groups.a, "fourth");
+    assert!(!printed.contains("failed to receive"), "{printed}");
     broker_groups.b.nodes[0].signal("CONT");
-    send_and_receive(&broker_groups.b, "fourth");
+    send_and_receive(&broker_groups.b, "fifth");
 }
 
 #[test]

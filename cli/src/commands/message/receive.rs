@@ -7,7 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use raftmq_client::{Consumer, ConsumerOptions, Delivery, ReceiveOptions, Route, RpcError};
+use raftmq_client::{
+    Consumer, ConsumerOptions, Delivery, ReceiveOptions, Received, Route, RpcError,
+};
 use raftmq_proto::names;
 use serde::Serialize;
 use tracing::warn;
@@ -151,52 +153,64 @@ async fn follow(
         }
         (route, result)
     };
-    let (mut polls, mut polled_groups) = (FuturesUnordered::new(), BTreeSet::new());
-    let mut last_warning = None::<Instant>;
+    let acknowledge = |route: Route, deliveries: Vec<Delivery>| async move {
+        let results = consumer.ack(&deliveries).await;
+        if let Err(error) = results.and_then(|all| all.into_iter().collect::<Result<(), _>>()) {
+            warn!(%error, "failed to acknowledge messages; they will be redelivered");
+        }
+        route
+    };
+    // Each broker group has either a long poll or an acknowledgement in progress. They run
+    // concurrently, so that an unhealthy broker group delays no other.
+    let (mut polls, mut acks) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let (mut busy_groups, mut last_warning) = (BTreeSet::new(), None::<Instant>);
     loop {
-        // Each broker group has its own long poll, so that an unhealthy one delays no other.
         for route in consumer.route().by_broker_group() {
-            if polled_groups.insert(route.broker_group().to_owned()) {
+            if busy_groups.insert(route.broker_group().to_owned()) {
                 polls.push(poll(route));
             }
         }
-        // Only the wait is interrupted, so every printed message is also acknowledged.
         let (route, result) = tokio::select! {
             biased;
-            () = &mut signal => return Ok(()),
-            () = &mut closed => return Ok(()),
+            () = &mut signal => break,
+            () = &mut closed => break,
+            Some(route) = acks.next() => {
+                busy_groups.remove(Route::broker_group(&route));
+                continue;
+            }
             Some(polled) = polls.next() => polled,
         };
-        polled_groups.remove(route.broker_group());
-        let received = match result {
+        let Received { mut deliveries, address, .. } = match result {
             Ok(received) => received,
             Err(error) if error.is_retryable() => {
                 if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
                     warn!(%error, "failed to receive; retrying");
                     last_warning = Some(Instant::now());
                 }
+                busy_groups.remove(route.broker_group());
                 continue;
             }
             Err(error) => return Err(error.into()),
         };
         let (arrived, mut printed) = (SystemTime::now(), 0);
-        for delivery in &received.deliveries {
-            let view = DeliveryView::new(delivery, &received.address, arrived);
+        for delivery in &deliveries {
+            let view = DeliveryView::new(delivery, &address, arrived);
             if !output.try_print(&view, |view| text(view, args.no_ack))? {
                 break;
             }
             printed += 1;
         }
-        if !args.no_ack {
-            let results = consumer.ack(&received.deliveries[..printed]).await;
-            if let Err(error) = results.and_then(|all| all.into_iter().collect::<Result<(), _>>()) {
-                warn!(%error, "failed to acknowledge messages; they will be redelivered");
-            }
-        }
-        if printed < received.deliveries.len() {
-            return Ok(());
+        let is_closed = printed < deliveries.len();
+        deliveries.truncate(if args.no_ack { 0 } else { printed });
+        acks.push(acknowledge(route, deliveries));
+        if is_closed {
+            break;
         }
     }
+    // Every printed message is also acknowledged.
+    drop(polls);
+    while acks.next().await.is_some() {}
+    Ok(())
 }
 
 fn timeout_failure(args: &ReceiveArgs, count: u64) -> Failure {
