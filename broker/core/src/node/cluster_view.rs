@@ -161,13 +161,14 @@ impl Node {
     /// list is empty if the cluster has no other broker group, or the topic is not registered yet.
     ///
     /// # Errors
-    /// Fails if no name server has any route. A push consumer then keeps its current assignments,
+    /// Fails if no name server has any route. A Java push consumer then keeps its assignments,
     /// whereas a partial list would make it stop receiving from the other broker groups.
     pub async fn cluster_assignments(
         &self,
         request: &tonic::Request<v2::QueryAssignmentRequest>,
     ) -> Result<Vec<v2::Assignment>, RequestError> {
-        if self.config.name_servers.is_empty() || !self.state.read().has_other_groups {
+        let is_alone = self.state.read().known_broker_groups.values().all(|it| it.is_forgotten);
+        if is_alone || self.config.name_servers.is_empty() {
             return Ok(Vec::new());
         }
         let mut responses = FuturesUnordered::new();
