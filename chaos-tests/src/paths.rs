@@ -51,6 +51,8 @@ pub fn binary() -> anyhow::Result<&'static Path> {
 pub fn command() -> anyhow::Result<Command> {
     let mut command = Command::new(binary()?);
     command.env("XDG_CONFIG_HOME", "/nonexistent").env_remove("RAFTMQ_PROFILE");
+    // The binary would warn about an unknown variable.
+    command.env_remove("RAFTMQ_BIN");
     Ok(command)
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
+
 use super::kernel::MemoryWatch;
 use super::{Effect, Testbed};
 use crate::must;
@@ -11,10 +13,14 @@ const GROWTH_BYTES_MAX: u64 = 300 << 20;
 /// The assumed send rate without the overload. The fault counts as observed if it adds more than
 /// twice this rate.
 const BASELINE_RATE_PER_S: f64 = 150.0;
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Floods the servers with sends for `duration`. Fails if the memory of a server grows by
 /// `GROWTH_BYTES_MAX` or more.
 pub(super) async fn overload(testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
+    tokio::time::timeout(READY_TIMEOUT, testbed.surge.wait_until_ready())
+        .await
+        .with_context(|| format!("the flood workload is not ready after {READY_TIMEOUT:?}"))?;
     testbed.record_start(0..testbed.cluster.size());
     let memory = MemoryWatch::start(testbed.cluster.pids());
     let (start, before) = (Instant::now(), testbed.surge.counts());

@@ -23,6 +23,7 @@ const PRODUCERS: usize = 8;
 #[derive(Debug, Default)]
 pub struct Surge {
     on: watch::Sender<bool>,
+    is_ready: watch::Sender<bool>,
     started: AtomicU64,
     acknowledged: AtomicU64,
     rejected: AtomicU64,
@@ -43,6 +44,11 @@ impl Surge {
     /// Starts or stops the surge.
     pub fn set(&self, on: bool) {
         self.on.send_replace(on);
+    }
+
+    /// Waits until the workload has started its producers and finished the sends of the last surge.
+    pub async fn wait_until_ready(&self) {
+        wait_for_state(&mut self.is_ready.subscribe(), true).await;
     }
 
     /// Returns the cumulative counts of all surges.
@@ -91,10 +97,12 @@ async fn run_surges(context: Context) {
     let next_number = Arc::new(AtomicU64::new(0));
     let mut on = context.surge.on.subscribe();
     loop {
+        context.surge.is_ready.send_replace(true);
         tokio::select! {
             () = context.stop.cancelled() => return,
             started = wait_for_state(&mut on, true) => if !started { return },
         }
+        context.surge.is_ready.send_replace(false);
         let surge_end = context.stop.child_token();
         let pace = Arc::new(Pacer::new(RATE_PER_S));
         let mut senders = JoinSet::new();
