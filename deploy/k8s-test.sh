@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # k8s-test.sh: runs the procedures of docs/guides/kubernetes.md against the chart on a real Kubernetes cluster,
 # under load from official clients (k8s_load.py). Each part installs the chart from scratch, with
-# TLS and users. It needs root and the single-node cluster in $K8S_LAB (default: ../shared/k8s,
-# relative to the checkout). Exit code 3 means that a prerequisite is missing.
+# TLS and users. It needs root and the single-node cluster in $K8S_LAB (see README.md). Exit
+# code 3 means that a prerequisite is missing.
 #
 #   PARTS=    the part_* functions to run, such as "install scale" (default: all)
 #   JOBS=     the number of parts that run at the same time (default: 3); "disks" always runs alone
@@ -15,7 +15,7 @@
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-lab=${K8S_LAB:-$here/../../shared/k8s}
+lab=${K8S_LAB:-}
 target=$(realpath -m "${CARGO_TARGET_DIR:-$here/../target}")
 binary=$(realpath -m "${BINARY:-$target/release/raftmq}")
 # The longest parts start first.
@@ -512,7 +512,7 @@ cannot() { echo "k8s-test cannot run here: $*" >&2; exit 3; }
 
 main() {
     [ "$(id -u)" -eq 0 ] || cannot "starting Kubernetes requires root"
-    [ -x "$lab/up.sh" ] || cannot "no single-node Kubernetes cluster in $lab (set K8S_LAB)"
+    [ -x "$lab/up.sh" ] || cannot "K8S_LAB=\"$lab\" has no up.sh; deploy/README.md describes the directory"
     # In a subshell, because common.sh changes the directory.
     (
         source "$here/../scripts/common.sh"
