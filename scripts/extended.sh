@@ -3,7 +3,8 @@
 # everything is built. Without an argument it lists the shards; `--names` prints only their names.
 #
 #   SEED=N            the seed of the chaos shards (default: 1)
-#   RAFTMQ_BIN=PATH   the absolute path of the binary to test, such as a release candidate
+#   RAFTMQ_BIN=PATH   the absolute path of the binary to test, such as a release candidate. Tests that
+#                     need a debug build, injected bugs or in-process brokers ignore it.
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"

@@ -5,5 +5,6 @@
 source "$(dirname "$0")/common.sh"
 
 scripts/setup.sh build
+unset RAFTMQ_BIN
 build_release
 exec "$RAFTMQ_BIN" dev --data-dir ./data
