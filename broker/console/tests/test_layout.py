@@ -139,7 +139,7 @@ def speed(browser, cluster):
         """Returns the send latencies during two page refresh intervals."""
         times, end = [], time.monotonic() + 6
         while (begun := time.monotonic()) < end:
-            here.post("topics/tenant-00001-events/messages", b"x" * 200)
+            here.post("topics/latency/messages", b"x" * 200)
             times.append(1000 * (time.monotonic() - begun))
         return times
 
@@ -149,6 +149,7 @@ def speed(browser, cluster):
             for path in ["overview", "topics?count=50", "groups?count=50"]:
                 here.get(path)
 
+    here.post("topics", {"name": "latency", "queue_count": 1})
     closed, opened = [], []
     browser.driver.get("about:blank")
     for _ in range(3):
