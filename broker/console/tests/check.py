@@ -7,10 +7,8 @@
 The parts are the `PARTS` of each test_*.py. A part also fails on any unexpected error in the browser's JavaScript console.
 """
 
-import os
 import pathlib
 import sys
-import tempfile
 import time
 import traceback
 
@@ -41,22 +39,10 @@ def main(raftmq, axe, screenshots, *names):
     if not known.keys() >= set(names):
         sys.exit(f"unknown part; expected any of: {' '.join(known)}")
     screenshots = pathlib.Path(screenshots)
-    screenshots.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory() as directory:
-        cluster, browser = Cluster(os.path.abspath(raftmq), pathlib.Path(directory)), None
-        try:
-            cluster.start()
-            cluster.fill(TOPICS)
-            print(f"{TOPICS} topics, {TOPICS // 10} consumer groups")
-            browser = Browser(cluster, pathlib.Path(axe).read_text(), screenshots)
-            browser.enter(cluster.here)
-            failed = [name for name, part in known.items() if (not names or name in names) and not passes(part, browser, cluster)]
-        finally:
-            cluster.stop()
-            for log in cluster.directory.glob("*.log"):
-                (screenshots / log.name).write_bytes(log.read_bytes())
-            if browser:
-                browser.driver.quit()
+    with Cluster.running(raftmq, TOPICS, screenshots) as cluster, Browser(cluster, pathlib.Path(axe).read_text(), screenshots) as browser:
+        print(f"{TOPICS} topics, {TOPICS // 10} consumer groups")
+        browser.enter(cluster.here)
+        failed = [name for name, part in known.items() if (not names or name in names) and not passes(part, browser, cluster)]
     print(f"screenshots and logs are in {screenshots}")
     if failed:
         sys.exit(f"failed: {' '.join(failed)}")

@@ -16,9 +16,11 @@ import socket
 import struct
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 from selenium import webdriver
@@ -153,6 +155,22 @@ class Cluster:
         self.stopped = threading.Event()
         # Another checkout may be tested at the same time.
         self.port = random.randrange(10_000, 19_000)
+
+    @classmethod
+    @contextmanager
+    def running(cls, raftmq, topic_count, logs):
+        """Yields a started cluster with sample data. Afterwards, stops it and copies its logs to the directory `logs`."""
+        logs.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory() as directory:
+            cluster = cls(os.path.abspath(raftmq), Path(directory))
+            try:
+                cluster.start()
+                cluster.fill(topic_count)
+                yield cluster
+            finally:
+                cluster.stop()
+                for log in cluster.directory.glob("*.log"):
+                    shutil.copy(log, logs)
 
     def start(self):
         self.name_servers = [NameServer(self, 1)]
@@ -311,6 +329,12 @@ class Browser:
         self.driver = webdriver.Chrome(options=options, service=Service(shutil.which("chromedriver")))
         self.driver.set_script_timeout(TIMEOUT_S)
         self.prepare_window()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.driver.quit()
 
     def prepare_window(self):
         self.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": WATCH})

@@ -12,7 +12,6 @@ import pathlib
 import random
 import subprocess
 import sys
-import tempfile
 import time
 
 from harness import SECRET, USER, Browser, Cluster, NameServer, Node, all_pages, order, until
@@ -112,21 +111,12 @@ def take_for_docs(browser):
 
 def main(raftmq, screenshots):
     screenshots = pathlib.Path(screenshots)
-    screenshots.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory() as directory:
-        shop, browser = Shop(os.path.abspath(raftmq), pathlib.Path(directory)), None
-        try:
-            shop.start()
-            shop.fill(0)
-            time.sleep(int(os.environ.get("WARM_UP_S", "300")))
-            browser = Browser(shop, None, screenshots)
+    with Shop.running(raftmq, 0, screenshots) as shop:
+        time.sleep(int(os.environ.get("WARM_UP_S", "300")))
+        with Browser(shop, None, screenshots) as browser:
             take_for_docs(browser)
             for layout in LAYOUTS:
                 take(browser, layout, all_pages())
-        finally:
-            shop.stop()
-            if browser:
-                browser.driver.quit()
     print(f"the screenshots are in {screenshots}")
 
 
