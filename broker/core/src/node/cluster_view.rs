@@ -167,7 +167,7 @@ impl Node {
         &self,
         request: &tonic::Request<v2::QueryAssignmentRequest>,
     ) -> Result<Vec<v2::Assignment>, RequestError> {
-        let is_alone = self.state.read().known_broker_groups.values().all(|it| it.is_forgotten);
+        let is_alone = self.state.read().known_broker_groups.values().all(|one| one.is_forgotten);
         if is_alone || self.config.name_servers.is_empty() {
             return Ok(Vec::new());
         }
