@@ -216,6 +216,9 @@ pub struct QueueCursor {
     /// The number of messages that are blocked behind the first deferred message of their message
     /// group. Their offsets are only in the state store.
     pub blocked_count: u64,
+    /// The log index of the last reset of any kind: by an operator, or by a consumer that moved the
+    /// cursor backwards or discarded its in-flight messages.
+    pub last_reset_index: Option<LogIndex>,
     /// The last time that an operator reset this cursor, if ever.
     pub reset: Option<CursorReset>,
 }
@@ -837,7 +840,8 @@ impl ConsumerStates {
     pub fn reset(&mut self, ids: GroupTopic, queue_id: QueueId, next_offset: QueueOffset) {
         let Some(consumer_state) = self.get_mut(&ids) else { return };
         let cursor = consumer_state.cursor_or_insert(queue_id);
-        let moved = QueueCursor { next_offset, reset: cursor.reset, ..QueueCursor::default() };
+        let QueueCursor { last_reset_index, reset, .. } = *cursor;
+        let moved = QueueCursor { next_offset, last_reset_index, reset, ..QueueCursor::default() };
         let previous = std::mem::replace(cursor, moved);
         if !previous.inflight.is_empty() {
             self.stale_cursors.entry((ids, queue_id)).or_default().push(previous);

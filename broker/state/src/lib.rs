@@ -570,9 +570,10 @@ impl State {
             if value.len() > 8 {
                 cursor.blocked_count = keys::u64_at(value, 8);
             }
-            cursor.reset = value.get(32).map(|is_pending| CursorReset {
-                index: keys::log_index_at(value, 16),
-                offset: keys::offset_at(value, 24),
+            cursor.last_reset_index = (value.len() > 16).then(|| keys::log_index_at(value, 16));
+            cursor.reset = value.get(40).map(|is_pending| CursorReset {
+                index: keys::log_index_at(value, 24),
+                offset: keys::offset_at(value, 32),
                 is_pending: *is_pending != 0,
             });
         });

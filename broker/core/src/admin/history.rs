@@ -343,12 +343,12 @@ impl Scan<'_> {
         })
     }
 
-    /// Returns the log index of the group's last offset reset in the queue of position `index`.
+    /// Returns the log index of the group's last reset or rewind in the queue of position `index`.
     fn last_reset(&self, index: usize, group_id: GroupId) -> Option<LogIndex> {
         let position = &self.history.positions[index];
         let state = self.node.state.read();
         let consumer = state.consumer_states.get(&GroupTopic::new(group_id, position.topic_id))?;
-        Some(consumer.cursor(position.queue_id)?.reset?.index)
+        consumer.cursor(position.queue_id)?.last_reset_index
     }
 
     /// Returns whether the rest of the log cannot add to the history.

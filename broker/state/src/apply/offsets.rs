@@ -25,12 +25,10 @@ impl ApplyContext<'_> {
             }
             if command.is_reset {
                 let reset = CursorReset { index: self.index, offset, is_pending: true };
-                let consumer_state = self.state.consumer_state(ids);
-                consumer_state.cursor_or_insert(queue_id).reset = Some(reset);
+                self.state.consumer_state(ids).cursor_or_insert(queue_id).reset = Some(reset);
                 // Consumers may have read beyond the cursor, so this is a reset even if the cursor
                 // does not move backwards.
-                consumer_state.last_reset_index = self.index;
-                self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));
+                self.record_reset(ids, queue_id);
             }
             self.move_cursor(ids, queue_id, offset);
         }
@@ -76,14 +74,13 @@ impl ApplyContext<'_> {
             self.unset_prefix(keys::key(table::BLOCKED, (ids, queue_id)));
         }
         self.state.consumer_states.reset(ids, queue_id, offset);
-        self.put_cursor(ids, queue_id);
         // Only a rewind or discarding in-flight messages counts as a reset. A reset makes the
         // leader drop the group's buffered offset commits and the messages that it has selected for
         // delivery in all queues of the topic, which an ordinary commit must not cause.
         if offset < previous_offset || had_in_flight {
-            self.state.consumer_state(ids).last_reset_index = self.index;
-            self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));
+            self.record_reset(ids, queue_id);
         }
+        self.put_cursor(ids, queue_id);
         if crate::is_lite(queue_id) {
             self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         } else {
@@ -91,15 +88,27 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Records that the current entry resets the cursor. The caller must persist the cursor.
+    fn record_reset(&mut self, ids: GroupTopic, queue_id: QueueId) {
+        let consumer_state = self.state.consumer_state(ids);
+        consumer_state.last_reset_index = self.index;
+        consumer_state.cursor_or_insert(queue_id).last_reset_index = Some(self.index);
+        self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));
+    }
+
     /// Persists a group's cursor in a queue, together with its number of blocked messages, which
-    /// wait behind a deferred message of their message group, and its last reset.
+    /// wait behind a deferred message of their message group, and its last resets.
     pub(super) fn put_cursor(&mut self, ids: GroupTopic, queue_id: QueueId) {
         let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
         let mut value = cursor.next_offset.get().to_be_bytes().to_vec();
-        if cursor.blocked_count > 0 || cursor.reset.is_some() {
+        if cursor.blocked_count > 0 || cursor.last_reset_index.is_some() {
             value.extend_from_slice(&cursor.blocked_count.to_be_bytes());
         }
+        if let Some(index) = cursor.last_reset_index {
+            value.extend_from_slice(&index.get().to_be_bytes());
+        }
         if let Some(reset) = cursor.reset {
+            assert!(cursor.last_reset_index >= Some(reset.index));
             value.extend_from_slice(&reset.index.get().to_be_bytes());
             value.extend_from_slice(&reset.offset.get().to_be_bytes());
             value.push(u8::from(reset.is_pending));

@@ -334,4 +334,9 @@ fn rewinding_commit_does_not_undo_a_later_reset() {
         setup::apply_one(&mut replica, 5, set(offset, Some(reset_index)));
         assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(expected));
     }
+    let rewound_at = replica.next_index() - 1;
+    replica.reload();
+    let cursor = setup::cursor(&replica);
+    assert_eq!(cursor.last_reset_index.unwrap().get(), rewound_at);
+    assert_eq!(cursor.reset.unwrap().index.get(), index);
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use raftmq_proto::raftmq::group_state::State;
+use raftmq_proto::raftmq::history_event::Kind;
 use raftmq_proto::remoting::record::Record;
 use raftmq_proto::remoting::{codes, properties};
 use raftmq_proto::{raftmq as wire, v2};
@@ -136,6 +137,27 @@ async fn history_follows_the_retries_of_a_pull_consumer_to_the_dead_letter() {
     for topic in ["t", "%RETRY%g", "%DLQ%g"] {
         assert_eq!(outcomes(&cluster, topic, 0).await, expected, "{topic}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_includes_a_consumers_rewind_after_a_restart() {
+    let (mut cluster, mut client) = start(1).await;
+    client.send("t", &[], "first").await;
+    assert_eq!(client.commit(0).await, "0");
+    assert_eq!(client.commit(1).await, "1");
+    // The scan must continue beyond the chunk of the log in which it finds the first commit.
+    for _ in 0..6 {
+        assert_eq!(client.send("u", &[], &"x".repeat(1 << 20)).await.code, codes::SUCCESS);
+    }
+    assert_eq!(client.commit(0).await, "0");
+    assert_eq!(client.commit(1).await, "1");
+    cluster.stop_node(0).await;
+    cluster.start_node(0).await;
+    cluster.leader().await;
+    let request = wire::MessageHistoryRequest { topic: "t".into(), ..Default::default() };
+    let history = cluster.admin(0).await.message_history(request).await.unwrap().into_inner();
+    let commits = history.events.iter().filter(|event| event.kind() == Kind::OffsetCommitted);
+    assert_eq!(commits.map(|event| event.cursor).collect::<Vec<_>>(), [1, 0, 1]);
 }
 
 async fn receive_dead_letter(cluster: &Cluster) -> v2::Message {
