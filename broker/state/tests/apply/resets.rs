@@ -336,7 +336,9 @@ fn rewinding_commit_does_not_undo_a_later_reset() {
     }
     let rewound_at = replica.next_index() - 1;
     replica.reload();
-    let cursor = setup::cursor(&replica);
+    let state = replica.state.read();
+    let consumer_state = state.consumer_states.get(&GroupTopic::new(GroupId(1), TopicId(1)));
+    let cursor = consumer_state.unwrap().queues.values().next().unwrap();
     assert_eq!(cursor.last_reset_index.unwrap().get(), rewound_at);
     assert_eq!(cursor.reset.unwrap().index.get(), index);
 }
