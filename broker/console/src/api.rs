@@ -257,6 +257,12 @@ impl Route {
         for (name, text) in params {
             set_field(&input, &mut fields, name, text.to_owned());
         }
+        // Protobuf cannot distinguish an empty list from none, which selects all dead letters.
+        if input.name() == "DeadLettersRequest"
+            && fields.get("offsets").and_then(Value::as_array).is_some_and(Vec::is_empty)
+        {
+            return Err(invalid_request(&"offsets is empty; omit it to select all dead letters"));
+        }
         let message = DynamicMessage::deserialize(input.clone(), &fields);
         let mut message = message.map_err(|error| {
             find_invalid_field(&input, fields).unwrap_or_else(|| invalid_request(&error))

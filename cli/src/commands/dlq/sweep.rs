@@ -11,7 +11,8 @@ use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    DeadLettersRequest, DeadLettersResponse, DescribeTopicRequest, MissingBrokerGroup, QueueRange,
+    DeadLettersRequest, DeadLettersResponse, DescribeTopicRequest, DescribeTopicResponse,
+    MissingBrokerGroup, QueueRange,
 };
 use raftmq_proto::v2::{FilterExpression, FilterType};
 use serde::Serialize;
@@ -98,15 +99,25 @@ pub async fn run(
     admin: &Admin,
     output: OutputArgs,
 ) -> Result<(), Failure> {
+    // The preview and the change use the same end offsets, however long the confirmation takes.
+    let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), local: false };
+    let topic = match admin.call(request, AdminClient::describe_topic).await {
+        Ok(topic) => Some(topic),
+        // The dead-letter topic is created only with the first dead letter.
+        Err(error) if error.is_not_found() => {
+            check_group(admin, &args.group).await.map(|()| None)?
+        }
+        Err(error) => return Err(error.into()),
+    };
     if !args.confirm.execute {
-        let preview = sweep_cluster(action, &args, admin, output, false).await?;
+        let preview = sweep_cluster(action, &args, topic.as_ref(), admin, output, false).await?;
         let question = match action {
             SweepAction::Redrive => "Send them to every consumer group of their topics again?",
             SweepAction::Purge => "Delete them permanently?",
         };
         args.confirm.confirm(output, &preview, text, question)?;
     }
-    let swept = sweep_cluster(action, &args, admin, output, true).await?;
+    let swept = sweep_cluster(action, &args, topic.as_ref(), admin, output, true).await?;
     output.print(&swept, text)?;
     Failure::check_complete(&swept.missing)
 }
@@ -115,22 +126,14 @@ pub async fn run(
 async fn sweep_cluster(
     action: SweepAction,
     args: &SweepArgs,
+    topic: Option<&DescribeTopicResponse>,
     admin: &Admin,
     output: OutputArgs,
     execute: bool,
 ) -> Result<SweptView, Failure> {
     let mut swept = SweptView::new(action, args.group.clone(), execute);
     let throttle = Throttle { started: Instant::now(), rate: args.rate.filter(|_| execute) };
-    let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), local: false };
-    let described = match admin.call(request, AdminClient::describe_topic).await {
-        Ok(described) => described,
-        // The dead-letter topic is created only with the first dead letter.
-        Err(error) if error.is_not_found() => {
-            check_group(admin, &args.group).await?;
-            return Ok(swept);
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let Some(described) = topic else { return Ok(swept) };
     // Queues name their broker group only if the request has covered several.
     let covers_several = described.queues.iter().any(|queue| !queue.broker_group.is_empty());
     let mut selected = BTreeMap::<&str, BTreeSet<u64>>::new();
@@ -152,7 +155,7 @@ async fn sweep_cluster(
     let mut parts: Vec<_> =
         selected.iter().map(|(name, offsets)| (*name, Selection::Offsets(offsets))).collect();
     if parts.is_empty() {
-        swept.missing = described.missing_broker_groups;
+        swept.missing.clone_from(&described.missing_broker_groups);
         let all = described.queues.iter();
         parts.extend(all.map(|queue| (&*queue.broker_group, Selection::All(queue))));
     }
@@ -211,7 +214,7 @@ async fn sweep_offsets(
     for offsets in offsets.chunks(throttle.page_size() as usize) {
         tokio::time::sleep(throttle.pause(swept.done_count)).await;
         let request =
-            DeadLettersRequest { offsets: offsets.to_vec(), ..request(args, 0, 0, swept.executed) };
+            DeadLettersRequest { offsets: offsets.to_vec(), ..request(args, swept.executed) };
         let page = swept.action.process_page(admin, request).await?;
         swept.done_count += page.done_count;
         swept.skipped_count += page.skipped_count;
@@ -233,9 +236,10 @@ async fn sweep(
     let mut progress = Progress::new(output, end - first);
     let mut next = Some(first);
     while let Some(from_offset) = next.filter(|next| *next < end) {
-        let count = u64::from(throttle.page_size()).min(end - from_offset) as u32;
-        let page =
-            action.process_page(admin, request(args, from_offset, count, swept.executed)).await?;
+        let (to_offset, count) = (Some(end), throttle.page_size());
+        let request =
+            DeadLettersRequest { from_offset, to_offset, count, ..request(args, swept.executed) };
+        let page = action.process_page(admin, request).await?;
         swept.done_count += page.done_count;
         swept.skipped_count += page.skipped_count;
         next = page.next_offset;
@@ -248,7 +252,7 @@ async fn sweep(
     Ok(())
 }
 
-fn request(args: &SweepArgs, from_offset: u64, count: u32, execute: bool) -> DeadLettersRequest {
+fn request(args: &SweepArgs, execute: bool) -> DeadLettersRequest {
     let expression = |kind: FilterType, text: &String| FilterExpression {
         r#type: kind.into(),
         expression: text.clone(),
@@ -259,8 +263,6 @@ fn request(args: &SweepArgs, from_offset: u64, count: u32, execute: bool) -> Dea
         group: args.group.clone(),
         topic: args.topic.clone().unwrap_or_default(),
         filter: tags.or(sql),
-        from_offset,
-        count,
         execute,
         ..Default::default()
     }
