@@ -24,11 +24,14 @@ function verdict({ problems }) {
 function health(overview) {
   const [title, tone, text] = verdict(overview);
   const { broker_groups: brokerGroups, name_servers: nameServers } = overview;
+  // No name server may remember the nodes of a broker group that is down, and the total is then unknown.
+  const nodes = brokerGroups.every((it) => it.nodes.length > 0)
+    ? nodesUp(overview.up_node_count, overview.node_count) : t('Nodes up: {0} (total unknown)', overview.up_node_count);
   const count = (label, up, total) => total > 0 && h('div', { class: classes(up < total && (up ? 'warning' : 'danger')) },
     h('dt', {}, label), h('dd', {}, t('{0} of {1} up', up, total)));
   return h('section', { class: `card health ${tone}` },
     h('div', { class: 'headline' }, toneIcon(tone),
-      h('div', { class: 'grow' }, h('h2', {}, h('span', {}, title), ' ', nodesUp(overview.up_node_count, overview.node_count)), h('p', { class: 'muted' }, text)),
+      h('div', { class: 'grow' }, h('h2', {}, h('span', {}, title), ' ', nodes), h('p', { class: 'muted' }, text)),
       h('dl', {},
         count(t('Broker groups'), brokerGroups.filter((it) => it.state !== 'DOWN').length, brokerGroups.length),
         count(t('Name servers'), nameServers.filter((it) => !it.unreachable).length, nameServers.length))),

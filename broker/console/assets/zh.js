@@ -221,6 +221,7 @@ export default {
   'Nodes': '节点',
   'Nodes of {0}': '{0} 的节点',
   'Nodes that keep a copy of the data: {0}. This cannot be undone.': '仍保有数据副本的节点：{0}。此操作无法撤销。',
+  'Nodes up: {0} (total unknown)': '{0} 个节点在线（总数未知）',
   'Normal': '普通',
   'Normal: unordered': '普通：不保证顺序',
   'Not a member': '非成员',
