@@ -336,6 +336,18 @@ async fn message_history_lists_every_event_from_store_to_redrive() {
     assert_eq!(found[0].groups[0].state(), State::Passed);
     let copy = |topic: &str| wire::MessagePlace { topic: topic.into(), queue_id: 0, offset: 0 };
     assert_eq!(found[0].copies, [copy("%DLQ%g")]);
+    let (id, key) = (|text: &str| By::MessageId(text.into()), |text: &str| By::Key(text.into()));
+    for (by, count) in
+        [(id("id"), 1), (key("key"), 1), (id("key"), 0), (key("id"), 0), (key(""), 0)]
+    {
+        let request = wire::FindMessagesRequest {
+            topic: "%DLQ%g".into(),
+            by: Some(by),
+            ..Default::default()
+        };
+        let dead_letters = cluster.admin(0).await.find_messages(request.clone()).await.unwrap();
+        assert_eq!(dead_letters.get_ref().messages.len(), count, "{request:?}");
+    }
     let events = history(&cluster, &found[0]).await;
     let dead_letter_history = [
         Kind::Stored,

@@ -2,7 +2,7 @@
 //! confirmation. Also tests the suggestions for misspelled names.
 
 use std::io::{Read, Write};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use raftmq_proto::names::shell_quote;
 use serde_json::{Value, json};
@@ -102,34 +102,72 @@ fn nothing_is_lost_without_a_confirmation() {
     assert_eq!(audited, [1, 0, 0], "{log}");
 }
 
+/// Runs a command on a terminal until it asks `question`. Returns the process and its output.
+fn run_until_asked(cluster: &Cluster, line: &str, question: &str) -> (Child, String) {
+    let (binary, admin) = (shell_quote(env!("CARGO_BIN_EXE_raftmq")), cluster.nodes[0].admin());
+    let line = format!("{binary} {line} --admin {admin}");
+    // `script` runs the command on a pseudo-terminal.
+    let mut script = Command::new("script");
+    script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+    script.env_clear().envs(std::env::var("PATH").map(|path| ("PATH", path)));
+    script.stdin(Stdio::piped());
+    let (mut child, mut shown) = (spawn(script), Vec::new());
+    while !shown.ends_with(format!("{question} [y/N] ").as_bytes()) {
+        let mut byte = [0];
+        let read = child.stdout.as_mut().unwrap().read_exact(&mut byte);
+        assert!(read.is_ok(), "no question: {}", String::from_utf8_lossy(&shown));
+        shown.extend(byte);
+    }
+    (child, String::from_utf8_lossy(&shown).into())
+}
+
+/// Types the answer, and returns the exit code.
+fn reply(mut child: Child, answer: &str) -> i32 {
+    let mut input = child.stdin.take().unwrap();
+    input.write_all(answer.as_bytes()).unwrap();
+    child.wait_with_output().unwrap().code()
+}
+
 #[test]
 fn command_asks_on_a_terminal() {
     let cluster = start();
-    let line = format!(
-        "{} topic delete orders --admin {}",
-        shell_quote(env!("CARGO_BIN_EXE_raftmq")),
-        cluster.nodes[0].admin()
-    );
     for (answer, code, describe_code) in [("\n", 6, 0), ("no\n", 6, 0), ("y\n", 0, 3)] {
-        // `script` runs the command on a pseudo-terminal.
-        let mut script = Command::new("script");
-        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
-        script.env_clear().envs(std::env::var("PATH").map(|path| ("PATH", path)));
-        script.stdin(Stdio::piped());
-        let mut child = spawn(script);
-        let mut shown = Vec::new();
-        while !shown.ends_with(b"Delete topic orders? [y/N] ") {
-            let mut byte = [0];
-            let read = child.stdout.as_mut().unwrap().read_exact(&mut byte);
-            assert!(read.is_ok(), "no question: {}", String::from_utf8_lossy(&shown));
-            shown.extend(byte);
-        }
-        assert!(String::from_utf8_lossy(&shown).contains("would be deleted: 5"));
-        let mut input = child.stdin.take().unwrap();
-        input.write_all(answer.as_bytes()).unwrap();
-        assert_eq!(child.wait_with_output().unwrap().code(), code, "{answer}");
+        let (child, shown) =
+            run_until_asked(&cluster, "topic delete orders", "Delete topic orders?");
+        assert!(shown.contains("would be deleted: 5"), "{shown}");
+        assert_eq!(reply(child, answer), code, "{answer}");
         assert_eq!(cluster.cli("topic describe orders").code(), describe_code, "{answer}");
     }
+}
+
+#[test]
+fn purge_deletes_only_the_dead_letters_of_its_preview() {
+    let cluster = start();
+    cluster.ok("group update billing --max-attempts 1");
+    let dead_letter_next = |count: u64, total: u64| {
+        let receive = "POST /v1/groups/billing/topics/orders/receive?count=1&wait_ms=20000";
+        for _ in 0..count {
+            assert_eq!(http(&cluster, &format!("{receive}&invisible_ms=10000"), "").0, 200);
+        }
+        eventually("the messages are dead letters", || {
+            (cluster.ok("dlq list")[0]["count"] == total).then_some(())
+        });
+    };
+    dead_letter_next(2, 2);
+    let (status, body) =
+        http(&cluster, "POST /v1/dead-letters/billing/purge?execute=true", r#"{"offsets":[]}"#);
+    assert_eq!(status, 400, "{body}");
+    // The gap at the end of the queue must not make room for a newer dead letter in the page.
+    assert_eq!(cluster.ok("dlq purge billing --offset 1 --execute")["done_count"], 1);
+    let (child, shown) = run_until_asked(&cluster, "dlq purge billing", "Delete them permanently?");
+    assert!(shown.contains("1 dead letter of group billing would be removed"), "{shown}");
+    dead_letter_next(1, 2);
+    assert_eq!(reply(child, "y\n"), 0);
+    let left = cluster.ok("dlq peek billing");
+    assert_eq!((&left[0]["queue_offset"], &left[1]), (&json!(2), &Value::Null));
+    let id = left[0]["message_id"].as_str().unwrap();
+    assert_eq!(cluster.ok(&format!("message find %DLQ%billing --id {id}"))[0]["queue_offset"], 2);
+    assert_eq!(cluster.cli("message find %DLQ%billing --id other").code(), 3);
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub async fn find(
     permit: Arc<ResponsePermit>,
 ) -> Result<wire::FindMessagesResponse, Status> {
     let queue_id = request.queue_id.map(QueueId);
-    let (record, queues, now_ms) = {
+    let (record, is_dead_letter_topic, queues, now_ms) = {
         let state = node.state.read();
         let topic = find_topic(&state, &request.topic)?;
         let needs_lite_topic = topic.is_lite() && request.lite_topic.is_empty();
@@ -56,10 +56,18 @@ pub async fn find(
         } else {
             lite::select_queues(topic, &request.lite_topic, queue_id)?
         };
-        (topic.record.clone(), queues, clock::now_ms().max(state.time_ms))
+        let now_ms = clock::now_ms().max(state.time_ms);
+        (topic.record.clone(), topic.is_dead_letter_topic(), queues, now_ms)
     };
     let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
     let query = match request.by {
+        // The indexes omit dead letters.
+        Some(By::MessageId(id)) if is_dead_letter_topic => {
+            Query::Unindexed(Box::new(Scan::for_message_id(id)))
+        }
+        Some(By::Key(key)) if is_dead_letter_topic && !key.is_empty() => {
+            Query::Unindexed(Box::new(Scan::for_key(key)))
+        }
         Some(By::MessageId(id)) => Query::MessageId(id),
         Some(By::Key(key)) => Query::Key(key),
         Some(By::Scan(scan)) => {
@@ -77,6 +85,9 @@ pub async fn find(
             Query::MessageId(id) => Ok((search.by_id(id)?, false, None)),
             Query::Key(key) => search.by_key(key).map(|(found, cut)| (found, cut, None)),
             Query::Scan(scan) => search.scan(scan, now_ms),
+            Query::Unindexed(scan) => {
+                search.scan(scan, now_ms).map(|(found, cut, _)| (found, cut, None))
+            }
         }
     };
     let (found, cut, scan) = run_blocking(node, search).await?;
@@ -92,6 +103,8 @@ enum Query {
     MessageId(String),
     Key(String),
     Scan(Box<Scan>),
+    /// A search by ID or key that needs a scan. Its response has no cursor.
+    Unindexed(Box<Scan>),
 }
 
 /// A search result whose message has not been converted for the client yet.

@@ -114,6 +114,8 @@ pub(super) struct Scan {
     request: wire::Scan,
     tags: Filter,
     sql: Filter,
+    /// The ID that a message must have, if any.
+    message_id: Option<String>,
     cursor: Cursor,
     limit: u64,
 }
@@ -151,7 +153,24 @@ impl Scan {
         };
         let tags = parse(wire::FilterType::Tag, &request.tags).await.map_err(invalid_argument)?;
         let sql = parse(wire::FilterType::Sql, &request.sql).await.map_err(invalid_argument)?;
-        Ok(Self { request, tags, sql, cursor, limit })
+        Ok(Self { request, tags, sql, message_id: None, cursor, limit })
+    }
+
+    /// Returns a scan for the newest messages with this key.
+    pub(super) fn for_key(key: String) -> Self {
+        Self {
+            request: wire::Scan { key, ..Default::default() },
+            tags: Filter::All,
+            sql: Filter::All,
+            message_id: None,
+            cursor: Cursor::default(),
+            limit: MESSAGES_MAX.into(),
+        }
+    }
+
+    /// Returns a scan for the newest messages with this ID.
+    pub(super) fn for_message_id(message_id: String) -> Self {
+        Self { message_id: Some(message_id), ..Self::for_key(String::new()) }
     }
 
     /// Returns up to `count` matches from `queues`, whose bounds were read at `now_ms`. It blocks.
@@ -231,6 +250,7 @@ impl Scan {
     fn matches(&self, node: &Node, message: &Record, entry: &IndexEntry) -> Result<bool, Status> {
         let wire::Scan { key, properties, body_contains, original_topic, .. } = &self.request;
         let is_match = (key.is_empty() || message.keys.contains(key))
+            && self.message_id.as_ref().is_none_or(|id| message.message_id == *id)
             && (original_topic.is_empty() || message.topic == *original_topic)
             && properties.iter().all(|(name, value)| message.properties.get(name) == Some(value))
             && self.tags.matches_message(message, entry.dead_letter)

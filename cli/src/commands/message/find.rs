@@ -142,7 +142,7 @@ impl FindArgs {
 
     fn by(&self) -> By {
         let scan = self.scan();
-        // The keys of dead letters are not indexed.
+        // The keys of dead letters are not indexed, and only an explicit scan has a cursor.
         let is_indexed = scan == Scan { key: scan.key.clone(), ..Scan::default() }
             && !self.topic.starts_with(DEAD_LETTER_PREFIX);
         match (&self.id, &self.key) {
@@ -180,13 +180,13 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
     let extent = found.scan.as_ref().map(|scan| extent(scan, found.cut));
     if views.is_empty() {
         Failure::check_complete(&found.missing_broker_groups)?;
-        let is_partial = found.scan.is_some_and(|scan| scan.remaining_count > 0);
+        let is_partial = found.cut || found.scan.is_some_and(|scan| scan.remaining_count > 0);
         let part = if is_partial { "the scanned part of " } else { "" };
         let text = format!("no matching message found in {part}topic {}", args.topic);
         return Err(Failure::new(Exit::NotFound, text).details(extent));
     }
     if found.cut && extent.is_none() {
-        logging::print("warning: too many messages have this key; older ones may be missing\n");
+        logging::print("warning: the search stopped at its limit; older messages may match too\n");
     }
     if args.history {
         // Each history can take seconds to read.
