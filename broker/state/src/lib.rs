@@ -910,6 +910,22 @@ pub fn timers_starting_at(
     });
 }
 
+/// Counts the messages before `offset` that are blocked behind a deferred message of their message
+/// group. It reads the keys of all blocked messages of the queue.
+pub fn count_blocked_before(
+    store: &StateStore,
+    ids: GroupTopic,
+    queue_id: QueueId,
+    offset: QueueOffset,
+) -> u64 {
+    let (prefix, mut count) = (keys::key(table::BLOCKED, (ids, queue_id)), 0);
+    store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
+        count += u64::from(keys::blocked_key_offset(key) < offset);
+        true
+    });
+    count
+}
+
 fn decode_timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntry) {
     let record: wire::TimerRecord = decode(value);
     let entry = IndexEntry::decode(&record.entry);

@@ -110,6 +110,12 @@ async fn an_offset_reset_redelivers_or_skips_messages() {
     assert_eq!(done.queues, queues);
     let redelivered = receive(&cluster, "t").await;
     assert_eq!(ids(&redelivered), ["id-1", "id-2", "id-3"]);
+    // An unacknowledged message before the new offset is skipped, even by a rewind.
+    for (to, skipped_count) in [(To::Offset(2), 1), (position(Kind::Latest), 3)] {
+        let preview = wire::ResetOffsetRequest { execute: false, ..reset(to) };
+        let queues = admin.reset_offset(preview).await.unwrap().into_inner().queues;
+        assert_eq!(queues[0].skipped_count, skipped_count);
+    }
 
     admin.reset_offset(reset(position(Kind::Latest))).await.unwrap();
     assert!(receive(&cluster, "t").await.is_empty());

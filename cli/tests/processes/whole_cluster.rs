@@ -101,6 +101,23 @@ fn any_node_reports_and_changes_the_whole_cluster() {
 }
 
 #[test]
+fn reset_covers_a_broker_group_in_which_its_source_has_not_started() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &start();
+    a.ok("group create source");
+    a.ok("group reset-offset source --topic t --to offset:1 --broker-group a --execute");
+    a.ok("group reset-offset g --topic t --to latest --execute");
+    eventually("b knows that the source consumes the topic", || {
+        (b.ok("group describe source")["progress"].as_array()?.len() == 2).then_some(())
+    });
+    let offsets = || column(&a.ok("group describe g")["progress"], "commit_offset");
+    // Offset 2 exists only in b. No broker group may apply it.
+    let rejected = a.cli("group reset-offset g --topic t --to offset:2 --execute").err();
+    assert!(rejected.contains("specific to a broker group"), "{rejected}");
+    a.ok("group reset-offset g --topic t --to group:source --execute");
+    assert_eq!(offsets(), json!([1, 0]));
+}
+
+#[test]
 fn dead_letters_of_all_broker_groups_are_listed_redriven_and_purged() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
     a.ok("group update g --max-attempts 1");

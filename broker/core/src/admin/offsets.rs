@@ -1,8 +1,9 @@
 //! Resets the offsets of a consumer group, or previews the reset.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
@@ -13,7 +14,7 @@ use crate::clients::notification::{Notification, Recipient};
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
-use raftmq_state::{ConsumerState, Queue, QueueCursor, State, Topic};
+use raftmq_state::{Queue, QueueCursor};
 
 /// The time that remoting consumers have to learn of a reset through a pull before they are
 /// notified instead.
@@ -40,9 +41,12 @@ pub async fn reset(
              another consumer group",
         ));
     };
-    let (ids, cursors) = current_cursors(node, &request)?;
+    let (ids, mut cursors) = current_cursors(node, &request)?;
+    if let To::SourceGroup(name) = &to {
+        read_source_offsets(node, name, (ids, &request.topic), &mut cursors).await?;
+    }
     let queues = run_blocking(node, move |node| {
-        cursors.into_iter().map(|cursor| resolve_target(node, ids.topic, &cursor, &to)).collect()
+        cursors.into_iter().map(|cursor| resolve_target(node, ids, &cursor, &to)).collect()
     });
     let queues: Vec<wire::ResetQueue> = queues.await?;
     let executed = request.execute;
@@ -120,10 +124,6 @@ fn current_cursors(
     let topic = topic.ok_or_else(|| topic_not_found(&request.topic))?;
     let ids = GroupTopic::new(group.id(), topic.id());
     let consumer_state = state.consumer_states.get(&ids);
-    let source = match &request.to {
-        Some(To::SourceGroup(name)) => Some(source_state(&state, name, topic)?),
-        _ => None,
-    };
     let cursor = |(queue_id, queue): (QueueId, Queue)| {
         let existing = consumer_state.and_then(|existing| existing.cursor(queue_id));
         Cursor {
@@ -132,31 +132,51 @@ fn current_cursors(
             // A group that never received from the topic has no cursor there yet.
             from_offset: existing.map_or(queue.min, |existing| existing.next_offset),
             inflight_count: existing.map_or(0, QueueCursor::unconsumed_count),
-            source_offset: source
-                .and_then(|source| source.cursor(queue_id))
-                .map_or(queue.min, QueueCursor::commit_offset),
+            source_offset: queue.min,
         }
     };
     let queues = lite::select_queues(topic, &request.lite_topic, request.queue_id.map(QueueId))?;
     Ok((ids, queues.into_iter().map(cursor).collect()))
 }
 
-/// Returns the progress in `topic` of the consumer group whose offsets are copied.
-fn source_state<'a>(
-    state: &'a State,
+/// Sets the `source_offset` of `cursors` to the committed offsets of the consumer group `name`. If
+/// that group has started only in other broker groups, its start position applies, as for its lag.
+async fn read_source_offsets(
+    node: &Node,
     name: &str,
-    topic: &Topic,
-) -> Result<&'a ConsumerState, Status> {
-    let group = state.group(name).ok_or_else(|| group_not_found(name))?;
-    state.consumer_states.get(&GroupTopic::new(group.id(), topic.id())).ok_or_else(|| {
-        let topic = &topic.record.name;
-        Status::not_found(format!("consumer group {name} has no offsets to copy in topic {topic}"))
-    })
+    (target, topic): (GroupTopic, &str),
+    cursors: &mut [Cursor],
+) -> Result<(), Status> {
+    let ids = {
+        let state = node.state.read();
+        let group = state.group(name).ok_or_else(|| group_not_found(name))?;
+        let ids = GroupTopic::new(group.id(), target.topic);
+        if let Some(source) = state.consumer_states.get(&ids) {
+            for cursor in cursors {
+                let found = source.cursor(cursor.queue_id);
+                cursor.source_offset = found.map_or(cursor.queue.min, QueueCursor::commit_offset);
+            }
+            return Ok(());
+        }
+        ids
+    };
+    node.refresh_remote_consumers().await;
+    if node.unstarted_ids(|other| *other == ids).is_empty() {
+        let text = format!("consumer group {name} has no offsets to copy in topic {topic}");
+        return Err(Status::not_found(text));
+    }
+    let starts = run_blocking(node, move |node| Ok(node.start_cursors(ids))).await?;
+    let starts: BTreeMap<_, _> =
+        starts.into_iter().flatten().map(|(id, _, start)| (id, start.next_offset)).collect();
+    for cursor in cursors {
+        cursor.source_offset = starts.get(&cursor.queue_id).copied().unwrap_or(cursor.queue.min);
+    }
+    Ok(())
 }
 
 fn resolve_target(
     node: &Node,
-    topic_id: TopicId,
+    ids: GroupTopic,
     cursor: &Cursor,
     to: &To,
 ) -> Result<wire::ResetQueue, Status> {
@@ -168,7 +188,7 @@ fn resolve_target(
             Ok(Kind::Earliest) => queue.min,
             Ok(Kind::Latest) => queue.max,
             Ok(Kind::Timestamp) => {
-                state::offset_at(node.raft.store(), topic_id, queue_id, queue, start.timestamp_ms)
+                state::offset_at(node.raft.store(), ids.topic, queue_id, queue, start.timestamp_ms)
             }
             Err(_) => {
                 let text = format!("invalid position kind {}", start.kind);
@@ -176,13 +196,29 @@ fn resolve_target(
             }
         },
     };
+    let skipped_count = if to_offset >= from_offset {
+        (to_offset - from_offset) + inflight_count
+    } else {
+        unconsumed_before(node, ids, queue_id, to_offset)
+    };
     Ok(wire::ResetQueue {
         queue_id: queue_id.get(),
         from_offset: from_offset.get(),
         to_offset: to_offset.get(),
         inflight_count,
+        skipped_count,
         ..Default::default()
     })
+}
+
+/// Counts the in-flight, deferred and blocked messages before `offset`. It blocks.
+fn unconsumed_before(node: &Node, ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) -> u64 {
+    let delivered_count = {
+        let state = node.state.read();
+        let cursor = state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(queue_id));
+        cursor.map_or(0, |cursor| cursor.inflight.range(..offset).count() as u64)
+    };
+    delivered_count + state::count_blocked_before(node.raft.store(), ids, queue_id, offset)
 }
 
 fn validate_offset(

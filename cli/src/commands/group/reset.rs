@@ -73,7 +73,7 @@ pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(
         },
         executed: response.executed,
         replayed_count: total(response, |queue| queue.from_offset.saturating_sub(queue.to_offset)),
-        skipped_count: total(response, |queue| queue.to_offset.saturating_sub(queue.from_offset)),
+        skipped_count: total(response, |queue| queue.skipped_count),
         queues: response.queues.iter().map(QueueView::from).collect(),
         missing_broker_groups: MissingView::from(&response.missing_broker_groups[..]),
     };
@@ -114,6 +114,7 @@ struct QueueView {
     from_offset: u64,
     to_offset: u64,
     inflight_count: u64,
+    skipped_count: u64,
 }
 
 impl From<&ResetQueue> for QueueView {
@@ -124,17 +125,18 @@ impl From<&ResetQueue> for QueueView {
             from_offset: queue.from_offset,
             to_offset: queue.to_offset,
             inflight_count: queue.inflight_count,
+            skipped_count: queue.skipped_count,
         }
     }
 }
 
 impl QueueView {
     fn effect(&self) -> String {
-        let (from, to) = (self.from_offset, self.to_offset);
-        match to.cmp(&from) {
-            std::cmp::Ordering::Less => format!("{} replayed", from - to),
-            std::cmp::Ordering::Equal => "-".to_owned(),
-            std::cmp::Ordering::Greater => format!("{} skipped", to - from),
+        match (self.from_offset.saturating_sub(self.to_offset), self.skipped_count) {
+            (0, 0) => "-".to_owned(),
+            (replayed, 0) => format!("{replayed} replayed"),
+            (0, skipped) => format!("{skipped} skipped"),
+            (replayed, skipped) => format!("{replayed} replayed, {skipped} skipped"),
         }
     }
 }
@@ -182,12 +184,13 @@ mod tests {
 
     #[test]
     fn preview_counts_replayed_and_skipped_messages() {
-        let queue = |from_offset, to_offset| QueueView {
+        let queue = |from_offset: u64, to_offset: u64| QueueView {
             broker_group: String::new(),
             queue_id: 0,
             from_offset,
             to_offset,
             inflight_count: 2,
+            skipped_count: to_offset.saturating_sub(from_offset),
         };
         let mut reset = ResetView {
             group: "g".to_owned(),

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 
 use prost::Message;
 use raftmq_proto::raftmq::find_messages_request::By;
+use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
@@ -71,6 +72,13 @@ pub(super) fn dead_letters_scope(request: &wire::DeadLettersRequest) -> Scope {
         Scope::All
     } else {
         Scope::Single("the offsets of dead letters are specific to a broker group")
+    }
+}
+
+pub(super) fn reset_scope(request: &wire::ResetOffsetRequest) -> Scope {
+    match request.to {
+        Some(To::Offset(_)) => Scope::Single("an offset is specific to a broker group"),
+        _ => Scope::All,
     }
 }
 

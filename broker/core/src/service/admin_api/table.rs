@@ -133,7 +133,7 @@ admin_methods! {
         { groups::describe, HereIf(local), about group(name), across all by group }
     reset_offset(ResetOffsetRequest) -> ResetOffsetResponse
         { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group), also (source_group),
-          previews if |asked| (!asked.execute), across all by reset }
+          previews if |asked| (!asked.execute), across reset_scope by reset }
 
     list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse
         { dead_letters::list, ConfirmedLeader, across all by dead_letter_queues }
