@@ -32,6 +32,9 @@ export function clearMissing() {
   dispatchEvent(new Event('coverage'));
 }
 
+/** Announces a change, with the broker groups that have not applied it. */
+export const reportChange = (missing) => dispatchEvent(new CustomEvent('changed', { detail: missing }));
+
 /** Sends a request and returns the parsed response. On failure, throws the broker's error message with its HTTP `status`. */
 export async function request(method, url, body) {
   const signal = method === 'GET' ? AbortSignal.timeout(GET_TIMEOUT_MS) : null;
@@ -42,7 +45,7 @@ export async function request(method, url, body) {
   if (response.ok) {
     const missing = value?.missing_broker_groups ?? [];
     if (method === 'GET') recordMissing(url, missing);
-    else if (value?.executed !== false) dispatchEvent(new CustomEvent('changed', { detail: missing }));
+    else if (value?.executed !== false) reportChange(missing);
     return value;
   }
   // Callers of v1/session show the sign-in form or the error themselves.

@@ -1,6 +1,6 @@
 // The Dead letters page: the consumer groups that have any, and the browser that redrives and purges them.
 
-import { get, inBrokerGroup, path, send, session } from './api.js';
+import { get, inBrokerGroup, path, reportChange, send, session } from './api.js';
 import { command, option } from './command.js';
 import { closeDrawer, formDialog, missingFromPreview } from './dialog.js';
 import { fill, h, href, link, refill } from './dom.js';
@@ -44,7 +44,7 @@ const processPage = (verb, group, { broker_group, ...fields }) => send('POST', i
 function processAll(verb, group, { by, what }, onDone) {
   const call = ({ topic, tags }, others) => processPage(verb, group, { topic, filter: tags && { type: 'TAG', expression: tags }, ...others });
   const { planned, done, ...texts } = VERBS[verb];
-  let count = 0;
+  let [count, letters] = [0];
   formDialog({
     ...texts,
     title: texts.title(group),
@@ -57,15 +57,15 @@ function processAll(verb, group, { by, what }, onDone) {
     },
     command: ({ topic, tags, rate }) => command('dlq', verb, group, ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`),
     preview: async (values) => {
+      // The preview fixes the end offsets, so that later dead letters are neither purged unseen nor redriven twice.
+      letters = await get(path`v1/topics/${`%DLQ%${group}`}`);
       const response = await call(values, { count: PAGE_MAX });
       const isPartial = response.next_offset !== undefined;
       return [missingFromPreview(response), h('p', {}, planned(number(response.done_count))),
         isPartial && h('p', {}, t('This counts only the first {0} of each broker group. All later ones that match are included too.', number(PAGE_MAX)))];
     },
     run: async (values, progress) => {
-      // The end offsets are fixed now, so that messages that are dead-lettered again are not redriven twice.
-      const { queues } = await get(path`v1/topics/${`%DLQ%${group}`}`);
-      for (const { broker_group, max_offset: end } of queues) {
+      for (const { broker_group, max_offset: end } of letters.queues) {
         for (let from = 0; from < end;) {
           const response = await call(values, { broker_group, from_offset: from, to_offset: end, count: Number(values.rate), execute: true });
           count += response.done_count;
@@ -74,6 +74,7 @@ function processAll(verb, group, { by, what }, onDone) {
           if (from < end) await new Promise((resolve) => setTimeout(resolve, SECOND_MS));
         }
       }
+      reportChange(letters.missing_broker_groups);
     },
     success: () => done(number(count)),
     onDone,

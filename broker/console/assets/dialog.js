@@ -143,6 +143,12 @@ export function formDialog({
   dialog.showModal();
 }
 
+/** Returns `value` if the user has changed it. An edit sends only these values, so that it undoes no concurrent change. */
+export const ifChanged = (value, before) => (value === before ? undefined : value);
+
+/** Returns whether any of the fields of an edit has a value. */
+export const hasChanges = (fields) => Object.values(fields).some((value) => value !== undefined);
+
 /** Opens a dialog that confirms a deletion by making the user type the name. `preview()` renders what the deletion loses. */
 export function confirmDelete({ name, command, preview = async () => t('This cannot be undone.'), run, ...options }) {
   const details = h('div', { 'aria-live': 'polite' }, loading());

@@ -3,7 +3,7 @@
 import { get, inBrokerGroup, path, send } from './api.js';
 import { COUNT, DURATION, historyCard } from './chart.js';
 import { command, commandIn, option } from './command.js';
-import { confirmDelete, formDialog, missingFromPreview } from './dialog.js';
+import { confirmDelete, formDialog, hasChanges, ifChanged, missingFromPreview } from './dialog.js';
 import { h, href, link } from './dom.js';
 import { ago, duration, NONE, number, queueName, rate, time, timeZone } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
@@ -33,6 +33,11 @@ const createGroup = () => formDialog({
   },
 });
 
+const groupChanges = (group, values) => ({
+  receive_rate_max: ifChanged(Number(values.rate), group.receive_rate_max),
+  max_attempts: ifChanged(Number(values.attempts), group.max_attempts),
+});
+
 const editGroup = (group) => formDialog({
   title: t('Edit consumer group'),
   submit: t('Save'),
@@ -43,9 +48,13 @@ const editGroup = (group) => formDialog({
     },
     attempts: attemptsField(group.max_attempts),
   },
-  command: (values) => command('group', 'update', group.name, '--max-receive-rate', Number(values.rate), '--max-attempts', values.attempts),
+  isValid: (values) => hasChanges(groupChanges(group, values)),
+  command: (values) => {
+    const { receive_rate_max, max_attempts } = groupChanges(group, values);
+    return command('group', 'update', group.name, ...option('--max-receive-rate', receive_rate_max), ...option('--max-attempts', max_attempts));
+  },
   success: t('Consumer group updated'),
-  run: async (values) => void await send('PATCH', path`v1/groups/${group.name}`, { receive_rate_max: Number(values.rate), max_attempts: Number(values.attempts) }),
+  run: async (values) => void await send('PATCH', path`v1/groups/${group.name}`, groupChanges(group, values)),
 });
 
 const setPaused = (name, paused) => formDialog({
@@ -57,8 +66,9 @@ const setPaused = (name, paused) => formDialog({
 });
 
 function resetPreview(response) {
-  const moved = (sign) => number(response.queues.reduce((sum, queue) => sum + Math.max(0, sign * (queue.to_offset - queue.from_offset)), 0));
-  return [missingFromPreview(response), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', moved(1), moved(-1))), table({
+  const total = (count) => number(response.queues.reduce((sum, queue) => sum + count(queue), 0));
+  const [skipped, replayed] = [total((it) => it.skipped_count), total((it) => Math.max(0, it.from_offset - it.to_offset))];
+  return [missingFromPreview(response), h('p', {}, t('Messages skipped: {0}. Messages delivered again: {1}.', skipped, replayed)), table({
     label: t('Offsets'),
     rows: response.queues,
     pageSize: 8,

@@ -3,7 +3,7 @@
 import { get, path, send } from './api.js';
 import { throughputCard } from './chart.js';
 import { command, option } from './command.js';
-import { confirmDelete, formDialog } from './dialog.js';
+import { confirmDelete, formDialog, hasChanges, ifChanged } from './dialog.js';
 import { h, href, link } from './dom.js';
 import { bytes, DAY_MS, duration, HOUR_MS, MINUTE_MS, NONE, number, queueName, rate, time } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
@@ -60,11 +60,9 @@ export const createTopic = () => formDialog({
 });
 
 function editTopic(topic) {
-  // Only changed values are sent, because lite and dead-letter topics reject a queue count.
-  const ifChanged = (value, before) => (value === before ? undefined : value);
   const changes = ({ rate: limit, queues, retention, unit, permission }) => ({
     permission: ifChanged(permission, topic.permission),
-    send_rate_max: Number(limit),
+    send_rate_max: ifChanged(Number(limit), topic.send_rate_max),
     queue_count: ifChanged(Number(queues), topic.queue_count),
     retention_ms: topic.compacted ? undefined : ifChanged(Math.round(retention * unit), topic.retention_ms),
   });
@@ -95,9 +93,10 @@ function editTopic(topic) {
       const { send_rate_max, queue_count, retention_ms, permission } = changes(values);
       const suffix = { [MINUTE_MS]: 'm', [HOUR_MS]: 'h', [DAY_MS]: 'd' }[values.unit];
       const retention = Number.isInteger(Number(values.retention)) ? `${Number(values.retention)}${suffix}` : `${retention_ms}ms`;
-      return command('topic', 'update', topic.name, '--max-send-rate', send_rate_max, ...option('--queues', queue_count),
+      return command('topic', 'update', topic.name, ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
         ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]));
     },
+    isValid: (values) => hasChanges(changes(values)),
     needsPreview: (values) => changes(values).retention_ms > 0,
     preview: async (values) => {
       const response = await send('PATCH', url, changes(values));

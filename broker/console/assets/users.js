@@ -2,11 +2,11 @@
 
 import { get, path, send, session } from './api.js';
 import { command, option } from './command.js';
-import { confirmDelete, formDialog } from './dialog.js';
-import { h } from './dom.js';
+import { confirmDelete, formDialog, hasChanges, ifChanged } from './dialog.js';
+import { fill, h } from './dom.js';
 import { t } from './i18n.js';
 import { table } from './table.js';
-import { action, badge, card, live, menu, notice, pageHeader, status } from './ui.js';
+import { action, badge, card, errorNotice, live, loading, menu, notice, pageHeader, status } from './ui.js';
 
 /** Generates a random 128-bit secret key. */
 const secretKey = () => [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, '0')).join('');
@@ -29,6 +29,8 @@ const createUser = () => formDialog({
   run: async ({ name, key, is_super }) => void await send('POST', 'v1/users', { name, secret: { key }, is_super: Boolean(is_super) }),
 });
 
+const userChanges = (user, { key, is_super }) => ({ secret: key ? { key } : undefined, is_super: ifChanged(Boolean(is_super), user.is_super) });
+
 const editUser = (user) => formDialog({
   title: t('Edit user {0}', user.name),
   submit: t('Save'),
@@ -37,9 +39,10 @@ const editUser = (user) => formDialog({
     key: { label: t('New secret key'), hint: t('Leave this empty to keep the current key.'), minlength: 12, optional: true },
     is_super: superUserField(user.is_super),
   },
-  command: ({ key, is_super }) => command('user', 'update', user.name, ...option('--secret-key', key), '--super', Boolean(is_super)),
+  isValid: (values) => hasChanges(userChanges(user, values)),
+  command: (values) => command('user', 'update', user.name, ...option('--secret-key', values.key), ...option('--super', userChanges(user, values).is_super)),
   success: t('User updated'),
-  run: async ({ key, is_super }) => void await send('PATCH', path`v1/users/${user.name}`, { secret: key && { key }, is_super: Boolean(is_super) }),
+  run: async (values) => void await send('PATCH', path`v1/users/${user.name}`, userChanges(user, values)),
 });
 
 const setDisabled = ({ name }, disabled) => formDialog({
@@ -89,18 +92,27 @@ const decisionBadge = ({ deny }) => (deny ? badge(t('Deny'), 'danger') : badge(t
 const scope = ({ actions, source_ips }) => [actions.join(', '), ...source_ips].join(' · ');
 
 /** The broker deletes the allow and the deny policy of a resource together, so the dialog lists both. */
-function deletePolicy({ user, resource, all }) {
-  const deleted = all.filter((it) => it.resource === resource);
-  formDialog({
-    title: t('Delete policy'),
-    details: h('div', { class: 'preview' },
+function deletePolicy({ user, resource }) {
+  const details = h('div', {}, loading());
+  // The page is not refreshed, so its policies may be stale.
+  const previewed = get('v1/users').then(({ users }) => {
+    const deleted = users.find((it) => it.name === user)?.policies.filter((it) => it.resource === resource) ?? [];
+    fill(details, h('div', { class: 'preview' },
       h('p', {}, t('These policies of {0} for {1} will be deleted:', user, resource)),
       deleted.map((it) => h('p', {}, decisionBadge(it), ' ', h('code', {}, scope(it)))),
-      deleted.some((it) => it.deny) && h('strong', {}, t('Without the deny policy, the user may gain access through another policy.'))),
+      deleted.some((it) => it.deny) && h('strong', {}, t('Without the deny policy, the user may gain access through another policy.'))));
+  });
+  previewed.catch((error) => fill(details, errorNotice(error)));
+  formDialog({
+    title: t('Delete policy'),
+    details,
     destructive: true,
     command: () => command('policy', 'delete', user, '--resources', resource),
     success: t('Policy deleted'),
-    run: async () => void await send('POST', path`v1/users/${user}/policies`, { removed: [resource] }),
+    run: async () => {
+      await previewed;
+      await send('POST', path`v1/users/${user}/policies`, { removed: [resource] });
+    },
   });
 }
 
@@ -133,7 +145,7 @@ const policyTable = (users) => card({
   actions: action(t('Add policy'), () => addPolicy(users), { icon: 'plus', small: true }),
 }, table({
   label: t('Policies'),
-  rows: users.flatMap(({ name, policies }) => policies.map((policy) => ({ user: name, ...policy, all: policies }))),
+  rows: users.flatMap(({ name, policies }) => policies.map((policy) => ({ user: name, ...policy }))),
   sort: { column: 0 },
   empty: t('No user has a policy yet.'),
   columns: [

@@ -210,6 +210,11 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
     // `create_user`, which is refused to all others.
     let may_change =
         node.config.require_auth || authenticate(&console, &parts, "create_user").await.is_ok();
+    // Only a name server returns the routes of all broker groups.
+    let endpoint = match &node.config.name_servers[..] {
+        [] => node.config.client_advertise.to_string(),
+        name_servers => name_servers.join(","),
+    };
     let session = json!({
         "user": access.user.as_deref(),
         "may_change": may_change,
@@ -218,7 +223,7 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         "node_id": node.config.node_id,
         // The pages use the addresses in example commands.
         "admin": node.config.advertised_admin_address(),
-        "endpoint": node.config.client_advertise,
+        "endpoint": endpoint,
         "version": env!("CARGO_PKG_VERSION"),
     });
     ([(header::CONTENT_TYPE, "application/json")], session.to_string()).into_response()

@@ -429,11 +429,12 @@ class Browser:
         self.expect_errors("status of 401")
 
     def try_command(self, within):
-        """Checks that the displayed command targets this node and that `raftmq` accepts its syntax. Returns the command."""
+        """Checks that the displayed command targets this cluster and that `raftmq` accepts its syntax. Returns the command."""
         [line], here = self.texts(f"{within} .command"), self.cluster.here
+        endpoint = here.get("session")["endpoint"]
         name, *words = shlex.split(line)
-        assert name == "raftmq" and (f"--admin {here.admin}" in line or f"--endpoint {here.client}" in line), line
-        words = ["127.0.0.1:1" if word in (here.admin, here.client) else word for word in words]
+        assert name == "raftmq" and (f"--admin {here.admin}" in line or f"--endpoint {endpoint}" in line), line
+        words = ["127.0.0.1:1" if word in (here.admin, endpoint) else word for word in words]
         tried = subprocess.run([self.cluster.raftmq, *words], env={}, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT_S)
         assert tried.returncode == UNAVAILABLE, f"{line}: {tried.stderr}"
         return line

@@ -26,8 +26,12 @@ def users(browser, cluster):
     sends(403)
     browser.act("Edit", "update_user", of="kiosk", key="second-secret", is_super=True)
     sends(200, "second-secret")
+    # The page still shows a super user. A new key must not restore that role.
+    cluster.here.call("PATCH", "/v1/users/kiosk", {"is_super": False})
+    assert "--super" not in browser.act("Edit", "update_user", of="kiosk", key="third-secret")
+    sends(403, "third-secret")
     browser.act("Delete", "delete_user", of="kiosk", name="kiosk")
-    sends(401, "second-secret")
+    sends(401, "third-secret")
 
 
 def access(browser, cluster):
