@@ -47,7 +47,7 @@ pub struct AdminArgs {
     #[arg(long, value_name = "HOST:PORT,…", global = true, help_heading = COMMON_OPTIONS)]
     admin: Option<String>,
 
-    /// Restrict the command to this broker group
+    /// Select one broker group; a change to a shared topic, consumer group or user still reaches all
     #[arg(long, value_name = "NAME", global = true, help_heading = COMMON_OPTIONS)]
     pub broker_group: Option<String>,
 }
