@@ -66,11 +66,12 @@ const checkboxes = (name, { label, choices, value }) => h('div', { class: 'field
  * - `run(values, progress)` executes the action, and may return the URL fragment of the next page.
  *   `progress(text)` shows a status, and returns false once the dialog is closed.
  * - `isValid(values)` returns whether the button is enabled.
+ * - `changes(values)`, if given, returns the fields of an edit. While all are undefined, there is nothing to submit.
  * - `submit` is the text of the button, and `success` that of the toast afterwards. `onDone` replaces rendering the page again.
  */
 export function formDialog({
   title, description, tone, details, fields = {}, command, preview, needsPreview = () => Boolean(preview), destructive, submit = title, success, run,
-  isValid = () => true, onDone = rerender,
+  isValid = () => true, changes, onDone = rerender,
 }) {
   const controls = Object.entries(fields).map(([name, { when, half, ...options }]) => {
     const element = options.choices ? checkboxes(name, options) : field(name, options);
@@ -90,8 +91,10 @@ export function formDialog({
   let values;
   const updateButton = () => {
     const isConfirmation = isReady && needsPreview(values);
+    const isUnchanged = Boolean(changes) && Object.values(changes(values)).every((value) => value === undefined);
     commandLine.update(command(values) + (isConfirmation ? ' --execute' : ''));
-    submitButton.disabled = !isValid(values);
+    commandLine.hidden = isUnchanged;
+    submitButton.disabled = isUnchanged || !isValid(values);
     submitButton.textContent = isReady ? submit : t('Preview');
     submitButton.className = `button primary${isConfirmation || destructive ? ' danger' : ''}`;
   };
@@ -145,9 +148,6 @@ export function formDialog({
 
 /** Returns `value` if the user has changed it. An edit sends only these values, so that it undoes no concurrent change. */
 export const ifChanged = (value, before) => (value === before ? undefined : value);
-
-/** Returns whether any of the fields of an edit has a value. */
-export const hasChanges = (fields) => Object.values(fields).some((value) => value !== undefined);
 
 /** Opens a dialog that confirms a deletion by making the user type the name. `preview()` renders what the deletion loses. */
 export function confirmDelete({ name, command, preview = async () => t('This cannot be undone.'), run, ...options }) {

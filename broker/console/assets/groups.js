@@ -3,7 +3,7 @@
 import { get, inBrokerGroup, path, send } from './api.js';
 import { COUNT, DURATION, historyCard } from './chart.js';
 import { command, commandIn, option } from './command.js';
-import { confirmDelete, formDialog, hasChanges, ifChanged, missingFromPreview } from './dialog.js';
+import { confirmDelete, formDialog, ifChanged, missingFromPreview } from './dialog.js';
 import { h, href, link } from './dom.js';
 import { ago, duration, NONE, number, queueName, rate, time, timeZone } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
@@ -48,7 +48,7 @@ const editGroup = (group) => formDialog({
     },
     attempts: attemptsField(group.max_attempts),
   },
-  isValid: (values) => hasChanges(groupChanges(group, values)),
+  changes: (values) => groupChanges(group, values),
   command: (values) => {
     const { receive_rate_max, max_attempts } = groupChanges(group, values);
     return command('group', 'update', group.name, ...option('--max-receive-rate', receive_rate_max), ...option('--max-attempts', max_attempts));

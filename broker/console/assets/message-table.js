@@ -112,6 +112,7 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
   const empty = () => {
     if (isTail) return { icon: 'play', title: t('Waiting for messages'), text: t('New messages appear here as they arrive.') };
     if (last.scan?.remaining_count > 0) return { icon: 'search', title: t('No matches so far'), text: t('The search stopped at its limit. Continue it, or set a time range.') };
+    if (last.cut && !last.scan) return { icon: 'search', title: t('No matches so far'), text: t('The search stopped at its limit.') };
     if (values.what || values.from || values.to) return { icon: 'search', title: t('No matches'), text: t('No message matches this search.') };
     return deadLetters ? { icon: 'dead-letter', title: t('No dead letters') } : { title: t('No messages'), text: t('This topic stores no messages.') };
   };

@@ -3,7 +3,7 @@
 import { get, path, send } from './api.js';
 import { throughputCard } from './chart.js';
 import { command, option } from './command.js';
-import { confirmDelete, formDialog, hasChanges, ifChanged } from './dialog.js';
+import { confirmDelete, formDialog, ifChanged } from './dialog.js';
 import { h, href, link } from './dom.js';
 import { bytes, DAY_MS, duration, HOUR_MS, MINUTE_MS, NONE, number, queueName, rate, time } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
@@ -96,7 +96,7 @@ function editTopic(topic) {
       return command('topic', 'update', topic.name, ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
         ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]));
     },
-    isValid: (values) => hasChanges(changes(values)),
+    changes,
     needsPreview: (values) => changes(values).retention_ms > 0,
     preview: async (values) => {
       const response = await send('PATCH', url, changes(values));

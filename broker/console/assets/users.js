@@ -2,7 +2,7 @@
 
 import { get, path, send, session } from './api.js';
 import { command, option } from './command.js';
-import { confirmDelete, formDialog, hasChanges, ifChanged } from './dialog.js';
+import { confirmDelete, formDialog, ifChanged } from './dialog.js';
 import { fill, h } from './dom.js';
 import { t } from './i18n.js';
 import { table } from './table.js';
@@ -39,7 +39,7 @@ const editUser = (user) => formDialog({
     key: { label: t('New secret key'), hint: t('Leave this empty to keep the current key.'), minlength: 12, optional: true },
     is_super: superUserField(user.is_super),
   },
-  isValid: (values) => hasChanges(userChanges(user, values)),
+  changes: (values) => userChanges(user, values),
   command: (values) => command('user', 'update', user.name, ...option('--secret-key', values.key), ...option('--super', userChanges(user, values).is_super)),
   success: t('User updated'),
   run: async (values) => void await send('PATCH', path`v1/users/${user.name}`, userChanges(user, values)),

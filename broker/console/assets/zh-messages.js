@@ -154,6 +154,7 @@ export default {
   'The oldest {0} of {1}': '共 {1} 个，显示最早的 {0} 个',
   'The property “{0}” does not have the form name=value.': '属性“{0}”不符合 name=value 格式。',
   'The search of the table does not apply here. To process only its results, select them.': '表格的搜索条件在此不生效。如果只想处理搜索结果，请先选中它们。',
+  'The search stopped at its limit.': '搜索已达到上限。',
   'The search stopped at its limit. Continue it, or set a time range.': '搜索已达到上限。请继续搜索，或设置时间范围。',
   'The table keeps {0} rows.': '表格最多保留 {0} 行。',
   'The transaction was rolled back, because no producer responded to its checks.': '没有生产者响应事务回查，事务已回滚。',

@@ -40,7 +40,7 @@ fn build_document() -> Value {
         parameters.push(json!({
             "name": crate::api::BROKER_GROUP_PARAMETER,
             "in": "query",
-            "description": "Restricts the request to this broker group.",
+            "description": "Selects one broker group. A change to shared metadata still reaches all.",
             "schema": text,
         }));
         let mut operation = json!({

@@ -115,6 +115,8 @@ fn reset_covers_a_broker_group_in_which_its_source_has_not_started() {
     assert!(rejected.contains("specific to a broker group"), "{rejected}");
     a.ok("group reset-offset g --topic t --to group:source --execute");
     assert_eq!(offsets(), json!([1, 0]));
+    b.ok("topic create ordered --type fifo");
+    a.ok("group reset-offset g --topic ordered --to offset:0 --execute");
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
         .filter_map(|message| message.queue_id.map(QueueId).zip(message.offset.map(QueueOffset)))
         .collect();
     if is_id && positions.is_empty() && target.index == 0 {
-        positions.extend(find_retry_or_dead_letter(request.node(), topic, &key).await);
+        positions.extend(find_retry(request.node(), topic, &key).await);
     }
     let is_addressed =
         |queue_id| RemotingQueue::from_queue_id(queue_id).broker_index == target.index;
@@ -82,21 +82,17 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
     Ok(response.with("indexLastUpdatePhyoffset", 0).with_body(body))
 }
 
-/// Scans a retry or dead-letter topic backwards for a message ID, and returns the queue ID and
+/// Scans a retry topic backwards for a message ID, and returns the queue ID and
 /// offset of the newest match.
 ///
 /// Clients identify these messages by the ID of the original message, but the index maps that ID
 /// only to the original.
-async fn find_retry_or_dead_letter(
-    node: &Node,
-    topic: &str,
-    id: &str,
-) -> Option<(QueueId, QueueOffset)> {
-    names::group_of_topic(topic)?;
+async fn find_retry(node: &Node, topic: &str, id: &str) -> Option<(QueueId, QueueOffset)> {
+    topic.strip_prefix(names::RETRY_PREFIX)?;
     let (topic_id, queue) = {
         let state = node.state.read();
         let topic = state.topic(topic)?;
-        // Retry and dead-letter topics have a single queue.
+        // A retry topic has a single queue.
         (topic.id(), topic.queues.first().copied()?)
     };
     let (begin, mut bytes) = (queue.max.saturating_sub(SCAN_MESSAGES_MAX).max(queue.min), 0);

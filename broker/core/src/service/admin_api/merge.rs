@@ -29,6 +29,8 @@ pub(super) enum Scope {
     TopicOwners,
     /// The only broker group. If there are several, the request is rejected for the given reason.
     Single(&'static str),
+    /// `Single` for a topic that is synced between broker groups, and `All` for any other topic.
+    SingleIfShared(&'static str),
 }
 
 type Merged<A> = Result<A, Status>;
@@ -77,7 +79,7 @@ pub(super) fn dead_letters_scope(request: &wire::DeadLettersRequest) -> Scope {
 
 pub(super) fn reset_scope(request: &wire::ResetOffsetRequest) -> Scope {
     match request.to {
-        Some(To::Offset(_)) => Scope::Single("an offset is specific to a broker group"),
+        Some(To::Offset(_)) => Scope::SingleIfShared("an offset is specific to a broker group"),
         _ => Scope::All,
     }
 }

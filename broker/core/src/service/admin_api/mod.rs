@@ -469,16 +469,21 @@ impl AdminService {
             (spec.forward)(leader, request)
         };
         let local: Part<'_, _> = Box::pin(self.execute(spec, request, permit));
-        let is_synced_topic = |(kind, name): &(Kind, String)| {
+        let is_synced_topic = || {
             let state = node.state.read();
-            state.contains(*kind, name) && state.is_shared(*kind, name)
+            (spec.resources)(&message).topic.is_some_and(|name| {
+                state.contains(Kind::Topic, name) && state.is_shared(Kind::Topic, name)
+            })
         };
         let has_one_owner = match scope {
-            Scope::TopicOwners => spec.syncs.as_ref().is_some_and(is_synced_topic),
+            Scope::TopicOwners => is_synced_topic(),
             _ => scope == Scope::Owner,
         };
         match scope {
             Scope::Single(reason) => Err(merge::selection_required(reason)),
+            Scope::SingleIfShared(reason) if is_synced_topic() => {
+                Err(merge::selection_required(reason))
+            }
             _ if has_one_owner => broker_groups.first(local, &remote).await,
             _ => {
                 let Parts { found, missing } = broker_groups.all(local, &remote).await?;
