@@ -75,8 +75,11 @@ pub struct MessageView {
     /// The message's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
-    queue_id: i32,
-    queue_offset: i64,
+    /// The position, which a delayed or half message does not have yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue_id: Option<i32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue_offset: Option<i64>,
     #[serde(flatten)]
     content: ContentView,
     stored: Option<String>,
@@ -90,8 +93,8 @@ impl MessageView {
         Self {
             message_id: system.message_id,
             broker_group: broker_group.to_owned(),
-            queue_id: system.queue_id,
-            queue_offset: system.queue_offset.unwrap_or_default(),
+            queue_id: system.queue_offset.map(|_| system.queue_id),
+            queue_offset: system.queue_offset,
             content,
             stored: system.store_timestamp.and_then(|time| time.try_into().ok()).map(output::time),
         }
@@ -101,11 +104,13 @@ impl MessageView {
 pub fn text(message: &MessageView) -> String {
     let labels = message.content.labels().into_iter().map(|label| format!("  {label}"));
     let labels: String = labels.collect();
+    let position = message.queue_id.zip(message.queue_offset).map(|(queue_id, offset)| {
+        format!("  queue {}  offset {offset}", queue_name(&message.broker_group, queue_id as u32))
+    });
     let heading = format!(
-        "{}  queue {}  offset {}  stored {}{labels}",
+        "{}{}  stored {}{labels}",
         message.message_id,
-        queue_name(&message.broker_group, message.queue_id as u32),
-        message.queue_offset,
+        position.unwrap_or_default(),
         message.stored.as_deref().unwrap_or("at an unknown time"),
     );
     output::lines([heading, format!("  {}", message.content.body.excerpt())])
@@ -119,7 +124,11 @@ mod tests {
 
     #[test]
     fn message_is_shown_with_its_queue_and_offset() {
-        let message = Message { body: OutgoingMessage::new("hello").body, ..Message::default() };
+        let mut message =
+            Message { body: OutgoingMessage::new("hello").body, ..Message::default() };
+        let pending = text(&MessageView::new("", message.clone()));
+        assert_eq!(pending, "  stored at an unknown time\n  hello\n");
+        message.system_properties.get_or_insert_default().queue_offset = Some(0);
         let shown = text(&MessageView::new("", message));
         assert_eq!(shown, "  queue 0  offset 0  stored at an unknown time\n  hello\n");
     }
