@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_env::{Process, draw, time, trace};
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::RaftHandle;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::objects::ObjectStore;
 use raftmq_raft_store::offline::{Recovery, Report, Survivor, Target};
+use raftmq_raft_store::{LogIndex, RaftHandle};
 use tokio::time::Instant;
 
 use crate::checks::History;
@@ -165,11 +165,12 @@ impl Operator {
         let cluster = &self.cluster;
         let Some(raft) = self.healthy_leader().await else { return };
         let sealed = raft.log().closed_segments();
-        let Some(index) = self.pick_entry(
-            raft.log().log_start_index()..sealed.last().map_or(0, |segment| segment.start),
-        ) else {
-            return;
-        };
+        let entries =
+            raft.log().log_start_index()..sealed.last().map_or(0, |segment| segment.start);
+        // Few old entries still have a timer, so a uniform choice would almost never lose one.
+        let with_timer = last_entry_with_timer(&raft, entries.clone())
+            .filter(|index| entries.contains(index) && draw().one_in(2));
+        let Some(index) = with_timer.or_else(|| self.pick_entry(entries)) else { return };
         // Take a snapshot beyond the entry on every node, so that none has to replay it after the
         // restart. If all had to, only `raftmq cluster recover` could help.
         for node_id in cluster.ids() {
@@ -208,6 +209,9 @@ impl Operator {
             let is_lost = manifest.next_lost(index).is_some_and(|lost| lost.contains(&index));
             if !is_lost && index >= manifest.first_index() {
                 read?;
+            }
+            if is_lost && last_entry_with_timer(&raft, index..index + 1).is_some() {
+                trace::violation(format_args!("the lost entry {index} still has a timer"));
             }
             Ok(())
         })
@@ -488,4 +492,16 @@ async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
             requested_at,
         });
     }
+}
+
+/// Returns the index of the last of `entries` that stores a delayed, half or compacted message whose
+/// timer still exists. For a relocated message, this is the index of its original entry.
+fn last_entry_with_timer(raft: &RaftHandle, entries: Range<u64>) -> Option<u64> {
+    let (entries, mut last) =
+        (LogIndex(entries.start.min(entries.end))..LogIndex(entries.end), None);
+    raftmq_state::timers_in_log(raft.store(), entries, |timer| {
+        last = Some(timer.log_index);
+        true
+    });
+    last
 }
