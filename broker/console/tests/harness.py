@@ -431,7 +431,7 @@ class Browser:
     def try_command(self, within):
         """Checks that the displayed command targets this cluster and that `raftmq` accepts its syntax. Returns the command."""
         [line], here = self.texts(f"{within} .command"), self.cluster.here
-        endpoint = here.get("session")["endpoint"]
+        endpoint = self.cluster.endpoint()
         name, *words = shlex.split(line)
         assert name == "raftmq" and (f"--admin {here.admin}" in line or f"--endpoint {endpoint}" in line), line
         words = ["127.0.0.1:1" if word in (here.admin, endpoint) else word for word in words]
