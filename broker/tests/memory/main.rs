@@ -60,7 +60,10 @@ struct Bench {
 impl Bench {
     async fn start() -> Self {
         let _exclusive = EXCLUSIVE.lock().await;
-        let mut bench = Self { cluster: Cluster::start(1).await, failures: Vec::new(), _exclusive };
+        // The scrubber reads an entry of a closed segment every minute. That takes up to 17 MiB,
+        // which would count against the request being measured, so no segment may be closed.
+        let cluster = Cluster::start_with(1, |config| config.segment_bytes = u64::MAX).await;
+        let mut bench = Self { cluster, failures: Vec::new(), _exclusive };
         let methods = inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
         for row in inputs::rows("setup.txt") {
             match methods.iter().find(|method| method.name() == row.name) {
