@@ -228,9 +228,39 @@ pub async fn create_mirror_topic(
         );
         return Err(RemotingError::Permanent(text));
     }
+    // The queues are spread over all broker groups of `to`, and can never be removed again.
+    if settings.attributes.get("message.type").is_none_or(|kind| kind != "FIFO") {
+        let (sources, targets) = (sources.iter().map(|queue| &*queue.broker), to.brokers().await?);
+        let brokers = [sources.collect(), targets.iter().map(String::as_str).collect()];
+        check_broker_group_counts(topic, brokers)?;
+    }
     create_topic(from, to, topic, sources).await?;
     let queues = queues(to, topic).await?;
     if queues.len() >= sources.len() { Ok(queues) } else { Err(not_visible_yet(topic)) }
+}
+
+/// Returns the broker group in a RaftMQ broker name, which has the form `<group>.<index>`.
+pub fn broker_group(broker_name: &str) -> &str {
+    broker_name.rsplit_once('.').map_or(broker_name, |(group, _)| group)
+}
+
+/// Fails unless the broker names that store `topic` in two clusters belong to the same number of
+/// broker groups.
+pub fn check_broker_group_counts(
+    topic: &str,
+    brokers: [Vec<&str>; 2],
+) -> Result<(), RemotingError> {
+    let [one, other] =
+        brokers.map(|names| names.into_iter().map(broker_group).collect::<BTreeSet<_>>());
+    if one.len() == other.len() {
+        return Ok(());
+    }
+    let [one, other] = [one, other].map(|groups| Vec::from_iter(groups).join(", "));
+    Err(RemotingError::Permanent(format!(
+        "topic {topic} needs the same number of broker groups in both clusters (found {one} in \
+         one, and {other} in the other): start or add the missing ones; if a drain has moved the \
+         topic, see docs/guides/mirror.md"
+    )))
 }
 
 /// The identity of a topic in one RaftMQ broker group.

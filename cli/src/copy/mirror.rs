@@ -15,7 +15,8 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use self::pair::{Lag, QueuePair};
-use super::{check_distinct, metadata};
+use super::check_distinct;
+use super::metadata::{self, broker_group};
 use crate::exit::Failure;
 
 /// The mirroring progress of one topic.
@@ -81,7 +82,7 @@ impl Mirror {
             tokio::try_join!(metadata::queues_of_all(one), metadata::queues_of_all(other))?;
         let queues = [first, second];
         for (name, topic) in &mut self.topics {
-            topic.discover_queues(&self.clusters, name, &queues);
+            topic.discover_queues(&self.clusters, name, &queues).await;
         }
         names.retain(|name| !self.topics.contains_key(name));
         let started =
@@ -123,28 +124,86 @@ impl MirroredTopic {
         let found = async {
             let queues = queues(clusters, name).await?;
             topic.ordering_warning = check_ordering(clusters, name, &queues).await?;
-            Ok::<_, RemotingError>(queues)
+            topic.add_pairs(clusters, name, &queues).await
         };
-        match found.await {
-            Ok(queues) => topic.spawn_pairs(clusters, name, queues),
-            Err(error) => topic.error = Some(error.to_string()),
-        }
+        topic.error = found.await.err().map(|error| error.to_string());
         topic
     }
 
-    fn spawn_pairs(&mut self, clusters: &[Arc<Cluster>; 2], name: &str, queues: [Vec<Queue>; 2]) {
-        let [first, second] = queues;
-        for (first, second) in first.into_iter().zip(second) {
-            let pair = Arc::new(QueuePair::new(clusters, name, [first, second]));
+    /// Starts copying the queues that are not copied yet. `queues` has all of them, sorted.
+    ///
+    /// Fails and starts nothing unless every broker group has a partner with the same queues.
+    async fn add_pairs(
+        &mut self,
+        clusters: &[Arc<Cluster>; 2],
+        name: &str,
+        queues: &[Vec<Queue>; 2],
+    ) -> Result<(), RemotingError> {
+        let groups = queues.each_ref().map(|queues| {
+            let is_same_group =
+                |one: &Queue, next: &Queue| broker_group(&one.broker) == broker_group(&next.broker);
+            queues.chunk_by(is_same_group).collect::<Vec<_>>()
+        });
+        let brokers = queues.each_ref().map(|queues| queues.iter().map(|queue| &*queue.broker));
+        metadata::check_broker_group_counts(name, brokers.map(Iterator::collect))?;
+        let partners = self.pair_broker_groups(clusters, name, groups).await?;
+        if let Some([first, second]) = partners.iter().find(|[one, other]| ids(one) != ids(other)) {
+            return Err(RemotingError::Permanent(format!(
+                "topic {name} has {} queues per broker group in one cluster and {} in the other: \
+                 set the same number in both with `raftmq topic update {} --queues {}`",
+                first.len(),
+                second.len(),
+                raftmq_proto::names::shell_quote(name),
+                first.len().max(second.len())
+            )));
+        }
+        let copied: BTreeSet<_> =
+            self.pairs.iter().map(|pair| pair.sides[0].queue.clone()).collect();
+        let pairs = partners.into_iter().flat_map(|[first, second]| first.iter().zip(second));
+        for (first, second) in pairs.filter(|(first, _)| !copied.contains(first)) {
+            let pair = Arc::new(QueuePair::new(clusters, name, [first.clone(), second.clone()]));
             self.tasks.spawn(pair.clone().run());
             self.pairs.push(pair);
         }
+        Ok(())
+    }
+
+    /// Assigns each broker group a partner in the other cluster. `groups` has the queues of each
+    /// broker group, and the same number of broker groups for both clusters.
+    ///
+    /// Broker groups that have already mirrored the topic remain partners, because only the pair
+    /// that has written a marker recognizes it. The others are paired in the given order.
+    async fn pair_broker_groups<'a>(
+        &self,
+        clusters: &[Arc<Cluster>; 2],
+        name: &str,
+        groups: [Vec<&'a [Queue]>; 2],
+    ) -> Result<Vec<[&'a [Queue]; 2]>, RemotingError> {
+        let [first, mut second] = groups;
+        if let ([one], [other]) = (&first[..], &second[..]) {
+            return Ok(vec![[one, other]]);
+        }
+        let (mut partners, mut unpaired) = (Vec::new(), Vec::new());
+        'first: for one in first {
+            for (position, other) in second.iter().enumerate() {
+                let queues = [one[0].clone(), other[0].clone()];
+                let is_running = (self.pairs.iter())
+                    .any(|pair| pair.sides.iter().map(|side| &side.queue).eq(&queues));
+                if is_running || QueuePair::new(clusters, name, queues).has_progress().await? {
+                    partners.push([one, second.remove(position)]);
+                    continue 'first;
+                }
+            }
+            unpaired.push(one);
+        }
+        partners.extend(unpaired.into_iter().zip(second).map(|(one, other)| [one, other]));
+        Ok(partners)
     }
 
     /// Starts copying newly added queues. A copy task ends only if the topic was deleted in one
     /// cluster. The topic is then stopped, and the next call of `Mirror::discover` recreates it,
     /// which leaves time to delete it in the other cluster too.
-    fn discover_queues(
+    async fn discover_queues(
         &mut self,
         clusters: &[Arc<Cluster>; 2],
         name: &str,
@@ -158,24 +217,17 @@ impl MirroredTopic {
             *self = Self { error: Some(text), ..Self::default() };
             return;
         }
-        let [first, second] = [0, 1].map(|side| {
-            let copied: BTreeSet<_> =
-                self.pairs.iter().map(|pair| &pair.sides[side].queue).collect();
-            let queues = queues[side].get(name).into_iter().flatten();
-            queues.filter(|queue| !copied.contains(queue)).cloned().collect::<Vec<_>>()
+        // Include the copied queues, so that a broker group keeps its partner while that is down.
+        let queues = [0, 1].map(|side| {
+            let copied = self.pairs.iter().map(|pair| &pair.sides[side].queue);
+            let all: BTreeSet<_> =
+                copied.chain(queues[side].get(name).into_iter().flatten()).collect();
+            all.into_iter().cloned().collect::<Vec<_>>()
         });
-        let is_same = ids(&first) == ids(&second);
-        self.error = (!is_same).then(|| {
-            format!(
-                "topic {name} has {} new queues in one cluster and {} in the other, which are not \
-                 copied: set the same number in both with `raftmq topic update {} --queues N`",
-                first.len(),
-                second.len(),
-                raftmq_proto::names::shell_quote(name)
-            )
-        });
-        if is_same {
-            self.spawn_pairs(clusters, name, [first, second]);
+        let has_new_queue = queues.iter().any(|queues| queues.len() > self.pairs.len());
+        self.error = None;
+        if has_new_queue && let Err(error) = self.add_pairs(clusters, name, &queues).await {
+            self.error = Some(format!("new queues are not copied: {error}"));
         }
     }
 
@@ -223,16 +275,6 @@ async fn queues(
         (false, true) => second = metadata::create_mirror_topic(one, other, topic, &first).await?,
         (true, false) => first = metadata::create_mirror_topic(other, one, topic, &second).await?,
         (false, false) => (),
-    }
-    if ids(&first) != ids(&second) {
-        return Err(RemotingError::Permanent(format!(
-            "topic {topic} has {} queues in one cluster and {} in the other, or is spread over a \
-             different number of broker groups: add the missing queues or broker groups. \
-             Alternatively, let its consumers read it to the end in one cluster, and only then \
-             delete it there; the mirror recreates and refills it",
-            first.len(),
-            second.len()
-        )));
     }
     Ok([first, second])
 }

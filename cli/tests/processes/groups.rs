@@ -109,6 +109,84 @@ fn metadata_propagates_to_every_broker_group() {
 }
 
 #[test]
+fn mirror_keeps_its_pairs_when_broker_groups_are_added() {
+    let (mut east, mut west) = (BrokerGroups::start(), BrokerGroups::start());
+    let endpoints = [&east, &west].map(|site| site.name_servers.nodes[0].client());
+    let mirror = east.name_servers.add(0);
+    let run_mirror = |host: &mut Cluster| {
+        let args = ["mirror", &endpoints[0], &endpoints[1], "t", "--interval=100ms"];
+        host.nodes[mirror].spawn(command(&args));
+    };
+    let send = |body: &str, broker_group: &Cluster| {
+        eventually("the broker group accepts the message", || {
+            let endpoint = broker_group.nodes[0].client();
+            let args = ["message", "send", "t", body, "--endpoint", &endpoint];
+            command(&args).output().unwrap().status.success().then_some(())
+        });
+    };
+    // Waits for the last of `bodies`, and checks that the broker group has nothing else.
+    let expect = |broker_group: &Cluster, bodies: &[&str]| {
+        let name = &broker_group.options[1];
+        let stored = eventually(&format!("{name} has {bodies:?}"), || {
+            let peek =
+                broker_group.cli(&format!("message peek t --count 32 --broker-group {name}"));
+            let peeked: Vec<Value> = serde_json::from_slice(&peek.stdout).ok()?;
+            let stored: Vec<_> = peeked.iter().map(|message| message["body"].clone()).collect();
+            stored.iter().any(|body| body == bodies[bodies.len() - 1]).then_some(stored)
+        });
+        assert_eq!(stored, bodies, "in broker group {name}");
+    };
+    east.a.ok("topic create t --queues 1");
+    send("old-1", &east.a);
+    run_mirror(&mut east.name_servers);
+    expect(&west.a, &["old-1"]);
+
+    // The new broker group sorts before `a` in one cluster, and after it in the other.
+    east.b.options[1] = "0".to_owned();
+    east.b.run(0);
+    eventually("the mirror reports the missing partner", || {
+        east.name_servers.nodes[mirror]
+            .log()
+            .contains("(found 0, a in one, and a in the other)")
+            .then_some(())
+    });
+    west.run_b();
+    send("new-1", &east.b);
+    expect(&west.b, &["new-1"]);
+
+    east.name_servers.nodes[mirror].kill();
+    run_mirror(&mut east.name_servers);
+    send("old-2", &east.a);
+    send("new-2", &east.b);
+    expect(&west.a, &["old-1", "old-2"]);
+    expect(&west.b, &["new-1", "new-2"]);
+    send("old-3", &west.a);
+    send("new-3", &west.b);
+    expect(&east.a, &["old-1", "old-2", "old-3"]);
+    expect(&east.b, &["new-1", "new-2", "new-3"]);
+    let groups = field_values(&west.a.ok("group list"), "name");
+    assert_eq!(groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")).count(), 2);
+}
+
+#[test]
+fn mirror_creates_no_topic_while_a_broker_group_is_missing() {
+    let (mut east, mut west) = (BrokerGroups::start(), BrokerGroups::start());
+    east.run_b();
+    east.a.ok("topic create t --queues 2");
+    let [one, other] = [&east, &west].map(|site| site.name_servers.nodes[0].client());
+    let mirror = east.name_servers.add(0);
+    let mirror = &mut east.name_servers.nodes[mirror];
+    mirror.spawn(command(&["mirror", &one, &other, "--interval=100ms"]));
+    eventually("the mirror reports the missing broker group", || {
+        mirror.log().contains("(found a, b in one, and a in the other)").then_some(())
+    });
+    assert!(!topics(&west.a).contains("t"));
+    west.run_b();
+    eventually("the topic is created", || topics(&west.a).contains("t").then_some(()));
+    assert_eq!(west.a.ok("topic describe t")["queue_count"], 4);
+}
+
+#[test]
 fn every_broker_assigns_all_broker_groups_to_a_push_consumer() {
     use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
     use raftmq_proto::v2::{Code, QueryAssignmentRequest, Resource};

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
 use raftmq_proto::remoting::record::Record;
-use raftmq_proto::remoting::{codes, properties};
+use raftmq_proto::remoting::{Frame, codes, properties};
 use serde::Serialize;
 use serde_json::json;
 
@@ -117,6 +117,26 @@ impl QueuePair {
     pub fn is_copied(&self, side: usize, offset: i64) -> bool {
         let direction = self.directions[side].lock();
         direction.end.is_some() && offset <= direction.next
+    }
+
+    /// Returns whether a mirror has stored progress for this pair in either cluster.
+    pub async fn has_progress(&self) -> Result<bool, RemotingError> {
+        let [first, second] = &self.sides;
+        let (one, other) =
+            tokio::try_join!(metadata::topic_ids(first), metadata::topic_ids(second))?;
+        let group = group_name(&one, &other)?;
+        for queue in &self.sides {
+            // Querying an offset would create the consumer group.
+            let config = Frame::request(codes::GET_SUBSCRIPTION_GROUP_CONFIG).with("group", &group);
+            match queue.call(config).await {
+                Err(error) if error.has_code(codes::SUBSCRIPTION_GROUP_NOT_EXIST) => continue,
+                response => response?,
+            };
+            if queue.committed_offset(&group).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Copies in both directions until the future is dropped or the topic is deleted in either
@@ -391,7 +411,6 @@ fn group_name(one: &TopicIds, other: &TopicIds) -> Result<String, RemotingError>
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::remoting::Frame;
     use raftmq_proto::remoting::record::parse_host;
 
     use super::*;
