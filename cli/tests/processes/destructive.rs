@@ -195,6 +195,31 @@ fn preview_sums_all_broker_groups_and_names_a_missing_one() {
 }
 
 #[test]
+fn redrive_survives_a_failover_and_duplicates_nothing() {
+    const COUNT: u64 = 30;
+    let mut cluster = Cluster::start(3);
+    cluster.ok("topic create orders --queues 1");
+    cluster.ok("group create billing --max-attempts 1");
+    client(&format!("message send orders x --count {COUNT}"), &cluster.nodes[0].client());
+    let receive = "message receive orders --group billing --no-ack --invisible-duration 10s";
+    client(&format!("{receive} --count {COUNT}"), &cluster.nodes[0].client());
+    let dead_letters = |cluster: &Cluster| cluster.ok("dlq list")[0]["count"].as_u64().unwrap_or(0);
+    eventually("all messages are dead letters", || (dead_letters(&cluster) == COUNT).then_some(()));
+
+    let leader = cluster.leader();
+    let redrive = spawn(cluster.command("dlq redrive billing --rate 10/s --execute"));
+    eventually("the redrive has begun", || (dead_letters(&cluster) < COUNT).then_some(()));
+    // All nodes crash, so that no follower can hide the failover by holding the request.
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    (0..3).filter(|node| *node != leader).for_each(|node| cluster.run(node));
+
+    let output = redrive.wait_with_output().unwrap();
+    assert_eq!(output.code(), 0, "{}", output.err());
+    assert_eq!(dead_letters(&cluster), 0);
+    assert_eq!(cluster.ok("topic describe orders")["queues"][0]["max_offset"], 2 * COUNT);
+}
+
+#[test]
 fn suggestions_include_only_names_that_the_user_may_see() {
     let secret = "0123456789abcdef";
     let credentials = |user: &str| {

@@ -16,6 +16,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::v2::{FilterExpression, FilterType};
 use serde::Serialize;
+use tracing::warn;
 
 use super::check_group;
 use crate::confirm::{ConfirmArgs, MissingView};
@@ -28,6 +29,9 @@ use crate::progress::Progress;
 const PAGE_MAX: u32 = 1000;
 /// The number of pages into which one second's worth of `--rate` is split, to keep bursts small.
 const PAGES_PER_S: u32 = 10;
+/// The time for which a page is retried after its first failure. It covers an election.
+const RETRY_PERIOD: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
 pub struct SweepArgs {
@@ -74,14 +78,34 @@ pub enum SweepAction {
 }
 
 impl SweepAction {
+    /// Processes one page, and retries a change across a failover. That is safe, because the entry
+    /// that redrives a dead letter also removes it.
     async fn process_page(
         self,
         admin: &Admin,
         request: DeadLettersRequest,
     ) -> Result<DeadLettersResponse, AdminError> {
-        match self {
-            SweepAction::Redrive => admin.call(request, AdminClient::redrive_dead_letters).await,
-            SweepAction::Purge => admin.call(request, AdminClient::purge_dead_letters).await,
+        use AdminError::{Unavailable, Unknown, Unreachable};
+        let mut first_failure = None;
+        loop {
+            let page = request.clone();
+            let result = match self {
+                SweepAction::Redrive => admin.call(page, AdminClient::redrive_dead_letters).await,
+                SweepAction::Purge => admin.call(page, AdminClient::purge_dead_letters).await,
+            };
+            let Err(error @ (Unavailable(_) | Unknown { .. } | Unreachable(_))) = &result else {
+                return result;
+            };
+            if !request.execute
+                || first_failure.is_some_and(|at: Instant| at.elapsed() >= RETRY_PERIOD)
+            {
+                return result;
+            }
+            if first_failure.is_none() {
+                warn!(%error, "retrying a failed batch; the reported total may be too low");
+                first_failure = Some(Instant::now());
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
