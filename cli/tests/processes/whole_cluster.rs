@@ -101,6 +101,14 @@ fn any_node_reports_and_changes_the_whole_cluster() {
 }
 
 #[test]
+fn doctor_names_the_broker_group_that_it_measures() {
+    let BrokerGroups { a, .. } = &start();
+    let scope = |line: &str| a.ok(line)["evidence"][0].as_str().unwrap().to_owned();
+    assert!(scope("doctor lag g").starts_with("measured in broker group b;"));
+    assert!(scope("doctor latency").starts_with("measured in broker group "));
+}
+
+#[test]
 fn reset_covers_a_broker_group_in_which_its_source_has_not_started() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
     a.ok("group create source");

@@ -34,9 +34,17 @@ pub(super) async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     let topology = Box::pin(collector.liveness()).await;
+    let in_broker_group = |name: &str, mut finding: Finding| {
+        if topology.broker_groups.len() > 1 && !name.is_empty() {
+            let scope = format!("measured in broker group {name}; --broker-group selects another");
+            finding.evidence.insert(0, scope);
+        }
+        liveness::diagnose(&topology, finding)
+    };
     let finding = match symptom {
         Symptom::Lag { group } => {
-            liveness::diagnose(&topology, lag::diagnose(&collector.lag(&topology, group).await?))
+            let observations = collector.lag(&topology, group).await?;
+            in_broker_group(&observations.broker_group, lag::diagnose(&observations))
         }
         Symptom::Send { topic, user } => {
             let mut observations = collector.topic(topic, user).await?;
@@ -50,7 +58,8 @@ pub(super) async fn run(
             }
         }
         Symptom::Latency => {
-            liveness::diagnose(&topology, slow::diagnose(&collector.latency().await?))
+            let observations = collector.latency().await?;
+            in_broker_group(&observations.broker_group.broker_group, slow::diagnose(&observations))
         }
     };
     output.report(&finding, text)?;
