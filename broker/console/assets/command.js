@@ -13,12 +13,16 @@ export function option(name, value) {
   return String(value).startsWith('-') ? [`${name}=${value}`] : [name, value];
 }
 
-/** Builds a shell-quoted `raftmq` command line for this cluster. Undefined words are omitted. */
-export function command(...words) {
-  const usesClientPort = words[0] === 'message' && ['send', 'recall'].includes(words[1]);
+/**
+ * Builds a shell-quoted `raftmq` command line for this cluster, from a subcommand such as `topic create`, its positional
+ * arguments and its options. Undefined options are omitted.
+ */
+export function command(subcommand, operands, ...options) {
+  const usesClientPort = ['message send', 'message recall'].includes(subcommand);
   const address = usesClientPort ? option('--endpoint', session.endpoint) : option('--admin', session.admin);
-  words.splice(words.includes('--') ? words.indexOf('--') : words.length, 0, ...address);
-  return ['raftmq', ...words.filter((word) => word !== undefined).map(String).map(quote)].join(' ');
+  const flags = [...options.filter((word) => word !== undefined), ...address];
+  const words = operands.some((it) => /^-./s.test(it)) ? [...flags, '--', ...operands] : [...operands, ...flags];
+  return ['raftmq', subcommand, ...words.map(String).map(quote)].join(' ');
 }
 
 /** Builds a command line for one broker group. Without `--broker-group`, it would apply to all of them or to another one. */

@@ -41,7 +41,7 @@ const processPage = (verb, group, { broker_group, ...fields }) => send('POST', i
 });
 
 /** Opens the dialog that redrives or purges all dead letters that match a filter, at a limited rate. */
-function processAll(verb, group, { by, what }, onDone) {
+function processAll(verb, group, { by, what, from, to }, onDone) {
   const call = ({ topic, tags }, others) => processPage(verb, group, { topic, filter: tags && { type: 'TAG', expression: tags }, ...others });
   const { planned, done, ...texts } = VERBS[verb];
   let [count, letters] = [0];
@@ -49,13 +49,13 @@ function processAll(verb, group, { by, what }, onDone) {
     ...texts,
     title: texts.title(group),
     // The dialog must not appear to apply a search that it cannot express.
-    details: what && !['origin', 'tag'].includes(by) && h('p', {}, h('strong', {}, t('The search of the table does not apply here. To process only its results, select them.'))),
+    details: (from || to || what && !['origin', 'tag'].includes(by)) && h('p', {}, h('strong', {}, t('The search of the table does not apply here. To process only its results, select them.'))),
     fields: {
       topic: { label: t('Only from this topic'), optional: true, half: true, placeholder: t('All topics'), value: by === 'origin' ? what : '' },
       tags: { label: t('Only with these tags'), optional: true, half: true, placeholder: t('All tags'), hint: t('For example: {0}', 'a || b'), value: by === 'tag' ? what : '' },
       rate: { label: t('Messages per second'), type: 'number', min: 1, max: PAGE_MAX, value: 100 },
     },
-    command: ({ topic, tags, rate }) => command('dlq', verb, group, ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`),
+    command: ({ topic, tags, rate }, execute) => command(`dlq ${verb}`, [group], ...option('--topic', topic), ...option('--filter', tags), '--rate', `${rate}/s`, execute),
     preview: async (values) => {
       // The preview fixes the end offsets, so that later dead letters are neither purged unseen nor redriven twice.
       letters = await get(path`v1/topics/${`%DLQ%${group}`}`);
@@ -95,20 +95,20 @@ function processRows(verb, group, rows, onDone) {
     return count;
   };
   const { planned, done, ...texts } = VERBS[verb];
-  const details = h('div', { 'aria-live': 'polite' }, loading());
-  const previewed = call(false).then((count) => fill(details, h('div', { class: 'preview' }, h('p', {}, planned(number(count))),
-    count < rows.length && h('p', {}, t('Skipped: {0}. They no longer exist, or their topic was deleted, has moved or is compacted.', number(rows.length - count))))));
-  previewed.catch((error) => fill(details, error.message));
+  const impact = async () => {
+    const count = await call(false);
+    return [h('p', {}, planned(number(count))),
+      count < rows.length && h('p', {}, t('Skipped: {0}. They no longer exist, or their topic was deleted, has moved or is compacted.', number(rows.length - count)))];
+  };
   const offsets = rows.map(({ broker_group, offset }) => (broker_group ? `${broker_group}:${offset}` : offset)).join(',');
   let count;
   formDialog({
     ...texts,
     title: texts.title(group),
-    details,
+    impact,
     destructive: true,
-    command: () => command('dlq', verb, group, ...option('--topic', origins.size === 1 ? [...origins][0] : ''), ...option('--offset', offsets), '--execute'),
+    command: () => command(`dlq ${verb}`, [group], ...option('--topic', origins.size === 1 ? [...origins][0] : ''), ...option('--offset', offsets), '--execute'),
     run: async () => {
-      await previewed;
       count = await call(true);
     },
     success: () => done(number(count)),

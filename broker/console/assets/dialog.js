@@ -57,12 +57,14 @@ const checkboxes = (name, { label, choices, value }) => h('div', { class: 'field
  *
  * - With a `tone`, the `description` is a callout.
  * - `fields` maps names to the options of `field`. A field with `when(values)` appears only while that returns true,
- *   and one with `half` shares its line with the next one. One with `choices` is a row of checkboxes, whose value is an array.
- * - `command(values)` returns the equivalent command line.
+ *   one with `hasOption(key, values)` offers only those of its `options`, and one with `half` shares its line with the next one.
+ *   One with `choices` is a row of checkboxes, whose value is an array.
+ * - `command(values, execute)` returns the equivalent command line. `execute` is `--execute` once the user has seen the
+ *   preview, and undefined otherwise.
  * - `preview(values)`, if given, renders what a destructive action would lose, which the user sees before confirming.
- *   The command line gets `--execute` once the button executes the action.
  * - `needsPreview(values)` returns whether these values make the action destructive.
  * - `destructive` marks an action that needs no separate preview step, and `details` describes it.
+ * - `impact()`, if given, loads what such an action would lose when the dialog opens. The action runs only if that succeeds.
  * - `run(values, progress)` executes the action, and may return the URL fragment of the next page.
  *   `progress(text)` shows a status, and returns false once the dialog is closed.
  * - `isValid(values)` returns whether the button is enabled.
@@ -70,19 +72,22 @@ const checkboxes = (name, { label, choices, value }) => h('div', { class: 'field
  * - `submit` is the text of the button, and `success` that of the toast afterwards. `onDone` replaces rendering the page again.
  */
 export function formDialog({
-  title, description, tone, details, fields = {}, command, preview, needsPreview = () => Boolean(preview), destructive, submit = title, success, run,
+  title, description, tone, details, impact, fields = {}, command, preview, needsPreview = () => Boolean(preview), destructive, submit = title, success, run,
   isValid = () => true, changes, onDone = rerender,
 }) {
-  const controls = Object.entries(fields).map(([name, { when, half, ...options }]) => {
+  const controls = Object.entries(fields).map(([name, { when, hasOption, half, ...options }]) => {
     const element = options.choices ? checkboxes(name, options) : field(name, options);
     element.classList.toggle('half', Boolean(half));
-    return { element, when };
+    return { element, when, hasOption };
   });
   const [inputs, result, commandLine] = [h('fieldset', {}, controls.map((it) => it.element)), h('div', { class: 'stack', 'aria-live': 'polite' }), commandBox()];
+  const impactBox = impact && h('div', { 'aria-live': 'polite' }, loading());
+  const impactShown = impact?.().then((content) => fill(impactBox, h('div', { class: 'preview' }, content)));
+  impactShown?.catch((error) => fill(impactBox, errorNotice(error)));
   const [cancelButton, submitButton] = [button(t('Cancel'), () => dialog.close()), button(submit, null, { type: 'submit' })];
   const form = h('form', {},
     h('div', { class: 'dialog-header' }, h('h2', { id: 'dialog-title', class: 'grow' }, title), closeButton(() => dialog.close())),
-    h('div', { class: 'dialog-body' }, description && (tone ? notice(description, tone) : h('p', { class: 'muted' }, description)), details, controls.length > 0 && inputs, result, commandLine),
+    h('div', { class: 'dialog-body' }, description && (tone ? notice(description, tone) : h('p', { class: 'muted' }, description)), details, impactBox, controls.length > 0 && inputs, result, commandLine),
     h('div', { class: 'dialog-footer' }, cancelButton, submitButton));
   const dialog = h('dialog', { class: 'modal', 'aria-labelledby': 'dialog-title', onclose: () => dialog.remove() }, form);
 
@@ -92,13 +97,18 @@ export function formDialog({
   const updateButton = () => {
     const isConfirmation = isReady && needsPreview(values);
     const isUnchanged = Boolean(changes) && Object.values(changes(values)).every((value) => value === undefined);
-    commandLine.update(command(values) + (isConfirmation ? ' --execute' : ''));
+    commandLine.update(command(values, isConfirmation ? '--execute' : undefined));
     commandLine.hidden = isUnchanged;
     submitButton.disabled = isUnchanged || !isValid(values);
     submitButton.textContent = isReady ? submit : t('Preview');
     submitButton.className = `button primary${isConfirmation || destructive ? ' danger' : ''}`;
   };
   const onInput = () => {
+    for (const { element, hasOption } of controls.filter((it) => it.hasOption)) {
+      const select = element.querySelector('select');
+      for (const it of select.options) it.hidden = it.disabled = !hasOption(it.value, Object.fromEntries(new FormData(form)));
+      if (select.selectedOptions[0]?.disabled) select.value = [...select.options].find((it) => !it.disabled)?.value;
+    }
     for (const { element, when } of controls.filter((it) => it.when)) {
       element.hidden = element.querySelector('[name]').disabled = !when(Object.fromEntries(new FormData(form)));
     }
@@ -110,6 +120,7 @@ export function formDialog({
     fill(result);
   };
   const execute = async () => {
+    await impactShown;
     const next = await run(values, (text) => fill(result, notice(text)) && dialog.open);
     const wasOpen = dialog.open;
     dialog.close();
@@ -151,21 +162,15 @@ export const ifChanged = (value, before) => (value === before ? undefined : valu
 
 /** Opens a dialog that confirms a deletion by making the user type the name. `preview()` renders what the deletion loses. */
 export function confirmDelete({ name, command, preview = async () => t('This cannot be undone.'), run, ...options }) {
-  const details = h('div', { 'aria-live': 'polite' }, loading());
-  const previewed = preview().then((content) => fill(details, h('div', { class: 'preview' }, content)));
-  previewed.catch((error) => fill(details, errorNotice(error)));
   const [before, after] = t('Type {0} to confirm', '\n').split('\n');
   formDialog({
     ...options,
-    details,
+    impact: preview,
     destructive: true,
     fields: { name: { label: [before, h('code', { class: 'literal' }, name), after] } },
     isValid: (values) => values.name === name,
     command: () => command,
-    run: async (_, progress) => {
-      await previewed;
-      return run(progress);
-    },
+    run: (_, progress) => run(progress),
   });
 }
 

@@ -25,7 +25,7 @@ const createGroup = () => formDialog({
     attempts: attemptsField(17),
     fifo: { label: t('Deliver each message group in order'), type: 'checkbox' },
   },
-  command: ({ name, attempts, fifo }) => command('group', 'create', name || 'NAME', '--max-attempts', attempts, fifo && '--fifo'),
+  command: ({ name, attempts, fifo }) => command('group create', [name || 'NAME'], '--max-attempts', attempts, fifo && '--fifo'),
   success: t('Consumer group created'),
   run: async ({ name, attempts, fifo }) => {
     await send('POST', 'v1/groups', { name, max_attempts: Number(attempts), fifo: Boolean(fifo) });
@@ -51,7 +51,7 @@ const editGroup = (group) => formDialog({
   changes: (values) => groupChanges(group, values),
   command: (values) => {
     const { receive_rate_max, max_attempts } = groupChanges(group, values);
-    return command('group', 'update', group.name, ...option('--max-receive-rate', receive_rate_max), ...option('--max-attempts', max_attempts));
+    return command('group update', [group.name], ...option('--max-receive-rate', receive_rate_max), ...option('--max-attempts', max_attempts));
   },
   success: t('Consumer group updated'),
   run: async (values) => void await send('PATCH', path`v1/groups/${group.name}`, groupChanges(group, values)),
@@ -60,7 +60,7 @@ const editGroup = (group) => formDialog({
 const setPaused = (name, paused) => formDialog({
   title: paused ? t('Pause delivery') : t('Resume delivery'),
   description: paused ? t('The consumers of {0} receive no messages until you resume delivery.', name) : t('The consumers of {0} continue where they stopped.', name),
-  command: () => command('group', 'update', name, '--paused', paused),
+  command: () => command('group update', [name], '--paused', paused),
   success: paused ? t('Delivery paused') : t('Delivery resumed'),
   run: async () => void await send('PATCH', path`v1/groups/${name}`, { paused }),
 });
@@ -85,11 +85,14 @@ function resetPreview(response) {
 function resetOffsets(name, progress) {
   const isLite = ({ topic }) => progress.some((it) => it.topic === topic && it.lite_topic_count > 0);
   const target = ({ to, at, offset }) => ({ time: at ? new Date(at).toISOString() : 'TIME', offset: `offset:${offset}` })[to] ?? to;
-  const queues = new Map(progress.filter((it) => !it.lite_topic_count).map((it) => [`queue ${queueName(it)}`, it]));
-  const reset = ({ topic, lite_topic, queue, to, at, offset }, execute) => send('POST', inBrokerGroup(path`v1/groups/${name}/offsets`, queues.get(queue)?.broker_group), {
+  const queueKey = (it) => `queue ${queueName(it)}`;
+  const queues = new Map(progress.filter((it) => !it.lite_topic_count).map((it) => [queueKey(it), it]));
+  const brokerGroups = [...new Set(progress.map((it) => it.broker_group).filter(Boolean))];
+  const scope = ({ queue, broker_group }) => queues.get(queue)?.broker_group ?? broker_group;
+  const reset = ({ topic, lite_topic, to, at, offset, ...place }, execute) => send('POST', inBrokerGroup(path`v1/groups/${name}/offsets`, scope(place)), {
     topic,
     lite_topic,
-    queue_id: queues.get(queue)?.queue_id,
+    queue_id: queues.get(place.queue)?.queue_id,
     ...(to === 'offset' ? { offset: Number(offset) }
       : { position: to === 'time' ? { kind: 'TIMESTAMP', timestamp_ms: new Date(at).getTime() } : { kind: to.toUpperCase() } }),
     execute,
@@ -105,13 +108,20 @@ function resetOffsets(name, progress) {
       queue: {
         label: t('Queue'), options: { '': t('All queues'), ...Object.fromEntries([...queues].map(([key, it]) => [key, queueName(it)])) }, optional: true,
         half: true, when: (values) => !isLite(values),
+        hasOption: (key, { topic }) => !key || progress.some((it) => it.topic === topic && queueKey(it) === key),
       },
       to: { label: t('Reset to'), options: { earliest: t('Earliest message'), latest: t('Latest (skip the backlog)'), time: t('Point in time'), offset: t('Specific offset') }, half: true },
       at: { label: t('Time ({0})', timeZone()), type: 'datetime-local', step: 1, half: true, when: ({ to }) => to === 'time' },
       offset: { label: t('Offset'), type: 'number', min: 0, value: 0, half: true, when: ({ to }) => to === 'offset' },
+      // An offset is specific to a broker group, which a selected queue already names.
+      broker_group: {
+        label: t('Broker group'), options: Object.fromEntries(brokerGroups.map((it) => [it, it])), half: true,
+        when: (values) => values.to === 'offset' && (isLite(values) || !values.queue) && brokerGroups.length > 0,
+        hasOption: (key, { topic }) => progress.some((it) => it.topic === topic && it.broker_group === key),
+      },
     },
-    command: (values) => commandIn(queues.get(values.queue)?.broker_group, 'group', 'reset-offset', name, '--topic', values.topic, '--to', target(values),
-      ...option('--lite-topic', values.lite_topic), ...option('--queue', queues.get(values.queue)?.queue_id)),
+    command: (values, execute) => commandIn(scope(values), 'group reset-offset', [name], ...option('--topic', values.topic), '--to', target(values),
+      ...option('--lite-topic', values.lite_topic), ...option('--queue', queues.get(values.queue)?.queue_id), execute),
     preview: async (values) => resetPreview(await reset(values, false)),
     success: t('Offsets reset'),
     run: async (values) => void await reset(values, true),
@@ -122,7 +132,7 @@ const deleteGroup = (name) => confirmDelete({
   title: t('Delete consumer group {0}', name),
   submit: t('Delete consumer group'),
   name,
-  command: command('group', 'delete', name, '--execute'),
+  command: command('group delete', [name], '--execute'),
   preview: async () => impactPreview(await send('DELETE', path`v1/groups/${name}`), t('The offsets and pending retries of the consumer group will be deleted. This cannot be undone.')),
   success: t('Consumer group deleted'),
   run: async () => {
@@ -257,7 +267,7 @@ export const groupsPage = ([name], query) => (name ? groupPage(name, query) : [
       { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: 'AGE' },
       { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => number(it.inflight_count), sort: 'INFLIGHT' },
       { title: t('Dead letters'), numeric: true, class: 'wide-only', cell: deadLetterCount },
-      { title: t('Consumed'), numeric: true, class: 'wide-only', cell: (it) => rate(it.received_per_second), sort: 'RATE' },
+      { title: t('Consumed'), help: t('The average of up to the last 70 seconds'), numeric: true, class: 'wide-only', cell: (it) => rate(it.received_per_second), sort: 'RATE' },
     ],
   }),
 ]);

@@ -83,7 +83,7 @@ async function details(row, message) {
       properties.length > 0 && { id: 'properties', label: t('Properties'), count: properties.length, render: () => keyValues(properties.map((pair) => pair.map(mono))) },
       trace && { id: 'history', label: t('History'), render: () => trace.element },
     ], { selected: origin ? 'history' : selectedTab, onSelect: (id) => { selectedTab = id; } }),
-    commandBox(commandIn(row.broker_group, 'message', 'find', origin ?? row.topic, ...option('--id', system.message_id), '--history')),
+    commandBox(commandIn(row.broker_group, 'message find', [origin ?? row.topic], ...option('--id', system.message_id), '--history')),
   ];
 }
 

@@ -78,7 +78,7 @@ function describe({ topic, by, what = '', from, to, order, lite_topic }, isTail)
   return {
     fields: { lite_topic, ...isIndexed ? { [by === 'id' ? 'message_id' : 'key']: what } : scan() },
     count: isIndexed ? COUNT_MAX : PAGE_SIZE,
-    line: command('message', 'find', topic, ...option('--lite-topic', lite_topic), ...option(flag, what), ...isIndexed ? [] : range, isTail ? '--follow' : undefined),
+    line: command('message find', [topic], ...option('--lite-topic', lite_topic), ...option(flag, what), ...isIndexed ? [] : range, isTail ? '--follow' : undefined),
   };
 }
 

@@ -30,7 +30,7 @@ function chooseTopic(query) {
   const columns = [
     { title: t('Topic'), sort: 'NAME', cell: ({ name }) => h('a', { href: href(['messages'], { topic: name }) }, name) },
     { title: t('Messages'), sort: 'COUNT', numeric: true, cell: (topic) => number(topic.message_count) },
-    { title: t('Produced'), sort: 'RATE', numeric: true, cell: (topic) => rate(topic.sent_per_second) },
+    { title: t('Produced'), help: t('The average of up to the last 70 seconds'), sort: 'RATE', numeric: true, cell: (topic) => rate(topic.sent_per_second) },
   ];
   // A user who may not list topics can still enter a name.
   const byName = card({ flush: true }, h('form', { onsubmit }, toolbar(field('topic', { label: t('Topic') }), button(t('Open'), null, { kind: 'primary', type: 'submit' }))));

@@ -17,7 +17,7 @@ const sleep = () => new Promise((resolve) => setTimeout(resolve, POLL_MS));
 const transferLeader = (brokerGroup, member) => formDialog({
   title: t('Transfer leadership'),
   description: t('{0} will become the leader. Sends pause briefly.', member.broker_name),
-  command: () => commandIn(brokerGroup, 'cluster', 'transfer-leader', '--to', member.node_id),
+  command: () => commandIn(brokerGroup, 'cluster transfer-leader', [], '--to', member.node_id),
   success: t('Leadership transferred'),
   run: async () => void await send('POST', inBrokerGroup('v1/cluster/leader', brokerGroup), { to_node_id: member.node_id }),
 });
@@ -29,7 +29,7 @@ const addNode = (brokerGroup, replaced) => formDialog({
   destructive: Boolean(replaced),
   description: t('Start the new node first, with an empty disk and a node ID that has never been used.'),
   fields: { address: { label: t('Peer address of the new node'), placeholder: 'host:8082' } },
-  command: ({ address }) => commandIn(brokerGroup, 'cluster', ...(replaced ? ['replace-node', replaced.node_id] : ['add-node']), address || 'HOST:8082'),
+  command: ({ address }) => commandIn(brokerGroup, `cluster ${replaced ? 'replace' : 'add'}-node`, [...replaced ? [replaced.node_id] : [], address || 'HOST:8082']),
   success: t('Node added'),
   run: async ({ address }, progress) => {
     for (let has_begun = false; ; has_begun = true) {
@@ -50,7 +50,7 @@ function removeNode(brokerGroup, { node_id, broker_name }) {
     title: t('Remove node {0}', broker_name),
     submit: t('Remove node'),
     name: broker_name,
-    command: commandIn(brokerGroup, 'cluster', 'remove-node', node_id, '--execute'),
+    command: commandIn(brokerGroup, 'cluster remove-node', [node_id], '--execute'),
     preview: async () => t('Nodes that keep a copy of the data: {0}. This cannot be undone.', (await send('DELETE', url)).remaining_node_ids.join(', ') || NONE),
     success: t('Node removed'),
     run: async (progress) => {

@@ -19,7 +19,7 @@ const recall = (message, onDone) => formDialog({
   destructive: true,
   submit: t('Recall'),
   success: t('The message was recalled.'),
-  command: () => command('message', 'recall', message.topic, message.recall_handle),
+  command: () => command('message recall', [message.topic, message.recall_handle]),
   run: async () => void await send('POST', inBrokerGroup(path`v1/topics/${message.topic}/messages/recall`, message.broker_group), { recall_handle: message.recall_handle }),
   onDone,
 });

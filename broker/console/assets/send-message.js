@@ -40,10 +40,12 @@ export function sendDialog({ name: topic, message_types: types }) {
       ...forType('PRIORITY', 'priority', { label: t('Priority'), type: 'number', min: 0 }),
       ...forType('LITE', 'lite_topic', { label: t('Lite topic') }),
     },
-    command: ({ body, tag, keys, properties, message_group, priority, lite_topic, delay_s }) => command('message', 'send', ...option('--tag', tag),
+    // The argument `-` reads the body from standard input.
+    command: ({ body, tag, keys, properties, message_group, priority, lite_topic, delay_s }) => (body === '-' ? 'printf - | ' : '') + command(
+      'message send', [topic, body], ...option('--tag', tag),
       ...words(keys).flatMap((it) => option('--key', it)), ...lines(properties).flatMap((it) => option('--property', it)),
       ...option('--message-group', message_group), ...option('--priority', priority), ...option('--lite-topic', lite_topic),
-      ...option('--delay', delay_s && `${delay_s}s`), ...(body.startsWith('-') ? ['--'] : []), topic, body),
+      ...option('--delay', delay_s && `${delay_s}s`)),
     run: async (values) => {
       const sent = await request('POST', `${path`v1/topics/${topic}/messages`}?${parameters(values)}`, values.body);
       return href(['messages'], { topic, by: 'id', what: sent.message_id });

@@ -19,7 +19,7 @@ const change = (node, { key, value, description }) => formDialog({
   title: t('Change {0}', key),
   description: t('The change applies to {0} until it restarts. To keep it, also change the configuration of the node.', nameOf(node)),
   fields: { value: { label: t('Value'), value, hint: h('span', { lang: 'en' }, description) } },
-  command: (values) => commandIn(node.brokerGroup, 'config', 'set', key, values.value || 'VALUE', '--node', node.id),
+  command: (values) => commandIn(node.brokerGroup, 'config set', [key, values.value || 'VALUE'], '--node', node.id),
   submit: t('Change'),
   success: t('The setting was changed.'),
   run: async (values) => { await send('PATCH', urlOf(node), { key, value: values.value }); },
@@ -114,6 +114,6 @@ export function settingsPage(_, query) {
     card({ flush: true },
       toolbar(nodeSelector(node), search, segmented(t('Source'), { '': t('All'), configured: t('Configured') }, filter.show, (show) => setFilter({ show })))),
     list.element,
-    commandBox(commandIn(node.brokerGroup, 'config', 'show', '--node', node.id)),
+    commandBox(commandIn(node.brokerGroup, 'config show', [], '--node', node.id)),
   ];
 }

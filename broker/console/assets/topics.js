@@ -51,7 +51,7 @@ export const createTopic = () => formDialog({
     type: { label: t('Type'), options: labels(TYPES) },
     queues: { label: t('Queues'), type: 'number', value: 8, min: 1, max: 1024, hint: t('The number of queues in each broker group. It can only be increased later.') },
   },
-  command: ({ name, type, queues }) => command('topic', 'create', name || 'NAME', '--type', type, '--queues', queues),
+  command: ({ name, type, queues }) => command('topic create', [name || 'NAME'], '--type', type, '--queues', queues),
   success: t('Topic created'),
   run: async ({ name, type, queues }) => {
     await send('POST', 'v1/topics', { name, message_types: TYPES[type][1], queue_count: Number(queues), compacted: type === 'compacted' });
@@ -89,12 +89,12 @@ function editTopic(topic) {
           : t('The number of queues in each broker group. It can only be increased.'),
       },
     },
-    command: (values) => {
+    command: (values, execute) => {
       const { send_rate_max, queue_count, retention_ms, permission } = changes(values);
       const suffix = { [MINUTE_MS]: 'm', [HOUR_MS]: 'h', [DAY_MS]: 'd' }[values.unit];
       const retention = Number.isInteger(Number(values.retention)) ? `${Number(values.retention)}${suffix}` : `${retention_ms}ms`;
-      return command('topic', 'update', topic.name, ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
-        ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]));
+      return command('topic update', [topic.name], ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
+        ...(retention_ms === undefined ? [] : ['--retention', retention]), ...option('--permission', PERMISSIONS[permission]?.[1]), execute);
     },
     changes,
     needsPreview: (values) => changes(values).retention_ms > 0,
@@ -112,7 +112,7 @@ const deleteTopic = (name) => confirmDelete({
   title: t('Delete topic {0}', name),
   submit: t('Delete topic'),
   name,
-  command: command('topic', 'delete', name, '--execute'),
+  command: command('topic delete', [name], '--execute'),
   preview: async () => {
     const response = await send('DELETE', path`v1/topics/${name}`);
     return impactPreview(response, t('Messages that will be deleted: {0}. The command raftmq topic undelete restores the topic within 24 hours.', number(response.impact.message_count)));
@@ -185,7 +185,7 @@ function topicPage(name, query) {
     breadcrumbs: [link(t('Topics'), 'topics')],
     badges: topic && [topic.message_types.join() === 'NORMAL' && !topic.compacted ? null : typeBadge(topic), permissionBadge(topic)],
     actions: topic && [
-      action(t('Send message'), () => sendDialog(topic), { kind: 'primary', icon: 'send' }),
+      !name.startsWith('%') && action(t('Send message'), () => sendDialog(topic), { kind: 'primary', icon: 'send' }),
       linkButton(t('View messages'), href(['messages'], { topic: name }), { icon: 'message' }),
       menu(name, [
         { text: t('Edit'), icon: 'edit', onclick: () => editTopic(topic) },
@@ -213,7 +213,7 @@ export const topicsPage = ([name], query) => (name ? topicPage(name, query) : [
       { title: t('Queues'), numeric: true, class: 'wide-only', cell: (it) => number(it.queue_count), sort: 'QUEUES' },
       { title: t('Consumer groups'), numeric: true, class: 'wide-only', cell: (it) => number(it.group_count), sort: 'GROUPS' },
       { title: t('Messages'), numeric: true, cell: (it) => number(it.message_count), sort: 'COUNT' },
-      { title: t('Produced'), numeric: true, cell: (it) => rate(it.sent_per_second), sort: 'RATE' },
+      { title: t('Produced'), help: t('The average of up to the last 70 seconds'), numeric: true, cell: (it) => rate(it.sent_per_second), sort: 'RATE' },
     ],
   }),
 ]);

@@ -3,10 +3,10 @@
 import { get, path, send, session } from './api.js';
 import { command, option } from './command.js';
 import { confirmDelete, formDialog, ifChanged } from './dialog.js';
-import { fill, h } from './dom.js';
+import { h } from './dom.js';
 import { t } from './i18n.js';
 import { table } from './table.js';
-import { action, badge, card, errorNotice, live, loading, menu, notice, pageHeader, status } from './ui.js';
+import { action, badge, card, live, menu, notice, pageHeader, status } from './ui.js';
 
 /** Generates a random 128-bit secret key. */
 const secretKey = () => [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, '0')).join('');
@@ -24,7 +24,7 @@ const createUser = () => formDialog({
     key: { label: t('Secret key'), value: secretKey(), minlength: 12, hint: t('Save this key now. It will not be shown again.') },
     is_super: superUserField(false),
   },
-  command: ({ name, key, is_super }) => command('user', 'create', name || 'NAME', '--secret-key', key, is_super && '--super'),
+  command: ({ name, key, is_super }) => command('user create', [name || 'NAME'], ...option('--secret-key', key), is_super && '--super'),
   success: t('User created'),
   run: async ({ name, key, is_super }) => void await send('POST', 'v1/users', { name, secret: { key }, is_super: Boolean(is_super) }),
 });
@@ -40,7 +40,7 @@ const editUser = (user) => formDialog({
     is_super: superUserField(user.is_super),
   },
   changes: (values) => userChanges(user, values),
-  command: (values) => command('user', 'update', user.name, ...option('--secret-key', values.key), ...option('--super', userChanges(user, values).is_super)),
+  command: (values) => command('user update', [user.name], ...option('--secret-key', values.key), ...option('--super', userChanges(user, values).is_super)),
   success: t('User updated'),
   run: async (values) => void await send('PATCH', path`v1/users/${user.name}`, userChanges(user, values)),
 });
@@ -50,7 +50,7 @@ const setDisabled = ({ name }, disabled) => formDialog({
   description: disabled ? t('The brokers will reject all requests of {0}.', name) : t('The brokers will accept the keys of {0} again.', name),
   details: selfWarning(name),
   destructive: disabled,
-  command: () => command('user', 'update', name, '--disabled', disabled),
+  command: () => command('user update', [name], '--disabled', disabled),
   success: t('User updated'),
   run: async () => void await send('PATCH', path`v1/users/${name}`, { disabled }),
 });
@@ -60,7 +60,7 @@ const deleteUser = ({ name }) => confirmDelete({
   submit: t('Delete user'),
   name,
   preview: async () => [h('p', {}, t('The brokers will reject all clients that use this access key, and its policies will be deleted. This cannot be undone.')), selfWarning(name)],
-  command: command('user', 'delete', name),
+  command: command('user delete', [name]),
   success: t('User deleted'),
   run: async () => void await send('DELETE', path`v1/users/${name}`),
 });
@@ -81,7 +81,7 @@ const addPolicy = (users) => formDialog({
     source_ips: { label: t('Source networks'), optional: true, placeholder: t('Any address'), hint: t('For example: {0}', '10.0.0.0/8, 192.168.1.7') },
   },
   isValid: ({ actions }) => actions.length > 0,
-  command: (values) => command('policy', 'create', values.user, '--resources', resourceOf(values), '--actions', values.actions.join(','),
+  command: (values) => command('policy create', [values.user], '--resources', resourceOf(values), '--actions', values.actions.join(','),
     ...option('--source-ips', splitList(values.source_ips).join(',')), '--decision', values.decision),
   success: t('Policy added'),
   run: async (values) => void await send('POST', path`v1/users/${values.user}/policies`,
@@ -92,29 +92,21 @@ const decisionBadge = ({ deny }) => (deny ? badge(t('Deny'), 'danger') : badge(t
 const scope = ({ actions, source_ips }) => [actions.join(', '), ...source_ips].join(' · ');
 
 /** The broker deletes the allow and the deny policy of a resource together, so the dialog lists both. */
-function deletePolicy({ user, resource }) {
-  const details = h('div', {}, loading());
+const deletePolicy = ({ user, resource }) => formDialog({
+  title: t('Delete policy'),
   // The page is not refreshed, so its policies may be stale.
-  const previewed = get('v1/users').then(({ users }) => {
+  impact: async () => {
+    const { users } = await get('v1/users');
     const deleted = users.find((it) => it.name === user)?.policies.filter((it) => it.resource === resource) ?? [];
-    fill(details, h('div', { class: 'preview' },
-      h('p', {}, t('These policies of {0} for {1} will be deleted:', user, resource)),
+    return [h('p', {}, t('These policies of {0} for {1} will be deleted:', user, resource)),
       deleted.map((it) => h('p', {}, decisionBadge(it), ' ', h('code', {}, scope(it)))),
-      deleted.some((it) => it.deny) && h('strong', {}, t('Without the deny policy, the user may gain access through another policy.'))));
-  });
-  previewed.catch((error) => fill(details, errorNotice(error)));
-  formDialog({
-    title: t('Delete policy'),
-    details,
-    destructive: true,
-    command: () => command('policy', 'delete', user, '--resources', resource),
-    success: t('Policy deleted'),
-    run: async () => {
-      await previewed;
-      await send('POST', path`v1/users/${user}/policies`, { removed: [resource] });
-    },
-  });
-}
+      deleted.some((it) => it.deny) && h('strong', {}, t('Without the deny policy, the user may gain access through another policy.'))];
+  },
+  destructive: true,
+  command: () => command('policy delete', [user], '--resources', resource),
+  success: t('Policy deleted'),
+  run: async () => void await send('POST', path`v1/users/${user}/policies`, { removed: [resource] }),
+});
 
 const userActions = (user) => menu(user.name, [
   { text: t('Add policy'), icon: 'plus', onclick: () => addPolicy([user]) },

@@ -155,6 +155,7 @@ export default {
   'Lag': '堆积量',
   'Lagging': '消费滞后',
   'Last 10 seconds': '最近 10 秒',
+  'The average of up to the last 70 seconds': '最近至多 70 秒的平均值',
   'Last hour': '最近一小时',
   'Last log index': '最新日志索引',
   'Last seen {0}': '最近活动于 {0}',

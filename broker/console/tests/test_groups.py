@@ -23,7 +23,7 @@ def groups(browser, cluster):
     for to, extra in [("earliest", []), ("time", ["at"]), ("offset", ["offset"])]:
         browser.fill("dialog", to=to)
         shown = browser.js("[...document.querySelectorAll('dialog [name]')].filter((it) => it.checkVisibility()).map((it) => it.name)")
-        assert shown == ["topic", "queue", "to", *extra], shown
+        assert [name for name in shown if name != "broker_group"] == ["topic", "queue", "to", *extra], shown
     browser.press("Cancel")
     [queue] = here.get("groups/archive")["progress"]
     queue_key = "queue " + f"{queue['broker_group']}:0".lstrip(":")
@@ -32,6 +32,15 @@ def groups(browser, cluster):
         assert [it["next_offset"] for it in here.get("groups/archive")["progress"]] == [offset], place
         # Without a queue, the dialog resets the offsets in all broker groups, and so must its command.
         assert ("--queue 0" in command) if "queue" in place else ("--broker-group" not in command), command
+    here.post("groups/archive/offsets", {"topic": "orders", "position": {"kind": "LATEST"}, "execute": True})
+    browser.open("#/groups")
+    browser.open("#/groups/archive")
+    browser.sees("orders")
+    browser.press("Reset offsets")
+    for topic, count in [("orders", 4), ("payments", 1)]:
+        browser.fill("dialog", topic=topic)
+        assert browser.js("document.querySelectorAll('dialog [name=queue] option:enabled').length") == 1 + count, topic
+    browser.press("Cancel")
     browser.act("Delete", "delete_group", preview="payments", name="archive")
     assert here.status("GET", "groups/archive") == 404
 

@@ -181,6 +181,13 @@ def dead_letters(browser, cluster):
     browser.act("Purge selected", "purge_dead_letters", preview="deleted permanently: 2")
     browser.counts(ROWS, 24)
 
+    browser.open("#/dead-letters/refunder?to=2020-01-01T00:00:00")
+    browser.press("Purge all")
+    browser.sees("The search of the table does not apply here", within="dialog.modal")
+    browser.press("Cancel")
+    browser.open("#/dead-letters/refunder")
+    browser.counts(ROWS, 24)
+
     search(browser, by="origin", what="payments")
     browser.sees("No matches")
     search(browser, by="tag", what="card")

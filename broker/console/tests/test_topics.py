@@ -55,6 +55,12 @@ def topics(browser, cluster):
     browser.sees("72 h", "Broker default")
     browser.act("Delete", "delete_topic", preview="will be deleted: 1.", name="made-normal")
     assert here.status("GET", "topics/made-normal") == 404
+    # The command line must not treat this name as an option.
+    browser.open("#/topics")
+    assert browser.act("Create topic", "create_topic", name="--queues").endswith(" -- --queues")
+    command = browser.act("Edit", "update_topic", preview="will expire immediately: 0", retention="90", unit="60000")
+    assert command.index("--execute") < command.index(" -- "), command
+    browser.act("Delete", "delete_topic", preview="will be deleted: 0.", name="--queues")
 
 
 PARTS = [lists, topics]
