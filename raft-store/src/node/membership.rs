@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 use prost::Message;
@@ -255,7 +255,8 @@ impl Member {
         changed.map(|changed| Some(changed.log_id)).map_err(|error| match error {
             RaftError::APIError(
                 ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
-            ) => ChangeError::NotLeader,
+            )
+            | RaftError::Fatal(Fatal::Stopped) => ChangeError::NotLeader,
             RaftError::APIError(
                 ClientWriteError::PreconditionFailed(_)
                 | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
