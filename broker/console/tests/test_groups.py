@@ -19,13 +19,15 @@ def groups(browser, cluster):
         assert here.get("groups/archive")["group"]["paused"] == paused
         browser.sees("Resume" if paused else "Pause")
     cluster.receive("archive", "payments")
+    [queue] = here.get("groups/archive")["progress"]
+    # A queue names its broker group only if the cluster has several.
+    offset_fields = ["offset", "broker_group"] if queue["broker_group"] else ["offset"]
     browser.press("Reset offsets")
-    for to, extra in [("earliest", []), ("time", ["at"]), ("offset", ["offset"])]:
+    for to, extra in [("earliest", []), ("time", ["at"]), ("offset", offset_fields)]:
         browser.fill("dialog", to=to)
         shown = browser.js("[...document.querySelectorAll('dialog [name]')].filter((it) => it.checkVisibility()).map((it) => it.name)")
-        assert [name for name in shown if name != "broker_group"] == ["topic", "queue", "to", *extra], shown
+        assert shown == ["topic", "queue", "to", *extra], shown
     browser.press("Cancel")
-    [queue] = here.get("groups/archive")["progress"]
     queue_key = "queue " + f"{queue['broker_group']}:0".lstrip(":")
     for offset, place in [(0, {"to": "earliest"}), (3, {"to": "latest"}), (1, {"to": "offset", "offset": "1", "queue": queue_key}), (0, {"to": "time", "at": "2020-01-01T00:00"})]:
         command = browser.act("Reset offsets", "reset_offset", preview="New offset", topic="payments", **place)
