@@ -9,7 +9,7 @@ use std::{env, fs};
 use raftmq_proto::raftmq::DiscoverRequest;
 use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
 use raftmq_proto::signature::Credentials;
-use raftmq_transport::{Plaintext, TlsError, init_operator_tls};
+use raftmq_transport::{Plaintext, TlsError, init_operator_tls, probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -19,15 +19,8 @@ static INSTALLED: OnceLock<Security> = OnceLock::new();
 
 /// The timeout of each probe in [`connection_problem`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The HTTP/2 connection preface and an empty `SETTINGS` frame.
-const HTTP2_PROBE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-const HTTP1_PROBE: &[u8] = b"HEAD / HTTP/1.0\r\n\r\n";
-/// An empty `ClientHello`, to which a TLS server responds with an alert.
-const TLS_PROBE: &[u8] = b"\x16\x03\x01\0\x04\x01\0\0\0";
+/// The content type of a TLS alert record (RFC 8446, section 5.1).
 const TLS_ALERT: u8 = 0x15;
-/// A remoting request with an unassigned code and a binary header without fields.
-const REMOTING_PROBE: &[u8] =
-    b"\0\0\0\x19\x01\0\0\x15\x7f\xff\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
 /// How this process authenticates servers and itself.
 #[derive(Clone, Default)]
@@ -122,16 +115,16 @@ pub(crate) async fn connection_problem(address: &str, cause: &str) -> Option<Str
         return None;
     }
     let responds_to = async |request| first_byte(address, request).await.ok();
-    let problem = if responds_to(HTTP2_PROBE).await? == Some(0) {
-        if security.tls_ca.is_none() || responds_to(TLS_PROBE).await?.is_some() {
+    let problem = if responds_to(probe::HTTP2).await? == Some(0) {
+        if security.tls_ca.is_none() || responds_to(probe::TLS).await?.is_some() {
             return None;
         }
         "this port does not use TLS, but a CA file is set"
-    } else if responds_to(HTTP1_PROBE).await? == Some(b'H') {
+    } else if responds_to(probe::HTTP1).await? == Some(b'H') {
         "this is an HTTP port; use the gRPC port of a name server or broker, by default 8081"
-    } else if responds_to(REMOTING_PROBE).await? == Some(0) {
+    } else if responds_to(probe::REMOTING).await? == Some(0) {
         "this is a remoting port; use the gRPC port of the same server, by default 8081"
-    } else if responds_to(TLS_PROBE).await? != Some(TLS_ALERT) {
+    } else if responds_to(probe::TLS).await? != Some(TLS_ALERT) {
         return None;
     } else if security.tls_ca.is_none() {
         "this port requires TLS"

@@ -262,7 +262,7 @@ impl Acceptor {
             Ok(Ok(negotiated)) => negotiated,
             Ok(Err(HandshakeError::Probe)) => return,
             Ok(Err(error)) => {
-                if error.is_tls_error() && metrics.rejection_log.should_log() {
+                if error.tls_cause().is_some_and(|cause| metrics.rejection_log.should_log(cause)) {
                     warn!(
                         %peer, port = metrics.port, %error,
                         "connection rejected (logged once a minute)"

@@ -9,13 +9,13 @@ use std::pin::Pin;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_rustls::{TlsAcceptor, rustls};
 
 use crate::connect::Stream;
 use crate::crc_stream::{CRC_MAGIC, CrcStream};
-use crate::tls;
 use crate::tls::{Certificates, Role};
+use crate::{probe, tls};
 
 /// The content type of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -86,8 +86,8 @@ impl Transport {
     }
 }
 
-/// The number of bytes of a rejected TLS `ClientHello` that are inspected.
-const CLIENT_HELLO_BYTES: usize = 4096;
+/// The number of bytes at the start of a connection that are searched for the marker of a probe.
+const PROBE_BYTES_MAX: usize = 4096;
 
 /// A connection whose transport, protocol and role have been determined.
 pub(crate) struct Negotiated {
@@ -101,8 +101,7 @@ pub(crate) struct Negotiated {
 /// The reason why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    /// The client disconnected without sending data, or only checked whether the port has a
-    /// certificate. This is not logged.
+    /// The client disconnected without sending data, or sent a [`probe`]. This is not logged.
     #[error("the connection only probed the port")]
     Probe,
     #[error("unknown protocol: expected HTTP/2 or the remoting protocol")]
@@ -119,10 +118,30 @@ pub(crate) enum HandshakeError {
     Io(#[from] io::Error),
 }
 
+/// A class of handshake errors that misconfigured TLS settings or certificates can cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum TlsCause {
+    Disabled,
+    Required,
+    WrongRole,
+    /// The client certificate has expired, is from another CA or is malformed.
+    InvalidCertificate,
+    Other,
+}
+
 impl HandshakeError {
-    /// Returns whether the error may be caused by misconfigured TLS or certificates.
-    pub(crate) fn is_tls_error(&self) -> bool {
-        matches!(self, Self::TlsDisabled | Self::TlsRequired | Self::WrongRole(_) | Self::Tls(_))
+    /// Returns the class of the error, or `None` if it has nothing to do with TLS.
+    pub(crate) fn tls_cause(&self) -> Option<TlsCause> {
+        match self {
+            Self::TlsDisabled => Some(TlsCause::Disabled),
+            Self::TlsRequired => Some(TlsCause::Required),
+            Self::WrongRole(_) => Some(TlsCause::WrongRole),
+            Self::Tls(error) => match error.get_ref().and_then(|error| error.downcast_ref()) {
+                Some(rustls::Error::InvalidCertificate(_)) => Some(TlsCause::InvalidCertificate),
+                _ => Some(TlsCause::Other),
+            },
+            Self::Probe | Self::UnknownProtocol | Self::Io(_) => None,
+        }
     }
 }
 
@@ -135,22 +154,45 @@ impl HandshakeError {
 /// This function is not cancel safe, because it consumes bytes. Dropping the future closes the
 /// connection.
 pub(crate) async fn handshake(
-    mut tcp: TcpStream,
+    tcp: TcpStream,
     protocol: Protocol,
     tls: Option<Certificates>,
     required_role: Option<Role>,
 ) -> Result<Negotiated, HandshakeError> {
-    let mut first_byte = [0];
-    if tcp.peek(&mut first_byte).await? == 0 {
-        return Err(HandshakeError::Probe);
-    }
+    let (first_byte, is_probe) = peek(&tcp).await?;
+    let result = negotiate(tcp, first_byte, protocol, tls, required_role).await;
+    result.map_err(|error| match error.tls_cause() {
+        // The marker must not let a client try out certificates without being logged.
+        Some(TlsCause::WrongRole | TlsCause::InvalidCertificate) => error,
+        _ if is_probe => HandshakeError::Probe,
+        _ => error,
+    })
+}
+
+/// Waits for data without consuming it. Returns the first byte and whether the data is a probe.
+async fn peek(tcp: &TcpStream) -> Result<(u8, bool), HandshakeError> {
+    // An idle connection must not hold the buffer.
+    tcp.peek(&mut [0]).await?;
+    let mut received = vec![0; PROBE_BYTES_MAX];
+    let len = tcp.peek(&mut received).await?;
+    let received = &received[..len];
+    Ok((*received.first().ok_or(HandshakeError::Probe)?, probe::is_probe(received)))
+}
+
+async fn negotiate(
+    mut tcp: TcpStream,
+    first_byte: u8,
+    protocol: Protocol,
+    tls: Option<Certificates>,
+    required_role: Option<Role>,
+) -> Result<Negotiated, HandshakeError> {
     let trusts_all = tls.as_ref().is_none_or(Certificates::trusts_all);
     let granted_role = if trusts_all { Role::Broker } else { Role::Anonymous };
     let negotiated =
         |transport, (protocol, prefix), role| Negotiated { transport, protocol, role, prefix };
     if protocol == Protocol::Http1 {
         let transport = match tls {
-            Some(tls) if first_byte == [TLS_HANDSHAKE] => {
+            Some(tls) if first_byte == TLS_HANDSHAKE => {
                 let acceptor = TlsAcceptor::from(tls.http1_server_config());
                 let stream = acceptor.accept(tcp).await.map_err(HandshakeError::Tls)?;
                 Transport::Tls(Box::new(stream))
@@ -159,13 +201,8 @@ pub(crate) async fn handshake(
         };
         return Ok(negotiated(transport, (protocol, Bytes::new()), granted_role));
     }
-    if first_byte == [TLS_HANDSHAKE] {
-        let Some(tls) = tls else {
-            let mut hello = vec![0; CLIENT_HELLO_BYTES];
-            let len = tcp.peek(&mut hello).await?;
-            let is_probe = crate::inspect::is_probe(&hello[..len]);
-            return Err(if is_probe { HandshakeError::Probe } else { HandshakeError::TlsDisabled });
-        };
+    if first_byte == TLS_HANDSHAKE {
+        let tls = tls.ok_or(HandshakeError::TlsDisabled)?;
         let acceptor = TlsAcceptor::from(tls.server_config(required_role));
         let mut stream = acceptor.accept(tcp).await.map_err(HandshakeError::Tls)?;
         let granted_role =
@@ -179,7 +216,7 @@ pub(crate) async fn handshake(
     if tls.is_some_and(|tls| !tls.allow_plaintext(required_role)) {
         return Err(HandshakeError::TlsRequired);
     }
-    if first_byte == CRC_MAGIC[..1] {
+    if first_byte == CRC_MAGIC[0] {
         let mut stream = accept_crc_stream(tcp).await?;
         let detected = detect_protocol(&mut stream).await?;
         return Ok(negotiated(Transport::Crc(Box::new(stream)), detected, granted_role));

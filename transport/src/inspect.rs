@@ -14,6 +14,7 @@ use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme}
 use tokio_rustls::{TlsConnector, rustls};
 
 use crate::connect::connect_tcp;
+use crate::probe;
 use crate::tls::{provider, read_expiry};
 
 /// Returns the earliest expiry in the certificate chain of the server at `host:port`, as Unix time
@@ -30,7 +31,8 @@ pub async fn fetch_certificate_expiry(address: &str) -> io::Result<u64> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAny))
         .with_no_client_auth();
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), PROBE_PROTOCOL.to_vec()];
+    // No server selects the last protocol. It identifies this connection as a probe.
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), probe::MARKER.to_vec()];
     // A load balancer may select the certificate by this name (SNI).
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']).to_owned();
@@ -45,15 +47,6 @@ pub async fn fetch_certificate_expiry(address: &str) -> io::Result<u64> {
     let expiry =
         expiry.ok_or_else(|| io::Error::other("failed to parse the server's certificate"))?;
     Ok(u64::try_from(expiry).unwrap_or(0) * 1000)
-}
-
-/// The ALPN name that marks the handshake of [`fetch_certificate_expiry`]. No server selects it.
-const PROBE_PROTOCOL: &[u8] = b"raftmq-certificate-probe";
-
-/// Returns whether `client_hello` comes from [`fetch_certificate_expiry`], which also tries ports
-/// without TLS and so is no sign of a misconfigured client.
-pub(crate) fn is_probe(client_hello: &[u8]) -> bool {
-    client_hello.windows(PROBE_PROTOCOL.len()).any(|bytes| bytes == PROBE_PROTOCOL)
 }
 
 #[derive(Debug)]

@@ -24,7 +24,8 @@
 //! - Every connection that [`Incoming`] yields has completed protocol detection; a gRPC connection
 //!   has sent the HTTP/2 preface.
 //! - An idle, slow or malformed client never delays accepting other clients.
-//! - Every connection that the accept loop rejects or evicts is counted in a metric.
+//! - Every connection that the accept loop rejects or evicts is counted in a metric, except for a
+//!   [`probe`] whose handshake fails.
 //!
 //! HTTP/2 itself and its keep-alive are left to tonic. The PROXY protocol is not supported.
 
@@ -39,6 +40,7 @@ mod http;
 mod inspect;
 mod limits;
 mod metrics;
+pub mod probe;
 mod quota;
 mod requests;
 mod response_body;

@@ -1,8 +1,12 @@
 //! Connection metrics of a port, and rate limiting for the log lines about rejected connections.
 
+use std::collections::HashMap;
+use std::hash::Hash;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+
+use crate::handshake::TlsCause;
 
 /// The minimum interval between two log lines that a [`RejectionLogLimiter`] allows.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,16 +39,25 @@ impl RejectReason {
 
 /// A rate limiter for log lines about connections rejected because of TLS or a certificate. It does
 /// not affect metrics, which count every rejection.
-#[derive(Default)]
-pub struct RejectionLogLimiter(Mutex<Option<Instant>>);
+///
+/// Each `Cause` has its own limit, so that a frequent cause does not hide another. The type must
+/// have only a few values.
+pub struct RejectionLogLimiter<Cause = ()>(Mutex<HashMap<Cause, Instant>>);
 
-impl RejectionLogLimiter {
-    /// Returns whether to log this rejection: the first is logged, and then at most one per minute.
-    pub fn should_log(&self) -> bool {
+impl<Cause> Default for RejectionLogLimiter<Cause> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<Cause: Eq + Hash> RejectionLogLimiter<Cause> {
+    /// Returns whether to log this rejection: the first with this `cause` is logged, and then at
+    /// most one per minute.
+    pub fn should_log(&self, cause: Cause) -> bool {
         let mut last_logged = self.0.lock();
-        let should_log = last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        let should_log = last_logged.get(&cause).is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
         if should_log {
-            *last_logged = Some(Instant::now());
+            last_logged.insert(cause, Instant::now());
         }
         should_log
     }
@@ -53,7 +66,7 @@ impl RejectionLogLimiter {
 /// The metrics of one port.
 pub(crate) struct PortMetrics {
     pub(crate) port: &'static str,
-    pub(crate) rejection_log: RejectionLogLimiter,
+    pub(crate) rejection_log: RejectionLogLimiter<TlsCause>,
 }
 
 impl PortMetrics {

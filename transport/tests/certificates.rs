@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raftmq_transport::{
-    Authority, Certificates, IssuedCertificate, Listener, NODE_NAME, Plaintext, Role, Tls,
+    Authority, Certificates, IssuedCertificate, Listener, NODE_NAME, Plaintext, Role, Tls, probe,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -171,6 +171,36 @@ async fn plaintext_policy_is_enforced_per_port() {
             let address = serve(&certificates, port).await;
             assert_eq!(connect_without_tls(address).await.ok(), expected, "{plaintext:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn each_cause_of_a_rejection_is_logged_once_and_probes_are_not() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+    let _logging = tracing::subscriber::set_default(subscriber);
+    let logged = || std::fs::read_to_string(log.path()).unwrap();
+    let files = Files::new();
+    let port = serve(&files.load(None), Some(Role::Broker)).await;
+
+    for request in [probe::HTTP2, probe::HTTP1, probe::REMOTING, probe::TLS] {
+        let mut stream = TcpStream::connect(port).await.unwrap();
+        stream.write_all(request).await.unwrap();
+        // The server resets the connection if it has not read the whole request.
+        let _end = stream.read_to_end(&mut Vec::new()).await;
+    }
+    assert_eq!(logged(), "");
+
+    let operator = files.authority.issue_operator("me").unwrap();
+    let untrusted = Authority::new().unwrap().issue_broker(&[]).unwrap();
+    for _ in 0..2 {
+        connect_without_tls(port).await.unwrap_err();
+        for identity in [None, Some(&operator), Some(&untrusted)] {
+            connect(port, &files.path("ca.crt"), identity).await.unwrap_err();
+        }
+    }
+    for cause in ["without TLS", "may not connect to this port", "invalid peer certificate"] {
+        assert_eq!(logged().matches(cause).count(), 1, "{}", logged());
     }
 }
 

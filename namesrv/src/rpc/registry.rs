@@ -35,7 +35,7 @@ impl Registry {
         let caller = request.extensions().get::<ConnectionInfo>();
         let Some(peer) = caller.filter(|caller| caller.role < Role::Broker) else { return Ok(()) };
         metrics::unauthenticated_registration();
-        if self.rejection_log.should_log() {
+        if self.rejection_log.should_log(()) {
             warn!(from = %peer.address, "rejected a registration without a broker certificate");
         }
         Err(Status::unauthenticated(format!(
