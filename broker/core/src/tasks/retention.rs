@@ -298,12 +298,21 @@ struct PendingBytes {
     bytes: u64,
     /// The size of pending and compacted messages in deleted topics that can still be restored.
     deleted_bytes: u64,
+    /// The size of the local log when the sizes were computed.
+    log_bytes: u64,
     /// The expiry of the cached sizes, or `None` if they have not been computed yet.
     valid_until: Option<time::Instant>,
 }
 
 impl PendingBytes {
-    fn count(node: &Node) -> Self {
+    /// Returns whether the sizes have expired, or the log has grown by more than a quarter. New
+    /// pending messages would otherwise count as space that relocation can free.
+    fn is_stale(&self, log_bytes: u64) -> bool {
+        log_bytes > self.log_bytes + self.log_bytes / 4
+            || self.valid_until.is_none_or(|until| time::Instant::now() >= until)
+    }
+
+    fn count(node: &Node, log_bytes: u64) -> Self {
         let started = time::Instant::now();
         let topic_ids = BTreeSet::from_iter(node.state.filter_map_topics(|topic| Some(topic.id())));
         let (mut deleted_ids, mut deleted_bytes) = (BTreeSet::new(), 0);
@@ -323,7 +332,7 @@ impl PendingBytes {
             true
         });
         let valid_until = time::Instant::now() + started.elapsed() * CACHE_TTL_FACTOR;
-        Self { bytes, deleted_bytes, valid_until: Some(valid_until) }
+        Self { bytes, deleted_bytes, log_bytes, valid_until: Some(valid_until) }
     }
 }
 
@@ -391,8 +400,8 @@ fn compute_cutoffs(
     if usage.shortfall == 0 && !exceeds_size_limit(usage.total) {
         return (cutoffs, pending);
     }
-    if pending.valid_until.is_none_or(|until| time::Instant::now() >= until) {
-        pending = PendingBytes::count(node);
+    if pending.is_stale(usage.total) {
+        pending = PendingBytes::count(node, usage.total);
     }
     let deleted_bytes = if usage.shortfall > 0 { 0 } else { pending.deleted_bytes };
     let relocatable_bytes = compacted_bytes(node) + pending.bytes + deleted_bytes;
