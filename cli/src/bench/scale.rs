@@ -309,7 +309,12 @@ impl Scale {
             0 => 0,
             default_count => self.args.count.unwrap_or(default_count).max(1),
         };
-        let setup_tasks = self.in_background(self.set_up(scenario, count)).await?;
+        let set_up = Box::pin(self.set_up(scenario, count));
+        let setup_tasks = match scenario {
+            // This setup leaves no task running, and could time out at low priority.
+            BackgroundLoad::Backlog => set_up.await?,
+            _ => self.in_background(set_up).await?,
+        };
         let (mut baseline, mut sends, mut slow_applies) = (Vec::new(), Vec::new(), 0);
         let (mut idle, mut idle_cpu) = (Duration::ZERO, Some(Duration::ZERO));
         for _ in 0..self.args.rounds {
