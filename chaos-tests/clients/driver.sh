@@ -43,8 +43,13 @@ build-python)
     ;;
 build-node)
     mkdir -p "$out/app"
-    rm -rf "$out/app/src"
-    cp -R "$here/src" "$here/package.json" "$here/package-lock.json" "$here/.npmrc" "$out/app/"
+    # Leave unchanged files alone, because a concurrent test may be starting the driver.
+    for name in src package.json package-lock.json .npmrc; do
+        if ! diff -r "$here/$name" "$out/app/$name" > /dev/null 2>&1; then
+            rm -rf "$out/app/$name"
+            cp -R "$here/$name" "$out/app/"
+        fi
+    done
     if ! cmp -s "$here/package-lock.json" "$out/app/installed-lock.json"; then
         # No package needs its install script, because native code ships prebuilt.
         (cd "$out/app" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error)

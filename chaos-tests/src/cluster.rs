@@ -561,11 +561,12 @@ impl Cluster {
     ) -> anyhow::Result<Vec<wire::ConsumerGroup>> {
         let mut admin = self.admin().await?;
         for request in topics {
-            admin.create_topic(request.clone()).await.with_context(|| request.name.clone())?;
+            let topic = retry_unavailable(async || admin.create_topic(request.clone()).await).await;
+            topic.with_context(|| request.name.clone())?;
         }
         let mut created = Vec::new();
         for request in groups {
-            let group = admin.create_group(request.clone()).await;
+            let group = retry_unavailable(async || admin.create_group(request.clone()).await).await;
             created.push(group.with_context(|| request.name.clone())?.into_inner());
         }
         for server in &self.name_servers {
@@ -886,4 +887,16 @@ pub(crate) async fn http_get(address: &str, path: &str) -> anyhow::Result<String
 pub fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Repeats an admin request that is rejected as unavailable, as it is after a stall of the machine
+/// has outlasted the leader's lease.
+async fn retry_unavailable<T>(
+    mut request: impl AsyncFnMut() -> Result<T, tonic::Status>,
+) -> anyhow::Result<T> {
+    let attempt = async || match request().await {
+        Err(status) if status.code() == tonic::Code::Unavailable => Err(status.into()),
+        response => Ok(response),
+    };
+    Ok(eventually("a leader to accept the request", CLUSTER_TIMEOUT, attempt).await??)
 }

@@ -3,19 +3,25 @@
 //!
 //! Each server has a unique loopback address, so all servers can use the same port numbers.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Returns an address in 127.0.0.0/8 for one server. Addresses repeat only after 255 calls, or
-/// between processes whose IDs are equal modulo 16,384.
+/// Returns an address in 127.0.0.0/8 for one server. Addresses repeat only after 255 calls, and
+/// concurrent processes get different addresses.
 pub fn unique_host() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    // The process ID separates concurrent test processes. The last octet is never 255, which avoids
-    // the broadcast address.
-    let number =
-        ((std::process::id() % (1 << 14)) << 8) | (NEXT.fetch_add(1, Ordering::Relaxed) % 255);
-    Ipv4Addr::from(127 << 24 | 3 << 22 | number)
+    // The bound socket reserves the prefix for this process.
+    static PREFIX: LazyLock<(u32, UdpSocket)> = LazyLock::new(|| {
+        let reserve = |number: u32| {
+            let prefix = 127 << 24 | 3 << 22 | (number % (1 << 14)) << 8;
+            Some((prefix, UdpSocket::bind((Ipv4Addr::from(prefix), 28600)).ok()?))
+        };
+        (std::process::id()..).take(1 << 14).find_map(reserve).expect("a prefix is free")
+    });
+    // The last octet is never 255, which avoids the broadcast address.
+    Ipv4Addr::from(PREFIX.0 | (NEXT.fetch_add(1, Ordering::Relaxed) % 255))
 }
 
 /// Returns the options with which a broker listens on four consecutive ports, starting at

@@ -243,7 +243,7 @@ pub async fn lite_topics_of_a_dead_consumer_are_taken_over(
 ) -> anyhow::Result<()> {
     let driver = ctx.driver;
     let (topic, group) = SCOPE.prepare(ctx, CreateGroupRequest::default()).await?;
-    let (another, victim) = (ctx.another_driver("another")?, ctx.name("victim"));
+    let (another, victim) = (ctx.another_driver("another").await?, ctx.name("victim"));
     // The victim's listener never returns.
     let stuck = json!({ "kind": "lite_push", "stuck": true });
     another.consumer(&victim, &group, &topic, stuck).await?;

@@ -41,9 +41,15 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
 
 /// Broker flags that start transaction checks within seconds, and create consumer groups
-/// automatically, as remoting clients expect.
-const BROKER_OPTIONS: [&str; 3] =
-    ["--transaction-timeout=5s", "--transaction-check-interval=1s", "--auto-create-groups=true"];
+/// automatically, as remoting clients expect. No node of the shared cluster fails, so its election
+/// timeouts are long enough that a stall of the machine does not replace the leader.
+const BROKER_OPTIONS: [&str; 5] = [
+    "--transaction-timeout=5s",
+    "--transaction-check-interval=1s",
+    "--auto-create-groups=true",
+    "--election-timeout-min=3s",
+    "--election-timeout-max=4s",
+];
 
 /// The default number of concurrent scenarios. Most scenarios spend most of their time waiting.
 const CONCURRENT_SCENARIOS: usize = 8;
@@ -281,7 +287,7 @@ impl Fixture {
             let driver = self.drivers[&client].get_or_try_init(async || {
                 client.build()?;
                 let driver = start_driver(client, cluster, &self.directory.join(client.name()))?;
-                warm_up(cluster, &driver).await?;
+                warm_up(cluster, &driver, format!("first-{}", client.name())).await?;
                 anyhow::Ok(driver)
             });
             let (shared, directory) = (driver.await?, self.directory.as_path());
@@ -329,8 +335,7 @@ fn start_driver(client: Client, cluster: &Cluster, directory: &Path) -> anyhow::
 
 /// Retries a send until one message is stored. On a busy machine, a Java client takes longer to
 /// load its classes than its request timeout allows.
-async fn warm_up(cluster: &Cluster, driver: &Driver) -> anyhow::Result<()> {
-    let topic = format!("first-{}", driver.client.name());
+async fn warm_up(cluster: &Cluster, driver: &Driver, topic: String) -> anyhow::Result<()> {
     cluster.create_topics_and_groups(std::slice::from_ref(&topic), &[]).await?;
     let mut attempt = 0;
     eventually("a first message", EVENT_TIMEOUT, async || {
@@ -395,8 +400,11 @@ impl TestContext<'_> {
     }
 
     /// Starts another driver process for the same client.
-    fn another_driver(&self, name: &str) -> anyhow::Result<Driver> {
-        start_driver(self.client, self.cluster, &self.directory.join(self.name(name)))
+    async fn another_driver(&self, name: &str) -> anyhow::Result<Driver> {
+        let name = self.name(name);
+        let driver = start_driver(self.client, self.cluster, &self.directory.join(&name))?;
+        warm_up(self.cluster, &driver, format!("first-{name}")).await?;
+        Ok(driver)
     }
 
     /// Starts a producer, and sends `bodies` one at a time.

@@ -41,7 +41,7 @@ pub async fn queues_are_rebalanced_within_a_second(ctx: &TestContext<'_>) -> any
     let (producer, survivor) = (ctx.name("producer"), ctx.name("stays"));
     driver.consumer(&survivor, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
-    let another = ctx.another_driver("another")?;
+    let another = ctx.another_driver("another").await?;
     // `another` is a second client process. Warm it up, so that startup costs such as Java class
     // loading are not measured.
     let warm = ctx.name("warm");

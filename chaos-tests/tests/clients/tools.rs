@@ -168,9 +168,11 @@ async fn mqadmin_shows_settings(
     ensure!(retries.is_some_and(|line| line.trim().ends_with(" 5")), "{shown}");
     let shown = ctx.mqadmin(&["getBrokerConfig", "-c", "DefaultCluster"]).await?;
     ensure!(shown.contains("SYNC_FLUSH"), "{shown}");
-    let path = ctx.directory.to_string_lossy();
+    let directory = ctx.directory.join(ctx.name("export"));
+    std::fs::create_dir_all(&directory)?;
+    let path = directory.to_string_lossy();
     ctx.mqadmin(&["exportMetadata", "-c", "DefaultCluster", "-f", &path]).await?;
-    let exported = std::fs::read(ctx.directory.join("metadata.json"))?;
+    let exported = std::fs::read(directory.join("metadata.json"))?;
     let exported: serde_json::Value = serde_json::from_slice(&exported)?;
     ensure!(
         exported["topicConfigTable"][topic]["writeQueueNums"]

@@ -47,6 +47,7 @@ final class Producer implements Client {
         producer.setUseTLS(Main.is(command, "tls"));
         producer.setVipChannelEnabled(Main.is(command, "vip"));
         producer.setSendMsgTimeout((int) Main.number(command, "timeout_ms", 3_000));
+        producer.setMqClientApiTimeout(Math.max(3_000, producer.getSendMsgTimeout()));
         producer.start();
     }
 
