@@ -1016,7 +1016,7 @@ mod tests {
         };
         assert!(produce::can_merge(&session, &send("t", "a")));
         assert_eq!(produce::rate_limit(&session, &send("limited", "a")), Some(("limited", 1)));
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let deadline = Instant::now() + 10 * REQUEST_TIMEOUT;
         assert!(session.handle_merged(&[send("t", "a"), send("t", "b")], deadline).await.is_some());
         assert!(session.handle_merged(&[send("t", "c"), send("t", "")], deadline).await.is_none());
         let signed = send("t", "a").with("AccessKey", "other");
@@ -1053,7 +1053,7 @@ mod tests {
         let batch = Frame::request(codes::SEND_BATCH_MESSAGE).with("b", "t");
         let batch = batch.with_body(encode_batch(&vec![sent; 200]));
         let unread = session
-            .handle(batch.clone(), Ticket::default(), Instant::now() + REQUEST_TIMEOUT)
+            .handle(batch.clone(), Ticket::default(), Instant::now() + 10 * REQUEST_TIMEOUT)
             .await
             .unwrap();
         assert_eq!(unread.frame.code, codes::SUCCESS, "{}", unread.frame.remark);

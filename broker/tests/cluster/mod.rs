@@ -6,10 +6,11 @@
 
 #![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use raftmq_broker::{Broker, Config, Member, StartError, Tls};
@@ -29,6 +30,15 @@ pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// printed value with the limit for `name` in `benchmarks/limits.txt`.
 pub fn report_latency(name: &str, latency: Duration) {
     println!("measured {name}_ms {}", latency.as_millis());
+}
+
+/// Polls `condition` until it returns true. Panics after [`TEST_TIMEOUT`].
+pub async fn wait_for(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let started = Instant::now();
+    while !condition().await {
+        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting until {description}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// An in-process broker group. A stopped node keeps its configuration and data, and its entry in
@@ -164,6 +174,21 @@ impl Cluster {
         panic!("timed out waiting for a leader");
     }
 
+    /// Transfers leadership until node `index` is the leader. The leader rejects a transfer to a
+    /// node that is not a voter or has not caught up, and a third node can win the election.
+    pub async fn make_leader(&self, index: usize) {
+        let request =
+            wire::TransferLeaderCommand { to_node_id: index as u64 + 1, ..Default::default() };
+        wait_for(&format!("node {} is the leader", request.to_node_id), async || {
+            let leader = self.leader().await;
+            if leader != index {
+                let _result = self.admin(leader).await.transfer_leader(request).await;
+            }
+            leader == index
+        })
+        .await;
+    }
+
     pub async fn create_topic_and_group(&self, topic: &str, group: &str) {
         let mut admin = self.admin(self.leader().await).await;
         let topic = wire::CreateTopicRequest { name: topic.into(), ..Default::default() };
@@ -175,7 +200,16 @@ impl Cluster {
     /// Returns the number of retained messages in `topic`, queried through node `index`.
     pub async fn retained_messages(&self, index: usize, topic: &str) -> u64 {
         let request = wire::DescribeTopicRequest { name: topic.into(), local: false };
-        let topic = self.admin(index).await.describe_topic(request).await.unwrap().into_inner();
+        let started = Instant::now();
+        let topic = loop {
+            match self.admin(index).await.describe_topic(request.clone()).await {
+                // A slow purge can keep the leader from confirming its leadership in time.
+                Err(status) if status.code() == tonic::Code::Unavailable => {
+                    assert!(started.elapsed() < TEST_TIMEOUT, "{status}");
+                }
+                response => break response.unwrap().into_inner(),
+            }
+        };
         topic.queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum()
     }
 
@@ -250,7 +284,17 @@ pub async fn receive(
     group: &str,
     wait: Duration,
 ) -> Vec<v2::Message> {
-    let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
+    receive_for(client, topic, group, wait, Duration::from_secs(10)).await
+}
+
+/// Receives like [`receive`], but keeps the messages invisible for `invisible`.
+pub async fn receive_for(
+    client: &mut MessagingServiceClient<Channel>,
+    topic: &str,
+    group: &str,
+    wait: Duration,
+    invisible: Duration,
+) -> Vec<v2::Message> {
     let message = v2::ReceiveMessageRequest {
         group: Some(resource(group)),
         message_queue: Some(v2::MessageQueue {
@@ -259,7 +303,7 @@ pub async fn receive(
             ..Default::default()
         }),
         batch_size: 32,
-        invisible_duration: seconds(10),
+        invisible_duration: prost_types::Duration::try_from(invisible).ok(),
         long_polling_timeout: prost_types::Duration::try_from(wait).ok(),
         ..Default::default()
     };
@@ -308,11 +352,16 @@ async fn connect(address: String) -> Channel {
 }
 
 /// Returns a separate address in 127.0.0.0/8 for a node, so that no other node takes its fixed
-/// ports, even while it is stopped. The address combines the low 13 bits of the process ID with a
-/// counter that wraps after 512 nodes, which makes a collision unlikely.
+/// ports, even while it is stopped. Addresses repeat only after 512 nodes of one process.
 fn new_host() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    let host_bits =
-        ((std::process::id() % (1 << 13)) << 9) | (NEXT.fetch_add(1, Ordering::Relaxed) % 512);
-    Ipv4Addr::from(127 << 24 | 1 << 23 | host_bits)
+    // The bound socket reserves the prefix for this process.
+    static PREFIX: LazyLock<(u32, UdpSocket)> = LazyLock::new(|| {
+        let reserve = |number: u32| {
+            let prefix = 127 << 24 | 1 << 23 | (number % (1 << 13)) << 9;
+            Some((prefix, UdpSocket::bind((Ipv4Addr::from(prefix), 28080)).ok()?))
+        };
+        (std::process::id()..).take(1 << 13).find_map(reserve).unwrap()
+    });
+    Ipv4Addr::from(PREFIX.0 | (NEXT.fetch_add(1, Ordering::Relaxed) % 512))
 }

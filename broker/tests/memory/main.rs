@@ -21,6 +21,7 @@ mod streams;
 mod wire;
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -60,9 +61,14 @@ struct Bench {
 impl Bench {
     async fn start() -> Self {
         let _exclusive = EXCLUSIVE.lock().await;
-        // The scrubber reads an entry of a closed segment every minute. That takes up to 17 MiB,
-        // which would count against the request being measured, so no segment may be closed.
-        let cluster = Cluster::start_with(1, |config| config.segment_bytes = u64::MAX).await;
+        // Background work would count against the request being measured.
+        let cluster = Cluster::start_with(1, |config| {
+            // The scrubber reads an entry of a closed segment every minute, using up to 17 MiB.
+            config.segment_bytes = u64::MAX;
+            // Transaction checks rewrite the timers of many half messages at once.
+            config.transaction_timeout = Duration::from_secs(3600);
+        })
+        .await;
         let mut bench = Self { cluster, failures: Vec::new(), _exclusive };
         let methods = inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
         for row in inputs::rows("setup.txt") {
@@ -89,7 +95,14 @@ impl Bench {
                     }
                     None => {
                         let frame = inputs::remoting_frame(row.code(), &fields, &row.body());
-                        wire::remoting(&config.client_listen, &frame).await
+                        let started = Instant::now();
+                        loop {
+                            let sent = wire::remoting(&config.client_listen, &frame).await;
+                            let has_timed_out = sent.0.starts_with(REMOTING_TIMEOUT);
+                            if !has_timed_out || started.elapsed() > TEST_TIMEOUT {
+                                break sent;
+                            }
+                        }
                     }
                 };
                 assert!(is_expected(&outcome, &row.expected), "{}: {outcome}", row.label);
@@ -116,7 +129,8 @@ impl Bench {
         memory.take_peak_bytes();
         ALLOCATOR.reset_peak_usage();
         let before = ALLOCATOR.peak_usage();
-        let (outcome, bytes) = tokio::time::timeout(TEST_TIMEOUT, exchange).await.expect(label);
+        // The largest requests take several seconds of CPU time in a debug build.
+        let (outcome, bytes) = tokio::time::timeout(3 * TEST_TIMEOUT, exchange).await.expect(label);
         let allocated = ALLOCATOR.peak_usage().saturating_sub(before);
         let accounted = memory.take_peak_bytes();
         let [allocated_kib, accounted_kib, kib] = [allocated, accounted, bytes].map(|n| n >> 10);

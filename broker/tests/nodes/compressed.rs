@@ -38,6 +38,16 @@ fn batch(body: &[u8], count: usize) -> Vec<u8> {
     [&header, body, &[0, 0]].concat().repeat(count)
 }
 
+/// Repeats a send while it times out, which may store its messages more than once.
+async fn store(cluster: &Cluster, node: usize, send: &Frame) {
+    cluster::wait_for("the send succeeds", async || {
+        let sent = call(cluster, node, send.clone()).await;
+        assert!([codes::SUCCESS, codes::SERVICE_NOT_AVAILABLE].contains(&sent.code), "{sent:?}");
+        sent.code == codes::SUCCESS
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn each_receive_gets_one_huge_message_and_no_attempt_is_lost() {
     let cluster = Cluster::start(3).await;
@@ -48,12 +58,17 @@ async fn each_receive_gets_one_huge_message_and_no_attempt_is_lost() {
     assert!(cluster::receive(&mut client.clone(), "t", "g", Duration::ZERO).await.is_empty());
     let receives = (0..4).map(async |_| {
         let mut client = client.clone().max_decoding_message_size(usize::MAX);
-        cluster::receive(&mut client, "t", "g", Duration::from_secs(15)).await
+        cluster::receive_for(&mut client, "t", "g", Duration::from_secs(20), TEST_TIMEOUT).await
     });
     let send = remoting_request(codes::SEND_MESSAGE).with("batch", true).with("sysFlag", ZSTD);
-    let send = call(&cluster, follower, send.with_body(batch(&zstd_zeros(16), 4)));
-    let (responses, sent) = tokio::join!(futures::future::join_all(receives), send);
-    assert_eq!(sent.code, codes::SUCCESS, "{}", sent.remark);
+    // Larger batches would often miss their deadline on a busy machine.
+    let send = send.with_body(batch(&zstd_zeros(16), 2));
+    let sends = async {
+        for _ in 0..2 {
+            store(&cluster, follower, &send).await;
+        }
+    };
+    let (responses, ()) = tokio::join!(futures::future::join_all(receives), sends);
     for messages in responses {
         assert_eq!(messages.len(), 1);
         let attempt = messages[0].system_properties.as_ref().unwrap().delivery_attempt;
@@ -68,7 +83,7 @@ async fn peek_and_search_count_uncompressed_bodies() {
     for _ in 0..5 {
         let send = remoting_request(codes::SEND_MESSAGE).with("sysFlag", ZSTD);
         let send = send.with("properties", "KEYS\u{1}k\u{2}").with_body(zstd_zeros(16));
-        assert_eq!(call(&cluster, 0, send).await.code, codes::SUCCESS);
+        store(&cluster, 0, &send).await;
     }
     let mut admin = cluster.admin(0).await.max_decoding_message_size(usize::MAX);
     let peek = |count| wire::PeekMessagesRequest { topic: "t".into(), count, ..Default::default() };

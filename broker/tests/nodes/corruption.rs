@@ -14,7 +14,7 @@ use raftmq_raft_store::offline::{Recovery, Survivor, Target};
 use raftmq_state::Applier;
 
 use crate::cluster;
-use crate::cluster::{Cluster, code, message};
+use crate::cluster::{Cluster, code, message, wait_for};
 
 const BODY_BYTES: usize = 10_000;
 
@@ -92,15 +92,7 @@ pub(super) fn segments(data: &Path) -> Vec<PathBuf> {
 
 /// Transfers leadership to node `index`, and asserts that it serves every retained message.
 async fn assert_serves_all_messages(cluster: &Cluster, index: usize, group: &str) {
-    wait_for("the node is the leader", async || {
-        let leader = cluster.leader().await;
-        let request =
-            wire::TransferLeaderCommand { to_node_id: index as u64 + 1, ..Default::default() };
-        // The transfer is rejected until the leader has made the node a voter again.
-        let _ = cluster.admin(leader).await.transfer_leader(request).await;
-        leader == index
-    })
-    .await;
+    cluster.make_leader(index).await;
     let group_request = wire::CreateGroupRequest { name: group.into(), ..Default::default() };
     cluster.admin(index).await.create_group(group_request).await.unwrap();
     let retained = cluster.retained_messages(index, "t").await;
@@ -124,14 +116,6 @@ async fn status_matches(
 ) -> bool {
     let statuses = cluster.status(index).await;
     statuses.iter().any(|status| status.node_id == index as u64 + 1 && condition(status))
-}
-
-async fn wait_for(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let started = std::time::Instant::now();
-    while !condition().await {
-        assert!(started.elapsed() < cluster::TEST_TIMEOUT, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
 }
 
 /// Starts a broker group whose retention soon deletes the start of the log, so that no node can

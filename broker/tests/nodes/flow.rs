@@ -243,9 +243,10 @@ async fn adding_queues_to_a_fifo_topic_preserves_message_group_order() {
             assert_eq!(code(&cluster::send(&mut client, vec![sent]).await.status), Code::Ok);
         }
     };
+    let last = MESSAGES_PER_GROUP - 1;
     // Sends are in flight during each update.
     for (queue_count, numbers) in
-        [(3, 0..MESSAGES_PER_GROUP / 2), (8, MESSAGES_PER_GROUP / 2..MESSAGES_PER_GROUP)]
+        [(3, 0..MESSAGES_PER_GROUP / 2), (8, MESSAGES_PER_GROUP / 2..last)]
     {
         let sends = (0..MESSAGE_GROUPS)
             .map(|message_group| send(client.clone(), message_group, numbers.clone()));
@@ -257,6 +258,9 @@ async fn adding_queues_to_a_fifo_topic_preserves_message_group_order() {
         };
         tokio::join!(futures::future::join_all(sends), update);
     }
+    // The last messages follow the update, however long it took, and so reach the new queues.
+    let send_last = |message_group| send(client.clone(), message_group, last..MESSAGES_PER_GROUP);
+    futures::future::join_all((0..MESSAGE_GROUPS).map(send_last)).await;
     let describe = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
     let queues = admin.describe_topic(describe).await.unwrap().into_inner().queues;
     assert!(queues.len() == 8 && queues.iter().all(|queue| queue.max_offset > 0), "{queues:?}");

@@ -143,13 +143,12 @@ async fn a_node_that_lags_behind_the_purged_log_installs_a_snapshot() {
     cluster.wait_for_convergence().await;
     // Convergence shows only that the snapshot's state is installed. The node purges its log up to
     // the snapshot shortly afterwards.
-    wait_for(async || cluster.status(victim).await[victim].raft_first_index > 50).await;
+    let has_purged = |status: &wire::NodeStatusResponse| {
+        status.node_id == victim as u64 + 1 && status.raft_first_index > 50
+    };
+    wait_for(async || cluster.status(victim).await.iter().any(has_purged)).await;
     // The node can lead with the snapshot, and serves every retained message.
-    let mut admin = cluster.admin(leader).await;
-    let request =
-        wire::TransferLeaderCommand { to_node_id: victim as u64 + 1, ..Default::default() };
-    admin.transfer_leader(request).await.unwrap();
-    wait_for(async || cluster.leader().await == victim).await;
+    cluster.make_leader(victim).await;
     let before = cluster.retained_messages(victim, "t").await;
     assert!(before > 0 && before < 200, "{before} messages are retained");
     let read = drain(&cluster, victim, "t", "g", before as usize).await.len() as u64;
@@ -183,16 +182,22 @@ async fn retention_advances_under_a_constant_stream_of_delayed_messages() {
     let mut client = cluster.client(0).await;
     let body = "x".repeat(4_000);
     // Send without pausing: a pause would let all delayed messages reach their queues.
-    for number in 0..3000 {
+    let started = std::time::Instant::now();
+    for number in 0.. {
         let mut sent = message("t", &format!("id-{number}"), &body);
         let due = std::time::SystemTime::now() + Duration::from_millis(50);
         sent.system_properties.as_mut().unwrap().delivery_timestamp = Some(due.into());
         assert_eq!(code(&cluster::send(&mut client, vec![sent]).await.status), Code::Ok);
-        if number % 50 == 49 && cluster.status(0).await[0].raft_first_index > 500 {
-            return;
+        if number % 50 == 49 {
+            let first = cluster.status(0).await[0].raft_first_index;
+            if first > 500 {
+                return;
+            }
+            // Retention advances with time, so a fast machine needs more messages.
+            let has_time = number < 3000 || started.elapsed() < cluster::TEST_TIMEOUT / 4;
+            assert!(has_time, "the log still starts at index {first}");
         }
     }
-    panic!("the log still starts at index {}", cluster.status(0).await[0].raft_first_index);
 }
 
 /// Returns the feature level (format version) of the broker group, as reported by node `index`.
@@ -326,8 +331,13 @@ async fn idle_connections_do_not_lock_out_peers_clients_or_admins() {
             cluster::send(&mut client, vec![message("t", &index.to_string(), "x")]).await;
         assert_eq!(code(&response.status), Code::Ok, "{response:?}");
     }
-    let response = cluster.http_get(0, "/readyz").await;
-    assert!(response.starts_with("HTTP/1.0 200"), "{response}");
+    // A restarted follower is ready only after its first heartbeat from the leader.
+    wait_for(async || {
+        let response = cluster.http_get(0, "/readyz").await;
+        assert!(response.starts_with("HTTP/1.0 "), "the HTTP port did not respond: {response:?}");
+        response.starts_with("HTTP/1.0 200")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

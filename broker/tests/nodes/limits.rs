@@ -1,7 +1,7 @@
 //! Tests of the limits on request size, memory and connections. Exceeding a limit must not affect
 //! other clients.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftmq_proto::raftmq::admin_client::AdminClient;
@@ -194,17 +194,27 @@ async fn a_client_that_does_not_read_responses_is_throttled_alone() {
     // its connections to the leader.
     let follower = (leader + 1) % 3;
     let (lazy, mut eager) = (cluster.client(follower).await, cluster.client(follower).await);
-    let pulls = (0..60).map(|_| {
-        let (mut lazy, pull) = (lazy.clone(), pull_request("lazy", 2, 20));
-        async move { lazy.pull_message(pull).await }
-    });
-    let _unread: JoinSet<_> = pulls.collect();
-    for node in [follower, leader] {
-        let full = async { while memory_bytes(&cluster, node, "answers").await < 32 << 20 {} };
-        tokio::time::timeout(TEST_TIMEOUT, full)
-            .await
-            .expect("the buffered responses did not reach 32 MiB");
-    }
+    let started = Instant::now();
+    let _unread = loop {
+        let pulls = (0..60).map(|_| {
+            let (mut lazy, pull) = (lazy.clone(), pull_request("lazy", 2, 20));
+            async move { lazy.pull_message(pull).await }
+        });
+        let unread: JoinSet<_> = pulls.collect();
+        let full = async {
+            for node in [follower, leader] {
+                while memory_bytes(&cluster, node, "answers").await < 32 << 20 {}
+            }
+        };
+        if tokio::time::timeout(TEST_TIMEOUT / 4, full).await.is_ok() {
+            break unread;
+        }
+        // If the pulls arrive slowly, the follower rejects most of them before they reach the leader.
+        assert!(started.elapsed() < TEST_TIMEOUT, "the buffered responses did not reach 32 MiB");
+        drop(unread);
+        let is_released = async || memory_bytes(&cluster, follower, "answers").await < 1 << 20;
+        cluster::wait_for("the memory is released", is_released).await;
+    };
     for number in 0..100 {
         let sent = cluster::send(&mut eager, vec![message("t", &format!("small-{number}"), "x")]);
         let sent = tokio::time::timeout(TEST_TIMEOUT / 2, sent).await;

@@ -95,6 +95,11 @@ fn no_wait(request: &mut tonic::Request<v2::ReceiveMessageRequest>) {
     request.get_mut().long_polling_timeout = Some(wait);
 }
 
+/// Extends long polling to 20 s, in which even a busy machine scans the whole backlog.
+fn long_wait(request: &mut tonic::Request<v2::ReceiveMessageRequest>) {
+    request.get_mut().long_polling_timeout = Some(prost_types::Duration { seconds: 20, nanos: 0 });
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_consumer_at_the_inflight_limit_does_not_block_other_filters() {
     let (_cluster, mut client) = start(MessageType::Normal).await;
@@ -154,7 +159,7 @@ async fn a_backlog_for_one_filter_does_not_delay_other_filters() {
     // messages. The broker must then find `a` among the messages that it skipped.
     assert!(receive(&mut client, "c", |_| ()).await.is_empty());
     let begin = Instant::now();
-    assert_eq!(receive(&mut client, "a", |_| ()).await, ["a"]);
+    assert_eq!(receive(&mut client, "a", long_wait).await, ["a"]);
     cluster::report_latency("receive_beside_backlog", begin.elapsed());
 }
 
@@ -196,11 +201,20 @@ async fn a_stuck_message_group_does_not_block_other_message_groups() {
     let (_cluster, mut client) = start(MessageType::Fifo).await;
     send(&mut client, vec![grouped("stuck", "k")]).await;
     send(&mut client, (0..BACKLOG_SIZE).map(|id| grouped(&format!("k-{id}"), "k")).collect()).await;
-    let first = receive(&mut client, "*", |request| request.get_mut().batch_size = 1);
+    let first = receive(&mut client, "*", |request| {
+        let request = request.get_mut();
+        request.batch_size = 1;
+        // The message must stay invisible during the next receive.
+        request.invisible_duration = Some(prost_types::Duration { seconds: 25, nanos: 0 });
+    });
     assert_eq!(first.await, ["stuck"]);
     send(&mut client, vec![grouped("free", "j")]).await;
     let begin = Instant::now();
-    assert_eq!(receive(&mut client, "*", |_| ()).await, ["free"]);
+    let second = receive(&mut client, "*", |request| {
+        long_wait(request);
+        request.get_mut().invisible_duration = (2 * TEST_TIMEOUT).try_into().ok();
+    });
+    assert_eq!(second.await, ["free"]);
     cluster::report_latency("receive_beside_backlog", begin.elapsed());
     // After its invisible duration, the stuck message is redelivered with the messages that it
     // blocked.

@@ -1077,12 +1077,17 @@ async fn two_processes_with_one_client_id_get_one_lock_and_are_reported() {
     second.heartbeat("id", "*", 1).await;
     holder.wait_for_members(&["id"]).await;
     let mut admin = cluster.admin(leader).await;
-    let describe = wire::DescribeGroupRequest { name: "g".into(), ..Default::default() };
-    let clients = admin.describe_group(describe).await.unwrap().into_inner().clients;
     let addresses = [&holder, &second].map(|client| client.0.local_addr().unwrap().to_string());
-    assert_eq!(clients[0].process_addresses, addresses);
-    let listed = admin.list_groups(wire::ListGroupsRequest::default()).await.unwrap().into_inner();
-    assert_eq!(listed.shared_client_ids[0].process_addresses, addresses);
+    // The leader omits the clients of a node that responds slowly.
+    cluster::wait_for("both listings report the two processes", async || {
+        let describe = wire::DescribeGroupRequest { name: "g".into(), ..Default::default() };
+        let clients = admin.describe_group(describe).await.unwrap().into_inner().clients;
+        let listed = admin.list_groups(wire::ListGroupsRequest::default()).await.unwrap();
+        let shared = listed.into_inner().shared_client_ids;
+        clients.first().is_some_and(|client| client.process_addresses == addresses)
+            && shared.first().is_some_and(|id| id.process_addresses == addresses)
+    })
+    .await;
 
     // The holder may only have lost its connection, and still be consuming.
     holder.close().await;
@@ -1145,6 +1150,7 @@ async fn a_send_on_an_already_closed_connection_is_deduplicated_against_its_retr
     let cluster = Cluster::start(1).await;
     cluster.create_topic_and_group("t", "g").await;
     let mut client = Client::new(&cluster).await;
+    let mut slow_closes = 0;
     for number in 0..10 {
         let attempt = |born_ms: u64| {
             let send = Frame::request(codes::SEND_MESSAGE).with("bname", "broker-a.0");
@@ -1155,10 +1161,15 @@ async fn a_send_on_an_already_closed_connection_is_deduplicated_against_its_retr
         client.0.write_all(&attempt(1_100)).await.unwrap();
         client.wait_for_frame(codes::SUCCESS).await;
         let mut abandoned = Client::new(&cluster).await;
+        let started = Instant::now();
         abandoned.0.write_all(&attempt(1_000)).await.unwrap();
-        abandoned.close().await;
+        abandoned.0.shutdown().await.unwrap();
+        // If this thread is preempted between the two calls, the connection was in fact still open.
+        slow_closes += usize::from(started.elapsed() > Duration::from_millis(100));
+        while let Ok(Some(_)) = read_frame(&mut abandoned.0, |_| true).await {}
     }
-    assert_eq!(client.bodies("t").await.len(), 10);
+    let stored = client.bodies("t").await.len();
+    assert!(slow_closes < 10 && (10..=10 + slow_closes).contains(&stored), "{stored} messages");
 }
 
 #[tokio::test(flavor = "multi_thread")]

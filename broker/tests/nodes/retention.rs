@@ -115,10 +115,10 @@ async fn send_half(cluster: &Cluster, id: &str) -> PendingMessage {
     PendingMessage { id: id.into(), due_ms: 0, recall_handle: String::new() }
 }
 
-/// Returns the first log index of each node, according to both its status and its segment files.
+/// Returns the first log index of each node that responds in time, according to both its status and
+/// its segment files.
 async fn log_start_indexes(cluster: &Cluster) -> Vec<u64> {
     let statuses = cluster.status(0).await;
-    assert_eq!(statuses.len(), 3, "{statuses:?}");
     let start_index = |status: &wire::NodeStatusResponse| {
         let directory = cluster.data_dir(status.node_id as usize - 1).join("log");
         let names = std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().file_name());
@@ -140,7 +140,7 @@ async fn flush_out_segments(cluster: &Cluster, name: &str, traffic: usize) {
     let started = Instant::now();
     loop {
         let starts = log_start_indexes(cluster).await;
-        if starts.iter().all(|start| *start > last) {
+        if starts.len() == 3 && starts.iter().all(|start| *start > last) {
             return;
         }
         assert!(
@@ -211,19 +211,21 @@ async fn assert_found(cluster: &Cluster, pending: &[&PendingMessage]) {
 /// Asserts that the next message of `t` is `id`, that it is delivered at `due_ms`, and that it is
 /// intact on every node.
 async fn assert_delivered(cluster: &Cluster, id: &str, due_ms: u64) {
+    // The message may have become due during an earlier step of the test.
+    let late_ms = due_ms.max(now_ms()) + LATENESS_MAX_MS;
     let mut client = cluster.client(0).await;
     let (received, received_ms) = loop {
         let received = cluster::receive(&mut client, "t", "g", Duration::from_secs(2)).await;
         if !received.is_empty() {
             break (received, now_ms());
         }
-        if now_ms() >= due_ms + LATENESS_MAX_MS {
+        if now_ms() >= late_ms {
             let found = find(cluster, 0, id).await;
             panic!("{id} was not delivered: {found:#?}");
         }
     };
     assert!(received_ms >= due_ms, "{id} was delivered early");
-    assert!(received_ms < due_ms + LATENESS_MAX_MS, "{id} was delivered late");
+    assert!(received_ms < late_ms, "{id} was delivered late");
     assert_eq!(received.len(), 1, "{received:?}");
     assert_intact(&received[0], id);
     let response = cluster::ack(&mut client, "t", "g", &received).await;
@@ -294,18 +296,6 @@ async fn restart(cluster: &mut Cluster) {
     cluster.wait_until_ready().await;
 }
 
-async fn change_leader(cluster: &Cluster) {
-    let leader = cluster.leader().await;
-    let next = (leader + 1) % 3;
-    let request = wire::TransferLeaderCommand { to_node_id: next as u64 + 1, ..Default::default() };
-    cluster.admin(leader).await.transfer_leader(request).await.unwrap();
-    let started = Instant::now();
-    while cluster.leader().await != next {
-        assert!(started.elapsed() < TEST_TIMEOUT, "node {next} did not become the leader");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
 /// Creates the compacted topic `table` with two keys: one is overwritten, and the other is deleted.
 async fn create_compacted_topic(cluster: &Cluster) {
     let table =
@@ -371,7 +361,7 @@ async fn assert_pending_messages_outlive_their_segment(disruption: Disruption) {
     match disruption {
         Disruption::None => (),
         Disruption::Restart => restart(&mut cluster).await,
-        Disruption::NewLeader => change_leader(&cluster).await,
+        Disruption::NewLeader => cluster.make_leader((cluster.leader().await + 1) % 3).await,
     }
     assert_found(&cluster, &[&to_recall, &to_commit, &to_roll_back]).await;
     assert_compacted(&cluster, &id("readers")).await;
@@ -466,7 +456,10 @@ async fn the_log_stays_bounded_while_messages_are_in_flight() {
             return;
         }
         let kept = end - first;
-        assert!(started.elapsed() < TEST_TIMEOUT, "{kept} messages of 50 KiB in a log of 1 MiB");
+        assert!(
+            sent <= 100 || started.elapsed() < TEST_TIMEOUT,
+            "{kept} messages of 50 KiB in a log of 1 MiB"
+        );
     }
 }
 

@@ -13,7 +13,7 @@ use raftmq_proto::v2::pull_message_response::Content;
 use raftmq_proto::{raftmq as wire, v2};
 
 use crate::cluster;
-use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource};
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource, wait_for};
 use crate::corruption::accept_losses;
 
 const MESSAGES: usize = 60;
@@ -88,14 +88,6 @@ fn has_offloaded_all(cluster: &Cluster, node: usize) -> bool {
         == 1
 }
 
-async fn wait_for(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let started = std::time::Instant::now();
-    while !condition().await {
-        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     let directory = tempfile::tempdir().unwrap();
@@ -120,14 +112,7 @@ async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
         statuses.iter().any(|node| node.node_id == to_node_id && node.membership == "voter")
     })
     .await;
-    wait_for("the replaced node is the leader", async || {
-        let leader = cluster.leader().await;
-        let transfer = wire::TransferLeaderCommand { to_node_id, ..Default::default() };
-        // The transfer is rejected until the node has caught up.
-        let _ = cluster.admin(leader).await.transfer_leader(transfer).await;
-        leader == replaced
-    })
-    .await;
+    cluster.make_leader(replaced).await;
     receive_all(&cluster, "t", "g", MESSAGES).await;
 
     // Restart the other nodes to clear their caches, from which they could otherwise serve the old

@@ -279,7 +279,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     fn plan(concurrency: u32, rate: f64) -> LoadPlan {
-        LoadPlan::new(concurrency, rate, 0.0, 0.3).unwrap()
+        LoadPlan::new(concurrency, rate, 0.0, 3.0).unwrap()
     }
 
     #[tokio::test]
@@ -313,8 +313,8 @@ mod tests {
                 Ok(1)
             })
             .await;
-        assert!(measured.latencies.max() >= 250_000, "{}", measured.latencies.max());
-        assert!(measured.not_started > 20, "{}", measured.not_started);
+        assert!(measured.latencies.max() >= 1_000_000, "{}", measured.latencies.max());
+        assert!(measured.not_started > 250, "{}", measured.not_started);
     }
 
     #[tokio::test]

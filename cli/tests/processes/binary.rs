@@ -806,16 +806,17 @@ fn connections_leave_descriptors_for_the_log() {
     let connect = |offset| TcpStream::connect((host.as_str(), PORT + offset)).unwrap();
     // These are offsets from `PORT`. The last six are remoting ports.
     let ports = [0, 1, 2, 3, 4, 6, 7, 9, 10, 12];
-    let idle_connections: Vec<_> = ports.iter().flat_map(|port| [*port; 80]).map(connect).collect();
     let bench = format!(
         "bench send --topic t --endpoint {host}:{PORT} --body-bytes 20000 --rate 500 --seconds 4 \
          --warmup-seconds 0 --concurrency 4 --output json"
     );
-    // At its connection limit, the broker evicts connections that have sent no request. Retry,
-    // because that can hit the benchmark's while the idle ones are still being accepted.
-    assert_eq!(retry(|| raftmq(&words(&bench))).json()["errors"], 0);
-    let segments = std::fs::read_dir(dir.path().join("log")).unwrap().count();
-    assert!(segments > 20, "{segments}");
+    let idle_connections = cluster::eventually("the log has more than 20 segments", || {
+        let idle: Vec<_> = ports.iter().flat_map(|port| [*port; 80]).map(connect).collect();
+        // At its connection limit, the broker evicts connections that have sent no request. Retry,
+        // because that can hit the benchmark's while the idle ones are still being accepted.
+        assert_eq!(retry(|| raftmq(&words(&bench))).json()["errors"], 0);
+        (std::fs::read_dir(dir.path().join("log")).unwrap().count() > 20).then_some(idle)
+    });
     let admin = format!("cluster status --admin {host}:{}", PORT + 2);
     assert_eq!(raftmq(&words(&admin)).code(), 0);
     let mut http = connect(3);

@@ -227,6 +227,16 @@ impl Cluster {
         serde_json::from_slice(&output.stdout).unwrap_or_default()
     }
 
+    /// Runs an admin command like [`Self::ok`] that adds a running node. Repeats it while the node
+    /// responds too slowly to the leader's probe.
+    pub fn ok_after_probe(&self, line: &str) -> Value {
+        eventually(line, || {
+            let output = self.cli(line);
+            let errors = ["no node responds at", "is not reachable at its advertised"];
+            (!errors.iter().any(|error| output.err().contains(error))).then(|| output.json())
+        })
+    }
+
     /// Returns the status of the broker group as reported by `node`.
     pub fn group_status(&self, node: usize) -> Value {
         let admin = self.nodes[node].admin();
@@ -254,6 +264,18 @@ impl Cluster {
         })
     }
 
+    /// Transfers leadership until the node with `id` is the leader.
+    pub fn make_leader(&self, id: u64) {
+        let transfer = format!("cluster transfer-leader --to {id}");
+        eventually("the node is the leader", || {
+            let is_leader = self.nodes[self.leader()].id == id;
+            if !is_leader {
+                self.cli(&transfer);
+            }
+            is_leader.then_some(())
+        });
+    }
+
     /// Returns the index of a running node that is not the leader.
     pub fn follower(&self) -> usize {
         let leader = self.leader();
@@ -277,7 +299,9 @@ impl Cluster {
                 .as_array()?
                 .iter()
                 .all(|member| member["membership"] == "voter");
-            (up && self.voters() == expected).then_some(())
+            // A member reports its role from its own log, which can be older than the leader's.
+            let is_confirmed = broker_group["voter_count"] == expected.len();
+            (up && is_confirmed && self.voters() == expected).then_some(())
         });
     }
 
@@ -311,6 +335,26 @@ impl Cluster {
         load.args(["--seconds", &seconds, "--warmup-seconds", "0", "--rate", "100"]);
         load.args(["--concurrency", "8", "--output", "json"]);
         spawn(load)
+    }
+}
+
+/// Prints the last warnings and errors of each node if the test fails, because the logs are deleted
+/// with the directory.
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        const LINES_MAX: usize = 5;
+        if !std::thread::panicking() {
+            return;
+        }
+        for node in &self.nodes {
+            let log = node.log();
+            let is_problem =
+                |line: &&str| ["WARN", "ERROR", "panicked"].iter().any(|word| line.contains(word));
+            let problems: Vec<_> = log.lines().filter(is_problem).collect();
+            for line in &problems[problems.len().saturating_sub(LINES_MAX)..] {
+                eprintln!("node {} at {}: {line}", node.id, node.host);
+            }
+        }
     }
 }
 

@@ -77,8 +77,8 @@ fn follow_survives_a_node_failure_and_stops_cleanly() {
         eventually("the command exits", || process.exit_status().unwrap()).code()
     };
 
-    let (mut interrupted, mut lines) = follow("a");
     send("before");
+    let (mut interrupted, mut lines) = follow("a");
     assert!(lines.any(|line| line == "  before"));
     let leader = cluster.leader();
     cluster.nodes[leader].kill();

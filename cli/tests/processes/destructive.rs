@@ -200,6 +200,9 @@ fn redrive_survives_a_failover_and_duplicates_nothing() {
     let mut cluster = Cluster::start(3);
     cluster.ok("topic create orders --queues 1");
     cluster.ok("group create billing --max-attempts 1");
+    eventually("the first node has applied both changes", || {
+        cluster.cli("group list --local").out().contains("billing").then_some(())
+    });
     client(&format!("message send orders x --count {COUNT}"), &cluster.nodes[0].client());
     let receive = "message receive orders --group billing --no-ack --invisible-duration 10s";
     client(&format!("{receive} --count {COUNT}"), &cluster.nodes[0].client());

@@ -79,7 +79,7 @@ fn doctor_reports_a_configured_node_that_waits_to_be_added() {
         let expected = "broker group broker-a has 1 voter, and node 2 waits to be added";
         doctor_findings(&cluster).iter().any(|finding| finding == expected).then_some(())
     });
-    cluster.ok(&format!("cluster add-node {}", cluster.nodes[waiting].peer()));
+    cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[waiting].peer()));
     eventually("there are no findings", || doctor_findings(&cluster).is_empty().then_some(()));
 }
 

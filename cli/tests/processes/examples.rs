@@ -212,7 +212,14 @@ impl Fixture {
         self.prepare(example);
         let line = self.substitute(example);
         println!("{line}");
+        let is_check =
+            ["raftmq doctor", "raftmq cluster status"].iter().any(|start| line.starts_with(start));
         match outcome {
+            // These commands have no effect, and report a stall of the test machine as a problem.
+            Exits(0, "") if is_check => {
+                self.setup(&line);
+                Ok(())
+            }
             Exits(code, part) => {
                 let output = self.run(&line);
                 let text = output.out() + &output.err();
@@ -298,7 +305,9 @@ impl Fixture {
                 other.options = vec!["--broker-group".to_owned(), name.to_owned()];
                 other.run(0);
                 self.broker_groups.push(other);
-                self.setup(&format!("raftmq cluster status | grep {name}"));
+                // Another broker group lists the new one only after it has registered its routes.
+                let admin = self.cluster.nodes[0].admin();
+                self.setup(&format!("raftmq cluster status --admin {admin} | grep {name}"));
             }
             _ => (),
         }

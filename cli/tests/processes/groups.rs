@@ -182,7 +182,9 @@ fn mirror_creates_no_topic_while_a_broker_group_is_missing() {
     });
     assert!(!topics(&west.a).contains("t"));
     west.run_b();
-    eventually("the topic is created", || topics(&west.a).contains("t").then_some(()));
+    for broker_group in [&west.a, &west.b] {
+        eventually("the topic is created", || topics(broker_group).contains("t").then_some(()));
+    }
     assert_eq!(west.a.ok("topic describe t")["queue_count"], 4);
 }
 

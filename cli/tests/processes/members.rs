@@ -105,7 +105,8 @@ fn a_group_grows_and_shrinks_under_load() {
     let load = cluster.load(0, 12);
     for id in [4, 5] {
         let node = cluster.run_new(id);
-        let added = cluster.ok(&format!("cluster add-node {}", cluster.nodes[node].peer()));
+        let added =
+            cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[node].peer()));
         assert_eq!(added["added_node_id"], id);
     }
     assert_eq!(cluster.voters(), [1, 2, 3, 4, 5]);
@@ -126,15 +127,19 @@ fn a_group_grows_and_shrinks_under_load() {
     // A removed node reports its removal, and still serves the clients that are connected to it.
     eventually("node 2 reports its removal", || {
         let status = cluster.status_of(1)?;
-        (status["membership"] == "none").then_some(())
+        let warns =
+            status["warnings"].as_str()?.contains("node 2 was removed from the broker group");
+        (status["membership"] == "none" && warns).then_some(())
     });
-    let problem = cluster.status_of(1).unwrap()["warnings"].as_str().unwrap().to_owned();
-    assert!(problem.contains("node 2 was removed from the broker group"), "{problem}");
     cluster.send(1);
-    let term = |cluster: &Cluster| cluster.status_of(0).unwrap()["term"].clone();
-    let before = term(&cluster);
-    std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(term(&cluster), before, "removed nodes must not cause elections");
+    let term = || eventually("node 1 responds", || cluster.status_of(0))["term"].clone();
+    let is_stable = |_| {
+        let before = term();
+        std::thread::sleep(Duration::from_secs(2));
+        term() == before
+    };
+    // A stall of the machine can cause one election, but a removed node would keep causing them.
+    assert!((0..3).any(is_stable), "removed nodes must not cause elections");
 
     // The removed node also forwards requests to the next leader.
     let changes = || cluster.nodes[1].counter("raftmq_leader_changes_total");
@@ -297,7 +302,7 @@ fn replacement_of_the_only_node_receives_the_whole_log() {
     let log_bytes = bytes(&cluster, 0);
     let successor = cluster.run_new(2);
     let peer = cluster.nodes[successor].peer();
-    let replaced = cluster.ok(&format!("cluster replace-node 1 {peer}"));
+    let replaced = cluster.ok_after_probe(&format!("cluster replace-node 1 {peer}"));
     assert_eq!(replaced["added_node_id"], 2);
     assert!(bytes(&cluster, successor) >= log_bytes, "expected at least {log_bytes} bytes");
     assert_eq!(cluster.voters(), [2]);

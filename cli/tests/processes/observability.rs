@@ -96,7 +96,12 @@ fn dead_and_hung_servers_are_named_once() {
     for observer in [leader, hung] {
         wait_for_line(&brokers.nodes[observer], &["peer is unreachable", &dead_name, "cause="]);
     }
-    wait_for_line(&brokers.nodes[leader], &["node problem detected", &brokers.name_server]);
+    // Only the leader registers with name servers, and a stall can move leadership to `hung`.
+    eventually("the leader names the name server", || {
+        brokers.make_leader(brokers.nodes[leader].id);
+        let texts = ["node problem detected", &brokers.name_server];
+        (count_lines(&brokers.nodes[leader], &texts) > 0).then_some(())
+    });
 
     brokers.nodes[hung].signal("STOP");
     wait_for_line(&brokers.nodes[leader], &["peer is unreachable", &hung_name]);
@@ -105,6 +110,7 @@ fn dead_and_hung_servers_are_named_once() {
     wait_for_line(&brokers.nodes[leader], &["peer is reachable again", &hung_name]);
 
     // The last node has no leader that could tell it about its peers.
+    brokers.make_leader(brokers.nodes[leader].id);
     brokers.nodes[leader].kill();
     wait_for_line(&brokers.nodes[hung], &["no contact with a leader"]);
     wait_for_line(&brokers.nodes[hung], &["peer is unreachable", &brokers.nodes[leader].peer()]);

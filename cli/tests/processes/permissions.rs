@@ -279,7 +279,17 @@ impl Matrix<'_> {
             if user == "tenant" {
                 requests.extend(self.mixed_requests(target));
             }
-            for (request, outcome, text) in self.send_all(target, user, requests).await {
+            for (request, mut outcome, mut text) in self.send_all(target, user, requests).await {
+                // A healthy node cannot confirm the user during an election.
+                let deadline = Instant::now() + TEST_TIMEOUT / 4;
+                while outcome == Outcome::Unavailable
+                    && !target.is_lagging
+                    && !needs_no_permission(&request)
+                    && Instant::now() < deadline
+                {
+                    (outcome, text) =
+                        request.send(target.node, self.operator, user, TEST_TIMEOUT).await;
+                }
                 let is_expected = outcome == Outcome::Denied
                     || target.is_lagging && outcome == Outcome::Unavailable
                     || needs_no_permission(&request) && (is_stale || user != "deleted")
@@ -457,6 +467,7 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn denials_logins_and_browser_sends_share_the_audit_quota_of_their_user() {
     const LINES_PER_SECOND: u64 = 20;
+    const CONCURRENT_ROUNDS: u64 = 10;
     let mut cluster = Cluster::new(1);
     cluster.options = vec!["--require-auth=true".to_owned()];
     cluster.cli_env =
@@ -476,19 +487,20 @@ async fn denials_logins_and_browser_sends_share_the_audit_quota_of_their_user() 
     ];
 
     let started = Instant::now();
-    // The flood touches a partial second at each end.
-    let lines_max = || (started.elapsed().as_secs() + 2) * LINES_PER_SECOND;
     // Continue until any one kind of request would exceed the quota if it were exempt.
-    let mut rounds = 0;
-    while rounds <= 2 * lines_max() || !node.log().contains("suppressed audit lines") {
-        assert!(started.elapsed() < TEST_TIMEOUT, "no audit lines were suppressed");
-        for (line, headers, body, expected) in &requests {
+    let (mut rounds, mut lines_max) = (0, 0);
+    while rounds <= lines_max || !node.log().contains("suppressed audit lines") {
+        assert!(started.elapsed() < TEST_TIMEOUT, "{rounds} rounds did not exceed the quota");
+        // The requests are concurrent, so that a busy machine still reaches the necessary rate.
+        let send = async |(line, headers, body, expected): &(&str, &str, String, _)| {
             let (status, response) = http(node, "stranger", line, headers, body).await;
             assert_eq!(status, *expected, "{line}: {response}");
-        }
-        rounds += 1;
+        };
+        join_all((0..CONCURRENT_ROUNDS).flat_map(|_| requests.iter().map(send))).await;
+        rounds += CONCURRENT_ROUNDS;
+        // The flood touches a partial second at each end.
+        lines_max = (started.elapsed().as_secs() + 2) * LINES_PER_SECOND;
     }
-    let lines_max = lines_max();
     // Another user still has its quota. Denials and changes are logged through separate queues.
     create_user(node, "last", None, false).await;
     assert_eq!(http(node, "last", "GET /v1/topics/t", "", "").await.0, 403);

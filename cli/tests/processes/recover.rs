@@ -28,10 +28,10 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     let (options, first_id) = (cluster.options.clone(), cluster.nodes[0].id);
     for id in [11, 12] {
         let node = cluster.run_new(id);
-        cluster.ok(&format!("cluster add-node {}", cluster.nodes[node].peer()));
+        cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[node].peer()));
     }
     for id in [11, 12, first_id] {
-        make_leader(cluster, id);
+        cluster.make_leader(id);
         assert!(read(cluster) == expected, "node {id} has different messages");
     }
     wait_for_equal_states(cluster);
@@ -64,14 +64,6 @@ pub fn messages(cluster: &Cluster, topic: &str) -> Vec<Value> {
 
 fn bodies(messages: &[Value]) -> BTreeSet<&str> {
     messages.iter().map(|message| message["body"].as_str().unwrap()).collect()
-}
-
-fn make_leader(cluster: &Cluster, id: u64) {
-    let transfer = format!("cluster transfer-leader --to {id}");
-    eventually("the node is the leader", || {
-        (cluster.nodes[cluster.leader()].id == id || cluster.cli(&transfer).code() == 0)
-            .then_some(())
-    });
 }
 
 fn wait_for_equal_states(cluster: &Cluster) {
@@ -335,7 +327,7 @@ fn node_with_a_diverged_state_store_rebuilds_it() {
     eventually("the node has started", || cluster.status_of(diverged));
     wait_for_equal_states(&cluster);
     assert_eq!(cluster.nodes[diverged].counter("raftmq_state_rebuilds_total"), 1);
-    make_leader(&cluster, cluster.nodes[diverged].id);
+    cluster.make_leader(cluster.nodes[diverged].id);
     assert_eq!(messages(&cluster, "orders"), sent);
     check_recovered(&mut cluster, &["orders"]);
 }
@@ -385,7 +377,7 @@ fn copy_from_before_the_group_grew_does_not_lead_alone() {
     cluster.wait_for_voters(&[1]);
     for id in [2, 3] {
         let node = cluster.run_new(id);
-        cluster.ok(&format!("cluster add-node {}", cluster.nodes[node].peer()));
+        cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[node].peer()));
     }
     client("message send orders order-5", &cluster.nodes[0].client());
     wait_for_equal_states(&cluster);
@@ -401,7 +393,7 @@ fn copy_from_before_the_group_grew_does_not_lead_alone() {
     });
     cluster.nodes[1].signal("CONT");
     let last_run = log.rsplit("starting the broker").next().unwrap();
-    assert!(!last_run.contains("Local {"), "{last_run}");
+    assert!(!last_run.contains("node is the leader"), "{last_run}");
     let is_replaced =
         || cluster.nodes.iter().any(|node| node.log().contains("came back with another disk"));
     eventually("the node has a new identity", || is_replaced().then_some(()));

@@ -9,7 +9,7 @@ use std::process::Command;
 use raftmq_chaos_tests::launch;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, PORT, client, eventually};
+use crate::cluster::{Cluster, PORT, client, command, eventually};
 use crate::recover::messages;
 
 /// Returns the directory that holds one archive per released version.
@@ -80,7 +80,12 @@ fn check_archives(prepare: impl Fn(&Path)) {
         let (actual, stored) = (contents(&cluster), &expected["contents"]);
         assert!(includes(&actual, stored), "{archive:?}: {actual:#}\nexpected {stored:#}");
         let handle = expected["recall_handle"].as_str().unwrap();
-        client(&format!("message recall orders {handle}"), &cluster.nodes[0].client());
+        let endpoint = cluster.nodes[0].client();
+        let mut recall = command(&["message", "recall", "orders", handle, "--endpoint", &endpoint]);
+        // The route has the archived address until the leader has updated its membership record.
+        eventually("the message is recalled", || {
+            recall.output().unwrap().status.success().then_some(())
+        });
     }
 }
 

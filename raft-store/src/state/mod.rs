@@ -491,8 +491,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = StateStore::open(directory.path()).unwrap();
         // RocksDB's `MANIFEST` records the last key of each new file.
-        let key = vec![1; 256 << 10];
-        for index in 0..24 {
+        // Writes stop at 36 uncompacted files, so the live files alone stay below the bound.
+        let key = vec![1; 128 << 10];
+        for index in 0..48 {
             let mut batch = store.batch(0);
             batch.put(&key, &[]);
             store.write(batch, LogPosition { term: 1, index }).unwrap();

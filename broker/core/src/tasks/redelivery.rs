@@ -698,14 +698,24 @@ pub(crate) mod tests {
         node.dispatchers.confirm(Some(term), receipt);
         // Confirm the delivery as if another node had been the leader at the time.
         node.dispatchers.confirm(None, receipts[1]);
+        let transfers = async {
+            // A transfer waits only 500 ms for the renewal, which a slow disk can outlast.
+            for _ in 0..20 {
+                let started = Instant::now();
+                // The transfer fails, because the group has only one node.
+                assert!(node.raft.transfer_leader(None).await.is_err());
+                if [receipt, receipts[1]].map(is_renewed) == [true, true] {
+                    return;
+                }
+                assert!(started.elapsed() >= Duration::from_millis(500), "the transfer must wait");
+            }
+            panic!("a leadership transfer must renew without the delay");
+        };
         tokio::select! {
             biased;
             () = renew_before_leader_transfers(&node) => unreachable!("the node is still running"),
-            // The transfer fails, because the group has only one node.
-            transferred = node.raft.transfer_leader(None) => assert!(transferred.is_err()),
+            () = transfers => (),
         }
-        let renewed = [receipt, receipts[1]].map(is_renewed);
-        assert_eq!(renewed, [true, true], "a leadership transfer renews without the delay");
         raft.shutdown().await;
     }
 

@@ -701,7 +701,16 @@ pub(super) mod tests {
         let (receive, caller) = (receive(1), RequestContext::for_test(&node));
         // The first receive also registers the subscription.
         assert_eq!(receive.handle(&node, &caller).await.unwrap().len(), 1);
+        // Block the replica thread, so that the pop cannot complete before the cancellation.
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let (blocking, blocked) = tokio::sync::oneshot::channel();
+        node.raft.spawn_on_replica_thread(async move {
+            blocking.send(()).unwrap();
+            released.recv().unwrap_err();
+        });
+        blocked.await.unwrap();
         assert!(receive.handle(&node, &caller).now_or_never().is_none());
+        drop(release);
         // This command is applied after the cancelled pop.
         let group = wire::CreateGroup { name: "other".to_owned(), ..Default::default() };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
