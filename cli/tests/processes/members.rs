@@ -1,11 +1,14 @@
 //! Membership tests with real processes: nodes are added, removed, replaced, duplicated, moved to
 //! new addresses, and killed during these changes.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use raftmq_client::{Route, probe};
-use serde_json::Value;
+use raftmq_proto::remoting::{Frame, codes};
+use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Node, OutputExt, command, eventually, spawn};
 
@@ -96,6 +99,44 @@ fn lost_node_rejoins_automatically_with_a_new_disk_and_address() {
     // The replaced node returns, and must not rejoin.
     cluster.run(victim);
     assert_eq!(cluster.nodes[victim].wait_for_exit(), Some(2));
+}
+
+#[test]
+fn queue_lock_survives_a_brief_pause_of_the_node_of_its_holder() {
+    /// Returns the number of queues that were locked, or `None` if the request failed.
+    fn read_locked(connection: &mut TcpStream) -> Option<usize> {
+        let mut length = [0; 4];
+        connection.read_exact(&mut length).unwrap();
+        let mut bytes = vec![0; u32::from_be_bytes(length) as usize];
+        connection.read_exact(&mut bytes).unwrap();
+        let body: Value =
+            serde_json::from_slice(&Frame::decode(bytes.into()).unwrap().body).ok()?;
+        Some(body["lockOKMQSet"].as_array()?.len())
+    }
+
+    let cluster = Cluster::start(3);
+    let mut attempt = 0;
+    // The lock does move if a slow machine prolongs the pause until the node is unreachable.
+    eventually("a second process with the same client ID does not get the lock", || {
+        attempt += 1;
+        cluster.ok(&format!("group create g{attempt}"));
+        let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
+        let lock =
+            json!({ "consumerGroup": format!("g{attempt}"), "clientId": "id", "mqSet": [queue] });
+        let request_lock = |node: &Node| {
+            let mut connection = TcpStream::connect(node.client()).unwrap();
+            let request = Frame::request(codes::LOCK_BATCH_MQ).with_body(lock.to_string());
+            connection.write_all(&request.encode()).unwrap();
+            connection
+        };
+        let [leader, follower] = [cluster.leader(), cluster.follower()].map(|n| &cluster.nodes[n]);
+        let mut holder = request_lock(follower);
+        read_locked(&mut holder).filter(|locked| *locked == 1)?;
+        follower.signal("STOP");
+        let locked = read_locked(&mut request_lock(leader));
+        follower.signal("CONT");
+        (locked? == 0).then_some(())
+    });
 }
 
 #[test]

@@ -129,7 +129,8 @@ impl BrokerRequest for LockQueues {
 enum Process {
     Same,
     Other,
-    /// The holder is still connected, and one of the two has not reported its start time in time.
+    /// The holder's node has not responded in time, or the holder is still connected and one of the
+    /// two has not reported its start time in time.
     Unknown,
 }
 
@@ -171,8 +172,10 @@ impl LockQueues {
         let (own, holder_id) = (self.connection, ConnectionId(held_on.id));
         let is_same_port =
             (own.node_id, own.broker_index) == (held_on.node_id, held_on.broker_index);
-        if !node.is_connection_open(held_on.node_id, holder_id).await {
-            return Process::Same;
+        match node.is_connection_open(held_on.node_id, holder_id).await {
+            Some(true) => (),
+            Some(false) => return Process::Same,
+            None => return Process::Unknown,
         }
         if is_same_port || own.request_number.wrapping_sub(held_on.request_number) < 0 {
             return Process::Other;

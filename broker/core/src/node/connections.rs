@@ -174,7 +174,8 @@ impl Node {
         if member.node_id == self.config.node_id {
             return Some(self.report_connections(query).await);
         }
-        let asks_for_activity = matches!(query, ConnectionQuery::IsActive { .. });
+        let asks_for_activity =
+            matches!(query, ConnectionQuery::IsActive { .. } | ConnectionQuery::IsOpen(_));
         let query = wire::ConnectionQuery { query: rmp_serde::to_vec_named(query).ok()?.into() };
         let mut peer = self.peers.peer(&member.peer_address)?;
         let response = Box::pin(peer.query_connections(request_with_timeout(timeout, query)));
@@ -224,12 +225,13 @@ impl Node {
         }
     }
 
-    /// Returns whether a node confirms that one of its connections is open.
-    pub(crate) async fn is_connection_open(&self, node_id: u64, id: ConnectionId) -> bool {
-        let Some(member) = self.reachable_member(node_id) else { return false };
+    /// Returns whether a node is reachable and one of its connections is open. Returns `None` if a
+    /// reachable node does not respond in time.
+    pub(crate) async fn is_connection_open(&self, node_id: u64, id: ConnectionId) -> Option<bool> {
+        let Some(member) = self.reachable_member(node_id) else { return Some(false) };
         let query = ConnectionQuery::IsOpen(id);
-        let report = self.query_connections(&member, &query, QUERY_TIMEOUT).await;
-        matches!(report, Some(ConnectionReport::Found(true)))
+        let report = self.query_connections(&member, &query, QUERY_TIMEOUT).await?;
+        Some(matches!(report, ConnectionReport::Found(true)))
     }
 
     /// Returns the time at which the consumer of `group` behind a connection of a node was created,
