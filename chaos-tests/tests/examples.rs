@@ -43,7 +43,10 @@ fn main() -> anyhow::Result<ExitCode> {
             trials.push(Trial::test(test, run));
         }
     }
-    Ok(libtest_mimic::run(&Arguments::from_args(), trials).exit_code())
+    // The examples use the clients' default timeouts, which a JVM can miss beside a compiler.
+    let mut arguments = Arguments::from_args();
+    arguments.test_threads.get_or_insert(1);
+    Ok(libtest_mimic::run(&arguments, trials).exit_code())
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -62,6 +65,11 @@ async fn run_example(name: &str) -> anyhow::Result<()> {
     let size = ClusterSize { name_servers: 1, brokers: 1 };
     let site_for = |server: &str| ServerPlacement::loopback(&directory, server);
     let cluster = Cluster::start_at(&directory, size, &options, site_for).await?;
+    eventually("the broker's route", RECEIVE_TIMEOUT, async || {
+        ensure!(cluster.routes().await?.iter().flatten().any(|route| !route.is_leaderless));
+        Ok(())
+    })
+    .await?;
     let mut environment = build_environment(name)?;
     environment.push(("RAFTMQ_ENDPOINT", cluster.endpoint().into()));
     let shell = Shell { working_directory: directory.join(name), logs: directory, environment };

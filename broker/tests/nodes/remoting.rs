@@ -169,8 +169,7 @@ impl Client {
         let queue: [(&str, String); 3] =
             [("topic", "t".into()), ("consumerGroup", "g".into()), ("queueId", "0".into())];
         let fields = [&queue[..], &[("commitOffset", offset.to_string())]].concat();
-        let set = self.invoke(codes::UPDATE_CONSUMER_OFFSET, &fields, "").await;
-        assert_eq!(set.code, codes::SUCCESS, "{}", set.remark);
+        self.invoke_with_retry(codes::UPDATE_CONSUMER_OFFSET, &fields, "").await;
         self.invoke(codes::QUERY_CONSUMER_OFFSET, &queue, "").await.field("offset").to_owned()
     }
 

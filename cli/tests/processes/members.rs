@@ -129,7 +129,8 @@ fn queue_lock_survives_a_brief_pause_of_the_node_of_its_holder() {
             connection.write_all(&request.encode()).unwrap();
             connection
         };
-        let [leader, follower] = [cluster.leader(), cluster.follower()].map(|n| &cluster.nodes[n]);
+        let leader = cluster.leader();
+        let [leader, follower] = [leader, (leader + 1) % 3].map(|node| &cluster.nodes[node]);
         let mut holder = request_lock(follower);
         read_locked(&mut holder).filter(|locked| *locked == 1)?;
         follower.signal("STOP");

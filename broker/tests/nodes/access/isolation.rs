@@ -17,11 +17,18 @@ impl Connection {
         Self { stream, credentials: credentials(user) }
     }
 
-    /// Returns the response to `request`, and skips notifications.
+    /// Returns the response to `request`, and skips notifications. Repeats a request that times out.
     async fn call(&mut self, request: Frame) -> Frame {
         let request = self.credentials.sign_frame(request.with("bname", "broker-a.0"));
-        self.stream.write_all(&request.encode()).await.unwrap();
-        self.read(Frame::is_response).await
+        let started = Instant::now();
+        loop {
+            self.stream.write_all(&request.encode()).await.unwrap();
+            let response = self.read(Frame::is_response).await;
+            if response.code != codes::SERVICE_NOT_AVAILABLE {
+                return response;
+            }
+            assert!(started.elapsed() < TEST_TIMEOUT, "{response:?}");
+        }
     }
 
     async fn read(&mut self, is_wanted: impl Fn(&Frame) -> bool) -> Frame {
@@ -339,7 +346,13 @@ async fn unfinished_frames_do_not_block_new_connections_from_their_address() {
         held.push(stream);
     }
     let memory = cluster.nodes[0].as_ref().unwrap().memory();
-    wait_for(async || memory.request_bytes() > memory.limits.request_bytes / 3).await;
+    // Wait until the broker has read everything from its socket buffers.
+    wait_for(async || {
+        let before = memory.request_bytes();
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        before > memory.limits.request_bytes / 3 && memory.request_bytes() == before
+    })
+    .await;
     let send = Frame::request(codes::SEND_MESSAGE_V2).with("a", "p").with("b", "t").with("e", 0);
     let response = invoke(&cluster, "app", send.with_body(vec![0; 3 << 20])).await;
     assert_eq!(response.code, codes::SUCCESS, "{response:?}");

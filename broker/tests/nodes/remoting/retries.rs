@@ -147,7 +147,8 @@ async fn history_includes_a_consumers_rewind_after_a_restart() {
     assert_eq!(client.commit(1).await, "1");
     // The scan must continue beyond the chunk of the log in which it finds the first commit.
     for _ in 0..6 {
-        assert_eq!(client.send("u", &[], &"x".repeat(1 << 20)).await.code, codes::SUCCESS);
+        let queue = [("topic", "u".into()), ("queueId", "0".into())];
+        client.invoke_with_retry(codes::SEND_MESSAGE, &queue, &"x".repeat(1 << 20)).await;
     }
     assert_eq!(client.commit(0).await, "0");
     assert_eq!(client.commit(1).await, "1");

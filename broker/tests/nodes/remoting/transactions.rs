@@ -21,6 +21,9 @@ async fn start(check_interval: Duration) -> Cluster {
         config.transaction_timeout = Duration::from_millis(500);
         config.transaction_check_interval = check_interval;
         config.transaction_check_max = 2;
+        // Only the leader remembers missed checks, so a stall of the machine must not replace it.
+        config.timing.election_min = Duration::from_secs(3);
+        config.timing.election_max = Duration::from_secs(4);
     })
     .await;
     cluster.create_topic_and_group("t", "g").await;
