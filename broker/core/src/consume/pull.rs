@@ -599,6 +599,11 @@ impl Pull {
         let from = offsets::check_offset(offset, queue)?;
         let (Batch { entries, mut next_offset, .. }, read) =
             self.fetch_batch(node, response_permit, filtering.others, found, from, count).await;
+        // Retention may have deleted the skipped messages since `found` was read. The consumer must
+        // then learn of it, as it would have a moment later.
+        if from + (entries.len() as u64) < next_offset {
+            offsets::check_offset(offset, find_queue(node, &self.topic, self.queue_id)?.queue)?;
+        }
         let read = entries.iter().map(|(_, entry)| entry.dead_letter).zip(read).collect();
         let mut evaluated = filtering.evaluate(node, &self.filter, read).await;
         let stop = match filtering.others {
@@ -694,6 +699,20 @@ mod tests {
         let is_out_of_range =
             matches!(pulled, Err(HandleError::Rejected(RequestError::OffsetOutside { .. })));
         assert!(is_out_of_range, "{pulled:?}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pull_is_rejected_when_retention_deletes_its_messages_during_the_read() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node, false, vec![NewMessage::default()]).await;
+        let found = find_queue(&node, "t", 0).unwrap();
+        let trim = wire::Trim { before_log_index: u64::MAX >> 1, ..Default::default() };
+        node.proposer.propose(&Command::Trim(trim)).await.unwrap();
+        let (pull, caller) = (Pull::for_test(0, Duration::ZERO), RequestContext::for_test(&node));
+        let read = pull.read(&node, &caller.response_permit, Filtering::default(), &found, 0, 32);
+        let read = read.await;
+        assert!(matches!(read, Err(RequestError::OffsetOutside { offset: 0, .. })), "{read:?}");
         raft.shutdown().await;
     }
 
