@@ -31,7 +31,13 @@ func newProducer(command command) (client, error) {
 		return nil, err
 	}
 	sender.producer = producer
-	return sender, producer.Start()
+	err = producer.Start()
+	// The client has a data race: it applies one broker's retry policy (`applySettingsCommand`) while it encodes its
+	// settings for the next broker. Start again with a new producer, as docs/reference/compatibility.md advises.
+	if err != nil && strings.Contains(err.Error(), "TelemetryCommand: size mismatch") {
+		return newProducer(command)
+	}
+	return sender, err
 }
 
 func (s *sender) check(message *rmq.MessageView) rmq.TransactionResolution {
