@@ -8,5 +8,6 @@ scripts/setup.sh test
 step "client drivers" build_client_drivers
 step build build_debug
 # The client scenarios share one cluster, so nextest's process per test does not suit them.
-step "client tests" cargo_workspace test --no-fail-fast --test clients --test sign_in --test examples
+# The run stops at the first test binary that fails, so that the errors are at the end of the output.
+step "client tests" cargo_workspace test --test clients --test sign_in --test examples
 echo "make compat passed in $SECONDS s"

@@ -43,7 +43,7 @@ fn main() -> anyhow::Result<ExitCode> {
             trials.push(Trial::test(test, run));
         }
     }
-    // The examples use the clients' default timeouts, which a JVM can miss beside a compiler.
+    // The examples use the clients' default timeouts, which a JVM can exceed while a compiler runs.
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(1);
     Ok(libtest_mimic::run(&arguments, trials).exit_code())
