@@ -223,7 +223,8 @@ fn a_reset_costs_the_same_with_many_messages_in_flight() {
 fn changing_max_attempts_costs_the_same_with_many_messages_in_flight() {
     assert_constant_cost([1, 20_000].map(|count| with_in_flight(count, "")), |replica| {
         let update = |number: u32| {
-            let (name, max_attempts) = ("g".to_owned(), Some(1 + number % 2));
+            let name = "g".to_owned();
+            let max_attempts = Some(1 + number % 2);
             Command::UpdateGroup(wire::UpdateGroup { name, max_attempts, ..Default::default() })
         };
         apply(replica, (0..1000).map(update))
@@ -284,7 +285,8 @@ impl Sender {
 
     /// Sends for one second and returns the number of messages sent.
     async fn rate(&mut self) -> u64 {
-        let (begin, before) = (Instant::now(), self.sent);
+        let begin = Instant::now();
+        let before = self.sent;
         while begin.elapsed() < Duration::from_secs(1) {
             let messages = vec![message("t", &self.sent.to_string(), "body")];
             let response = cluster::send(&mut self.client, messages).await;
@@ -325,8 +327,9 @@ async fn scrapes_with_many_subscriptions_do_not_stop_sends() {
     for number in 0..MANY {
         let topic = format!("t-{number}");
         let receives = (0..MANY).map(|number| {
-            let (mut client, topic, group) =
-                (sender.client.clone(), topic.clone(), format!("g-{number}"));
+            let mut client = sender.client.clone();
+            let topic = topic.clone();
+            let group = format!("g-{number}");
             async move { cluster::receive(&mut client, &topic, &group, Duration::ZERO).await }
         });
         futures::future::join_all(receives).await;
@@ -362,7 +365,8 @@ async fn many_pulls_of_one_group_wait_and_do_not_slow_sends() {
             long_polling_timeout: prost_types::Duration::try_from(TEST_TIMEOUT).ok(),
             ..Default::default()
         };
-        let (mut client, pull) = (client.clone(), request(pull, TEST_TIMEOUT));
+        let mut client = client.clone();
+        let pull = request(pull, TEST_TIMEOUT);
         waiting.spawn(async move { client.pull_message(pull).await.is_ok() });
     }
     // Wait for all pulls to reach the broker.
@@ -406,7 +410,8 @@ async fn expensive_sql_filters_do_not_stop_sends() {
             long_polling_timeout: prost_types::Duration::try_from(TEST_TIMEOUT).ok(),
             ..Default::default()
         };
-        let (mut client, receive) = (sender.client.clone(), request(receive, TEST_TIMEOUT));
+        let mut client = sender.client.clone();
+        let receive = request(receive, TEST_TIMEOUT);
         waiting.spawn(async move {
             let mut parts = client.receive_message(receive).await.unwrap().into_inner();
             while parts.message().await.unwrap().is_some() {}

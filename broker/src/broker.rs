@@ -120,7 +120,8 @@ impl Broker {
         // for a response, whereas a refused client fails over to another node immediately.
         let peers = net::Listener::bind(&config.peer_listen)
             .map_err(|source| listen_error(&config.peer_listen, source))?;
-        let (limit_bytes, limits) = (config.memory_limit_bytes, node.memory.limits);
+        let limit_bytes = config.memory_limit_bytes;
+        let limits = node.memory.limits;
         tracing::info!(
             limit_bytes,
             request_bytes = limits.request_bytes,
@@ -356,7 +357,8 @@ async fn log_readiness(node: Node) {
             return;
         }
     }
-    let (broker, client_address) = (node.config.broker_name(), &node.config.client_advertise);
+    let broker = node.config.broker_name();
+    let client_address = &node.config.client_advertise;
     tracing::info!(%broker, %client_address, "broker is ready");
 }
 

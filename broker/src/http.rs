@@ -38,7 +38,8 @@ fn routes() -> [HttpRoute<HttpState>; 4] {
 
 /// Returns the HTTP method and the path of every route of the HTTP port, such as `GET /metrics`.
 pub fn http_routes() -> Vec<String> {
-    let (public, console) = (routes(), Console::routes());
+    let public = routes();
+    let console = Console::routes();
     public.iter().map(HttpRoute::name).chain(console.iter().map(HttpRoute::name)).collect()
 }
 

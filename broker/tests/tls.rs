@@ -46,7 +46,9 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     std::fs::write(path("ca.crt"), authority.root_certificate().unwrap().certificate).unwrap();
     std::fs::write(path("tls.crt"), node.certificate).unwrap();
     std::fs::write(path("tls.key"), node.key).unwrap();
-    let (certificate, key, ca) = (path("tls.crt"), path("tls.key"), Some(path("ca.crt")));
+    let certificate = path("tls.crt");
+    let key = path("tls.key");
+    let ca = Some(path("ca.crt"));
     let tls = Tls::Files { certificate, key, ca };
     // This broker group also acts as the name server of the three-node group below.
     let other = Cluster::start_with(1, |config| {

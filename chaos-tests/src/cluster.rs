@@ -145,7 +145,8 @@ impl Cluster {
         name: &str,
         options: &[&str],
     ) -> anyhow::Result<()> {
-        let (directory, group) = (directory.join(name), format!("--broker-group={name}"));
+        let directory = directory.join(name);
+        let group = format!("--broker-group={name}");
         std::fs::create_dir_all(&directory)?;
         let member = Member::new(ServerPlacement::loopback(&directory, "data"))?;
         let options = [options, &[group.as_str()]].concat();
@@ -382,7 +383,8 @@ impl Cluster {
             if let Some(process) = &mut node.process
                 && let Some(status) = process.exit_status()?
             {
-                let (name, log) = (&node.name, process.log_tail());
+                let name = &node.name;
+                let log = process.log_tail();
                 let text = format!("{name} exited unexpectedly: {status}\n{log}");
                 return Err(ClusterFailure::Assertion(text).into());
             }
@@ -789,7 +791,8 @@ fn broker(
     let peers = members.iter().map(|member| format!("{}:{}", member.site.host, member.peer_port));
     let members: Vec<_> = (1..).zip(peers).collect();
     let name_servers = name_servers.iter().map(Node::client_address).collect::<Vec<_>>().join(",");
-    let (id, host) = (node_id as u64, site.host.to_string());
+    let id = node_id as u64;
+    let host = site.host.to_string();
     let mut args =
         launch::broker_args(id, &site.data_directory, &host, CLIENT_PORT, &members, &name_servers);
     if let Some(port) = site.localhost_port {

@@ -137,7 +137,8 @@ async fn run(
     directory: &Path,
 ) -> anyhow::Result<Rows> {
     system.create_topic_and_group(TOPIC).await?;
-    let (client, endpoint) = (Client::Java, system.endpoint());
+    let client = Client::Java;
+    let endpoint = system.endpoint();
     client.build()?;
     // The consumer must be running before the first message is sent.
     let consumer = Consumer::start(client, "push", directory, &endpoint, TOPIC, TOPIC).await?;
@@ -184,7 +185,8 @@ async fn wait_for_recovery(
 
 /// Waits until every acknowledged message is delivered, or deliveries stop making progress.
 async fn drain(sends: &[ExternalOperation], consumer: &Consumer) -> anyhow::Result<()> {
-    let (mut fewest, mut last_progress) = (usize::MAX, Instant::now());
+    let mut fewest = usize::MAX;
+    let mut last_progress = Instant::now();
     while last_progress.elapsed() < DRAIN_IDLE_TIMEOUT {
         consumer.ensure_alive()?;
         let remaining = undelivered(sends, &consumer.values()).len();
@@ -210,7 +212,8 @@ fn table(results: &[(&str, Rows)]) -> String {
         for (cluster, rows) in results {
             let Some(row) = rows.get(fault) else { continue };
             let FaultStats { acknowledged, failed, redelivered: delivered_again, .. } = row;
-            let (lost, stored_twice) = (row.lost.len(), row.stored_twice.len());
+            let lost = row.lost.len();
+            let stored_twice = row.stored_twice.len();
             let gaps = row.gaps_ms.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
             table += &format!(
                 "| {fault} | {cluster} | {gaps} | {acknowledged} | {lost} | {failed} \

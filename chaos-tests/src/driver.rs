@@ -241,7 +241,8 @@ impl Driver {
         let output = Arc::<Mutex<Output>>::default();
         let reader_output = output.clone();
         std::thread::spawn(move || read_output(stdout, &reader_output));
-        let (name_server, next_seq) = (name_server.to_owned(), AtomicU64::new(1));
+        let name_server = name_server.to_owned();
+        let next_seq = AtomicU64::new(1);
         Ok(Self {
             client,
             process,
@@ -395,7 +396,8 @@ impl Driver {
     async fn ack(&self, id: &str, message: Value) -> anyhow::Result<()> {
         let handle = message["handle"].clone();
         let event_index = self.output.lock().record_event(id, message);
-        let (begin, begin_ns) = (Instant::now(), monotonic_ns());
+        let begin = Instant::now();
+        let begin_ns = monotonic_ns();
         let acked = loop {
             let acked = self.request("ack", id, json!({ "handle": handle })).await;
             // The request or its response may have been lost, so retry while the receipt handle can

@@ -133,7 +133,8 @@ impl Producer {
         driver.producer(id, topic, json!({})).await?;
         let sender =
             Sender { driver, id: id.into(), mode, topic: topic.into(), sends: Arc::default() };
-        let (begin, mut number) = (Instant::now(), 0);
+        let begin = Instant::now();
+        let mut number = 0;
         while !sender.send(number).await {
             let last_error = sender.sends.lock().last().and_then(|send| send.error.clone());
             ensure!(
@@ -144,7 +145,8 @@ impl Producer {
             tokio::time::sleep(RETRY_INTERVAL).await;
             number += 1;
         }
-        let (stop, mut sending) = (CancellationToken::new(), JoinSet::new());
+        let stop = CancellationToken::new();
+        let mut sending = JoinSet::new();
         sending.spawn(sender.clone().send_at_rate(rate, number + 1, stop.clone()));
         Ok(Self { sender, stop, sending })
     }
@@ -212,7 +214,8 @@ impl Consumer {
                 receivers.spawn(receive_loop(driver.clone(), id.to_owned()));
             }
         }
-        let (topic, group) = (topic.to_owned(), group.to_owned());
+        let topic = topic.to_owned();
+        let group = group.to_owned();
         Ok(Self { driver, id: id.to_owned(), topic, group, started_ns, _receivers: receivers })
     }
 
@@ -260,7 +263,8 @@ impl RemotingConsumers {
 
     /// Starts the consumers in the driver process of `consumer`, on the same topic.
     pub async fn start(consumer: &Consumer) -> anyhow::Result<Self> {
-        let (driver, topic) = (&consumer.driver, &consumer.topic);
+        let driver = &consumer.driver;
+        let topic = &consumer.topic;
         let [broadcast_group, orderly_group] = Self::groups(topic);
         driver.consumer(BROADCAST, &broadcast_group, topic, json!({ "kind": "broadcast" })).await?;
         for member in ORDERLY {
@@ -348,7 +352,8 @@ pub(crate) fn delivery_operations(
     started_ns: u64,
     event: &Value,
 ) -> [ExternalOperation; 2] {
-    let (topic, group) = (topic.to_owned(), group.to_owned());
+    let topic = topic.to_owned();
+    let group = group.to_owned();
     let text = |name: &str| event[name].as_str().unwrap_or_default().to_owned();
     let number = |name: &str| event[name].as_u64();
     let end_ns = number("at_ns").unwrap_or(0);

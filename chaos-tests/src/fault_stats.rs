@@ -139,7 +139,8 @@ mod tests {
     }
 
     fn send(end_ms: u64, value: &str, phase: Phase) -> ExternalOperation {
-        let (topic, value) = ("t".to_owned(), value.to_owned());
+        let topic = "t".to_owned();
+        let value = value.to_owned();
         let action = Action::Send {
             topic,
             value,

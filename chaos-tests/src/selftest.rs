@@ -52,7 +52,8 @@ pub async fn run(
             let begin = Instant::now();
             let caught = try_to_detect(runs, &bug, attempts, seed).await?;
             let verdict = if caught.is_ok() { "caught" } else { "NOT CAUGHT" };
-            let (Bug { name, drill, .. }, seconds) = (bug, begin.elapsed().as_secs());
+            let Bug { name, drill, .. } = bug;
+            let seconds = begin.elapsed().as_secs();
             let (Ok(note) | Err(note)) = &caught;
             eprintln!("{name:<32} {drill:<20} {verdict} after {seconds} s: {note}");
             Ok(caught.is_ok())

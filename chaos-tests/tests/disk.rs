@@ -34,7 +34,8 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     let size = ClusterSize { name_servers: 1, brokers: 1 };
     let cluster = Cluster::start_at(&directory, size, &[], site_for).await.unwrap();
     cluster.create_topics_and_groups(&["topic".to_owned()], &[]).await.unwrap();
-    let (admin, endpoint) = (cluster.admin_addresses().join(","), cluster.endpoint());
+    let admin = cluster.admin_addresses().join(",");
+    let endpoint = cluster.endpoint();
     let raftmq = |arguments: &[&str]| {
         let mut command = paths::command().unwrap();
         let output =

@@ -52,7 +52,8 @@ impl Application {
 
     /// Returns the values that the application has printed for `source`, in order.
     fn printed(&self, source: &str) -> anyhow::Result<Vec<String>> {
-        let (output, prefix) = (self.process.stdout()?, format!("{source}: "));
+        let output = self.process.stdout()?;
+        let prefix = format!("{source}: ");
         Ok(output.lines().filter_map(|line| line.strip_prefix(&prefix)).map(Into::into).collect())
     }
 

@@ -187,7 +187,8 @@ async fn run_cell(
     let directory = paths::scratch(&format!("failover-{}", cell.name()))?;
     let mut cluster = start_cluster(&directory, cell.addresses).await?;
     let leader = cluster.wait_for_leader().await?;
-    let (mut flows, mut producers) = (Vec::new(), Vec::new());
+    let mut flows = Vec::new();
+    let mut producers = Vec::new();
     for &client in clients {
         let driver = Driver::start(client, &cluster.endpoint(), &directory.join(client.name()))?;
         let driver = Arc::new(driver);
@@ -280,7 +281,8 @@ async fn start_flow(
     driver: &Arc<Driver>,
     mode: SendMode,
 ) -> anyhow::Result<(Flow, Producer)> {
-    let (client, is_ordered) = (driver.client, mode == SendMode::Ordered);
+    let client = driver.client;
+    let is_ordered = mode == SendMode::Ordered;
     let topic = format!("{}-{}", client.name(), mode_name(mode));
     // Remoting clients order messages by queue, and need no FIFO topic or group.
     let fifo = is_ordered && !client.is_remoting();
@@ -335,8 +337,11 @@ async fn evaluate(
 ) -> anyhow::Result<String> {
     const FAULT: &str = "fault";
     let &Timeline { failed_ns, stopped_ns, returned_ns } = timeline;
-    let (client, mode, topic) = (flow.client.name(), mode_name(flow.mode), &flow.topic);
-    let (received, stored) = (flow.consumer.operations(), cluster.stored_messages(topic).await?);
+    let client = flow.client.name();
+    let mode = mode_name(flow.mode);
+    let topic = &flow.topic;
+    let received = flow.consumer.operations();
+    let stored = cluster.stored_messages(topic).await?;
     let stats = by_fault(&[(FAULT, failed_ns)], stopped_ns, sends, &received, &stored);
     let FaultStats { gaps_ms, lost, stored_twice, redelivered, .. } = &stats[FAULT];
     let affected: Vec<_> = sends.iter().filter(|send| send.end_ns >= failed_ns).collect();

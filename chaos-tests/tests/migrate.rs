@@ -170,8 +170,8 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     let start = |name: &str, name_server: &str| {
         Driver::start(Client::RemotingJava, name_server, &directory.join(name))
     };
-    let (old_client, new_client) =
-        (start("before", &old.name_server)?, start("after", &new.endpoint())?);
+    let old_client = start("before", &old.name_server)?;
+    let new_client = start("after", &new.endpoint())?;
     create_topic(&old_client, "orders").await?;
     old_client.producer("producer", "orders", json!({})).await?;
     send(&old_client, "orders", 0..CONSUMED).await?;
@@ -286,10 +286,11 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
 
     // Migrate continuously, with one topic in each direction.
     create_topic(&old_client, "coming").await?;
-    let (going, endpoint) = (["going".to_owned()], new.endpoint());
+    let going = ["going".to_owned()];
+    let endpoint = new.endpoint();
     new.create_topics_and_groups(&going, &going).await?;
-    let (rocketmq, raftmq) =
-        ((old.name_server.as_str(), &old_client), (endpoint.as_str(), &new_client));
+    let rocketmq = (old.name_server.as_str(), &old_client);
+    let raftmq = (endpoint.as_str(), &new_client);
     tokio::try_join!(
         cut_over(&directory, "coming", rocketmq, raftmq),
         cut_over(&directory, "going", raftmq, rocketmq),

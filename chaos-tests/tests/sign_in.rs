@@ -141,7 +141,8 @@ async fn check_authentication(
 }
 
 async fn check_request_reply(client: Client, servers: &Servers) -> anyhow::Result<()> {
-    let (topic, group) = (format!("orders-{}", client.name()), format!("app-{}", client.name()));
+    let topic = format!("orders-{}", client.name());
+    let group = format!("app-{}", client.name());
     servers.raftmq(&format!("topic create {topic}")).await?;
     servers.raftmq(&format!("group create {group}")).await?;
     let driver = servers.driver(client, "UTC")?;
@@ -181,10 +182,12 @@ struct Servers {
 
 impl Servers {
     async fn start(name: &str, transport: Transport) -> anyhow::Result<Self> {
-        let (directory, authority) = (paths::scratch(name)?, Authority::new()?);
+        let directory = paths::scratch(name)?;
+        let authority = Authority::new()?;
         std::fs::write(directory.join("ca.crt"), authority.root_certificate()?.certificate)?;
         let environment = |name: &str, issued: IssuedCertificate| {
-            let (certificate, key) = (format!("{name}.crt"), format!("{name}.key"));
+            let certificate = format!("{name}.crt");
+            let key = format!("{name}.key");
             std::fs::write(directory.join(&certificate), issued.certificate)?;
             std::fs::write(directory.join(&key), issued.key)?;
             let path = |file: &str| directory.join(file).display().to_string();

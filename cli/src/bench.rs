@@ -75,7 +75,8 @@ enum BenchCommand {
 }
 
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
-    let (endpoint, output) = (&args.endpoint, args.output);
+    let endpoint = &args.endpoint;
+    let output = args.output;
     match args.command {
         BenchCommand::Send(load) => Box::pin(send::run(load, endpoint, output)).await,
         BenchCommand::Receive(receive) => Box::pin(receive::run(receive, endpoint, output)).await,

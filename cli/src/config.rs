@@ -227,7 +227,8 @@ fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Fa
         // The error's `Display` quotes the line, which may contain a secret key under a misspelled
         // name.
         let line = before.matches('\n').count() + 1;
-        let (path, reason) = (path.display(), error.message());
+        let path = path.display();
+        let reason = error.message();
         let invalid =
             |reason: &str| Failure::usage(format!("{path} is invalid at line {line}: {reason}"));
         // serde's message has the form "unknown field `a`, expected one of `b`, `c`".

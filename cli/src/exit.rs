@@ -366,7 +366,8 @@ mod tests {
     #[test]
     fn expired_certificate_gets_the_certificate_hint() {
         let connect = |cause: &str| {
-            let (address, cause) = ("a:1".to_owned(), cause.to_owned());
+            let address = "a:1".to_owned();
+            let cause = cause.to_owned();
             Failure::from(RpcError::Connect { address, cause }).hint.unwrap()
         };
         assert_eq!(connect("invalid peer certificate: Expired"), CERTIFICATE_HINT);
@@ -376,7 +377,8 @@ mod tests {
     #[test]
     fn authenticated_user_is_not_told_to_authenticate() {
         let hint = |message: &str| {
-            let (address, message) = ("a:1".to_owned(), message.to_owned());
+            let address = "a:1".to_owned();
+            let message = message.to_owned();
             let code = Code::Unauthorized;
             Failure::from(RpcError::Rejected { address, rpc: "Telemetry", code, message }).hint
         };

@@ -201,7 +201,8 @@ pub fn level() -> Option<Setting> {
     let changed_from = Some(first).filter(|initial| *initial != value);
     let source = changed_from.as_ref().map_or(source, |_| Source::RunTime);
     let key = LOG_LEVEL.to_owned();
-    let (source, after_restart) = (source.into(), changed_from);
+    let source = source.into();
+    let after_restart = changed_from;
     Some(Setting { key, value, source, after_restart, ..Setting::default() })
 }
 

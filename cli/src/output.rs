@@ -377,7 +377,8 @@ mod tests {
 
     #[test]
     fn wide_cells_move_to_lines_of_their_own() {
-        let (name, id) = ("n".repeat(95), "i".repeat(90));
+        let name = "n".repeat(95);
+        let id = "i".repeat(90);
         let rows = [("demo", "a"), (&*name, "b"), ("other", &*id)];
         let table = Table::new(&rows)
             .column("NAME", |row| row.0)

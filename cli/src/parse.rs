@@ -212,7 +212,8 @@ mod tests {
         assert_eq!(ms("2021-01-01#01:00:00:250"), Ok(1_609_459_200_250));
         assert!(ms("2021-01-01#01:00:250").is_err());
         assert_eq!(ms("2021-01-01"), Ok(1_609_455_600_000));
-        let (skipped, repeated) = ("2021-03-28 02:30", "2021-10-31 02:30");
+        let skipped = "2021-03-28 02:30";
+        let repeated = "2021-10-31 02:30";
         let named = "2021-01-01T00:00[Asia/Tokyo]";
         for invalid in ["", "0", "10", "1609459200", "20210101", "18:10", skipped, repeated, named]
         {

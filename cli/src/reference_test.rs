@@ -197,7 +197,9 @@ fn cli_page_lists_every_exit_code_and_client_variable() {
 
 /// Splits a shell command into its words, up to the first comment, operator or redirection.
 fn arguments(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
     for character in line.chars().chain([' ']) {
         match (quote, character) {
             (Some(open), _) if open == character => quote = None,
@@ -214,7 +216,8 @@ fn arguments(line: &str) -> Vec<String> {
 
 #[test]
 fn commands_in_the_documentation_parse() {
-    let (mut count, mut failures) = (0, Vec::new());
+    let mut count = 0;
+    let mut failures = Vec::new();
     for page in files(&["md"]) {
         let text = fs::read_to_string(&page).unwrap();
         // `cli/tests/processes/examples.rs` runs the examples of the help texts.

@@ -14,10 +14,12 @@ pub fn root() -> &'static Path {
 
 /// Returns the sorted paths of all files with one of the `extensions`, except hidden ones.
 pub fn files(extensions: &[&str]) -> Vec<PathBuf> {
-    let (mut pending, mut files) = (vec![root().to_owned()], Vec::new());
+    let mut pending = vec![root().to_owned()];
+    let mut files = Vec::new();
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).expect("the directory is readable").flatten() {
-            let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = entry.path();
             if name.starts_with('.') || IGNORED.contains(&name.as_str()) {
                 continue;
             }

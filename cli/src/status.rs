@@ -184,7 +184,8 @@ pub fn absent_node_warnings(broker_group: &ClusterStatusResponse) -> Vec<(String
     let absent = absent_nodes.iter().filter(|node| node.is_waiting || *voter_count < 3);
     let warning = |AbsentNode { node_id, peer_address, is_waiting }: &AbsentNode| {
         let voters = output::plural(voter_count, "voter");
-        let (address, quoted_name) = (shell_quote(peer_address), shell_quote(name));
+        let address = shell_quote(peer_address);
+        let quoted_name = shell_quote(name);
         let add = format!("raftmq cluster add-node {address} --broker-group {quoted_name}");
         if *is_waiting {
             (format!("broker group {name} has {voters}, and node {node_id} waits to be added"), add)

@@ -117,7 +117,8 @@ fn every_link_resolves_to_a_file_and_heading() {
 #[test]
 fn every_page_named_in_the_source_code_exists() {
     let extensions = ["rs", "proto", "py", "js", "sh", "toml", "yml", "yaml", "json", "txt", "env"];
-    let (mut count, mut broken) = (0, Vec::new());
+    let mut count = 0;
+    let mut broken = Vec::new();
     for file in files(&extensions) {
         let text = fs::read_to_string(&file).unwrap();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/._-#".contains(c));
@@ -186,7 +187,9 @@ fn untranslated(page: &str) -> BTreeSet<String> {
     let page = root().join(page);
     let text = fs::read_to_string(&page).unwrap();
     let mut parts = BTreeSet::from_iter(code_spans(&page));
-    let (mut headings, mut is_fenced, mut may_be_code) = (0, false, true);
+    let mut headings = 0;
+    let mut is_fenced = false;
+    let mut may_be_code = true;
     for line in text.lines() {
         let is_code = is_fenced || (may_be_code && line.starts_with("    "));
         if line.trim_start().starts_with("```") {

@@ -405,7 +405,8 @@ impl Admin {
         call: impl AdminCall<Req, Res>,
     ) -> Result<Res, AdminError> {
         let broker_group = self.broker_group.as_deref().map(broker_group_header).transpose()?;
-        let (mut causes, mut has_responded) = (Vec::new(), false);
+        let mut causes = Vec::new();
+        let mut has_responded = false;
         let mut targets = VecDeque::from(self.targets().await?);
         let mut first_pass = targets.len();
         // One node is enough to tell that the selected broker group does not exist, unless another

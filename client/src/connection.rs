@@ -203,7 +203,8 @@ impl Connection {
         let mut client = self.0.client.clone();
         let collected = async {
             let mut frames = client.receive_message(request).await?.into_inner();
-            let (mut status, mut messages) = (None, Vec::new());
+            let mut status = None;
+            let mut messages = Vec::new();
             // Read the response stream to its end, as the official clients do.
             while let Some(frame) = frames.message().await? {
                 match frame.content {
@@ -229,12 +230,15 @@ impl Connection {
         wait: Duration,
     ) -> Result<(Vec<Message>, Option<u64>), RpcError> {
         const RPC: &str = "PullMessage";
-        let (offset, timeout) = (request.offset, wait + self.0.timeout);
+        let offset = request.offset;
+        let timeout = wait + self.0.timeout;
         let request = self.0.identity.request(request, Some(timeout));
         let mut client = self.0.client.clone();
         let collected = async {
             let mut frames = client.pull_message(request).await?.into_inner();
-            let (mut status, mut messages, mut next_offset) = (None, Vec::new(), None);
+            let mut status = None;
+            let mut messages = Vec::new();
+            let mut next_offset = None;
             while let Some(frame) = frames.message().await? {
                 match frame.content {
                     Some(PullContent::Status(received)) => status = Some(received),
@@ -282,7 +286,8 @@ impl Connection {
     /// Recalls a delayed message and returns its message ID.
     pub(crate) async fn recall(&self, topic: &str, handle: &str) -> Result<String, RpcError> {
         const RPC: &str = "RecallMessage";
-        let (topic, recall_handle) = (Some(resource(topic)), handle.to_owned());
+        let topic = Some(resource(topic));
+        let recall_handle = handle.to_owned();
         let request = v2::RecallMessageRequest { topic, recall_handle };
         let response = self.call(RPC, Client::recall_message, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)?;

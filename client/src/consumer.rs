@@ -100,7 +100,8 @@ impl ConsumerOptions {
     }
 
     pub(crate) fn ack_request(&self, entries: Vec<AckMessageEntry>) -> AckMessageRequest {
-        let (group, topic) = (Some(resource(&self.group)), Some(resource(&self.topic)));
+        let group = Some(resource(&self.group));
+        let topic = Some(resource(&self.topic));
         AckMessageRequest { group, topic, entries }
     }
 
@@ -169,12 +170,14 @@ impl Consumer {
         } else {
             ClientType::LiteSimpleConsumer
         };
-        let (endpoints, topic) = (&options.endpoints, &options.topic);
+        let endpoints = &options.endpoints;
+        let topic = &options.topic;
         let subscription = options.subscription();
         let pool =
             ConnectionPool::start(endpoints, topic, REQUEST_TIMEOUT, client_type, subscription)
                 .await?;
-        let (next_queue, next_broker_group) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let next_queue = AtomicUsize::new(0);
+        let next_broker_group = AtomicUsize::new(0);
         let consumer = Self { options, pool, next_queue, next_broker_group };
         if !consumer.options.lite_topics.is_empty() {
             consumer.subscribe_lite().await?;

@@ -281,7 +281,8 @@ impl Brokers {
         }
         let identity = Identity::generate();
         let settings = identity.settings(client_type, pub_sub, REQUEST_TIMEOUT);
-        let (mut connections, mut sessions) = (Vec::new(), JoinSet::new());
+        let mut connections = Vec::new();
+        let mut sessions = JoinSet::new();
         for address in addresses {
             let connection = Connection::new(address, identity.clone(), REQUEST_TIMEOUT)?;
             sessions.spawn(keep_session_open(connection.clone(), settings.clone(), checks.clone()));

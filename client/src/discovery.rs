@@ -67,8 +67,11 @@ pub(crate) async fn discover(addresses: &[String]) -> Result<Vec<DiscoveredNode>
         pending.push(query(address.clone(), channel(address).map_err(AdminError::InvalidAddress)?));
     }
     let mut queried: BTreeSet<String> = addresses.iter().cloned().collect();
-    let (mut own, mut listed) = (Vec::<DiscoveredNode>::new(), Vec::new());
-    let (mut causes, mut has_responded, mut deadline) = (Vec::new(), false, None);
+    let mut own = Vec::<DiscoveredNode>::new();
+    let mut listed = Vec::new();
+    let mut causes = Vec::new();
+    let mut has_responded = false;
+    let mut deadline = None;
     loop {
         let next = match deadline {
             Some(deadline) => {

@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn clients_in_one_process_have_distinct_ids() {
-        let (one, other) = (Identity::generate(), Identity::generate());
+        let one = Identity::generate();
+        let other = Identity::generate();
         assert_ne!(one.client_id(), other.client_id());
         assert_eq!(one.client_id().split('@').count(), 4, "{}", one.client_id());
     }

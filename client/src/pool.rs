@@ -125,7 +125,8 @@ impl RouteWatch {
         let route = query(&endpoints, &topic).await?;
         let current = Arc::new(RwLock::new(Arc::new(route)));
         let outdated = Arc::new(Notify::new());
-        let (cache, requested) = (Arc::clone(&current), Arc::clone(&outdated));
+        let cache = Arc::clone(&current);
+        let requested = Arc::clone(&outdated);
         let task = tokio::spawn(async move {
             loop {
                 // Refresh when the interval elapses or on request, whichever comes first.

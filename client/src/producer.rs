@@ -101,7 +101,8 @@ impl Producer {
     /// Returns an [`RpcError`] if no endpoint has a route for the topic, or no broker responds.
     pub async fn start(options: ProducerOptions) -> Result<Self, RpcError> {
         let ProducerOptions { endpoints, topic, request_timeout } = options;
-        let (client_type, pub_sub) = (ClientType::Producer, publishing(&topic));
+        let client_type = ClientType::Producer;
+        let pub_sub = publishing(&topic);
         let pool = ConnectionPool::start(&endpoints, &topic, request_timeout, client_type, pub_sub)
             .await?;
         Ok(Self { topic, pool, next_queue: AtomicUsize::new(0) })
@@ -141,7 +142,8 @@ impl Producer {
         assert!(!messages.is_empty(), "a batch must contain at least one message");
         let started = Instant::now();
         let sequence = self.next_queue.fetch_add(1, Ordering::Relaxed);
-        let (message_id, mut failed) = (messages[0].id, Vec::new());
+        let message_id = messages[0].id;
+        let mut failed = Vec::new();
         loop {
             let attempt_started = Instant::now();
             let route = self.pool.route.current();
@@ -272,7 +274,8 @@ mod tests {
     use super::*;
 
     fn rejected(code: Code) -> RpcError {
-        let (address, message) = ("a:1".to_owned(), String::new());
+        let address = "a:1".to_owned();
+        let message = String::new();
         RpcError::Rejected { address, rpc: "SendMessage", code, message }
     }
 

@@ -313,7 +313,9 @@ impl Cluster {
 /// Quotes the numeric keys that RocketMQ writes in some maps, such as `{0:"address"}`, to produce
 /// valid JSON.
 fn quote_numeric_keys(text: &str) -> String {
-    let (mut quoted, mut in_string, mut rest) = (String::with_capacity(text.len()), false, text);
+    let mut quoted = String::with_capacity(text.len());
+    let mut in_string = false;
+    let mut rest = text;
     while let Some(next) = rest.chars().next() {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         let at_key_start = quoted.ends_with(['{', ',']);

@@ -54,7 +54,9 @@ impl Route {
 
     /// Builds a route from a server's response, and skips queues without a usable broker.
     pub(crate) fn from_wire(wire_queues: Vec<MessageQueue>) -> Self {
-        let (mut queues, mut brokers, mut positions) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut queues = Vec::new();
+        let mut brokers = Vec::new();
+        let mut positions = BTreeMap::new();
         for wire in wire_queues {
             let Some(broker) = usable_broker(&wire) else { continue };
             let position = *positions.entry(broker.name.clone()).or_insert_with(|| {

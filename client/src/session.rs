@@ -89,7 +89,8 @@ fn heartbeat(settings: &Settings) -> HeartbeatRequest {
 impl SessionTarget {
     /// Opens the stream, sends `settings` and waits for the server's settings.
     pub(crate) async fn open(self, settings: Settings) -> Result<Session, RpcError> {
-        let (address, timeout) = (self.address.clone(), self.timeout);
+        let address = self.address.clone();
+        let timeout = self.timeout;
         let opened = tokio::time::timeout(timeout, self.exchange(settings)).await;
         opened.map_err(|_| RpcError::Timeout { address, rpc: RPC, timeout })?
     }

@@ -30,7 +30,8 @@ fn correct_checksums(mut bytes: &mut [u8]) {
 
 /// Decodes `bytes` in reads of `read_bytes`. Returns the number of frames before the first error.
 fn decode<M: Message + Default>(bytes: &[u8], read_bytes: usize) -> usize {
-    let (mut decoder, mut count) = (Decoder::new(FRAME_BYTES_MAX), 0);
+    let mut decoder = Decoder::new(FRAME_BYTES_MAX);
+    let mut count = 0;
     for read in bytes.chunks(read_bytes) {
         let buffer = decoder.buffer();
         assert!(buffer.capacity() > buffer.len());

@@ -20,7 +20,8 @@ use raftmq_state::command;
 fn register(request: raftmq::RegisterRequest) -> Option<()> {
     let route = request.route?;
     let name = route.topics.first().map(|topic| topic.name.clone()).unwrap_or_default();
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(route, Duration::from_millis(request.ttl_ms), now).ok()?;
     remoting::route::cluster_info(&table.all_groups(now), true);
     remoting::route::topic_route_data(&table.placements(&name, now).ok()?, Default::default());

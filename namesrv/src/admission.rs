@@ -20,7 +20,8 @@ pub(crate) fn permit_factory()
 -> impl Fn(Option<&ConnectionInfo>) -> RequestPermit + Clone + Send + Sync + 'static {
     let new_budget =
         || RequestBudget::new(BYTES_MAX, CONNECTION_BYTES_MAX, SMALL_REQUEST_RESERVE_BYTES);
-    let (brokers, others) = (new_budget(), new_budget());
+    let brokers = new_budget();
+    let others = new_budget();
     move |caller: Option<&ConnectionInfo>| {
         let is_broker = caller.is_some_and(|caller| caller.role == Role::Broker);
         let budget = if is_broker { &brokers } else { &others };

@@ -45,7 +45,8 @@ pub(crate) async fn serve(
     stop: CancellationToken,
 ) {
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
-        let (table, stop) = (table.clone(), stop.clone());
+        let table = table.clone();
+        let stop = stop.clone();
         tokio::spawn(async move {
             let address = connection.connection_info().address;
             let result = stop.run_until_cancelled(serve_connection(&table, connection)).await;
@@ -248,7 +249,8 @@ mod tests {
     /// were among them, it would query them by the wrong name and find nothing.
     #[test]
     fn retry_and_dead_letter_topics_are_not_system_topics() {
-        let (all, now) = (["%DLQ%g", "%RETRY%g", "RMQ_SYS_TRACE_TOPIC", "t"], Instant::now());
+        let all = ["%DLQ%g", "%RETRY%g", "RMQ_SYS_TRACE_TOPIC", "t"];
+        let now = Instant::now();
         let table = table_with(all.map(auto_created_topic).to_vec(), now);
         let request = Frame::request(codes::GET_SYSTEM_TOPIC_LIST_FROM_NS);
         let listed = topics(&table.list(now), &request).body;

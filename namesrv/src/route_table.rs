@@ -384,8 +384,8 @@ impl RouteTable {
         }
         self.record_owner(route, now);
         let existing = self.groups.remove(&route.broker_group);
-        let (mut route, mut topics) =
-            (mem::take(&mut registration.route), mem::take(&mut registration.topics));
+        let mut route = mem::take(&mut registration.route);
+        let mut topics = mem::take(&mut registration.topics);
         match existing {
             Some(existing) if route.without_topics => topics = existing.topics,
             Some(existing) => registration.topics = existing.topics,
@@ -841,7 +841,8 @@ impl RouteTable {
             let others =
                 others.filter(|(name, _)| **name != route.broker_group && !evicted.contains(*name));
             let topics = others.clone().map(|(_, entry)| excess(entry.topics.all.len()));
-            let (groups, topics) = (others.clone().count(), topics.sum::<usize>());
+            let groups = others.clone().count();
+            let topics = topics.sum::<usize>();
             let is_full = groups >= GROUPS_MAX;
             if !is_full && topics + excess(topic_count) <= TOPICS_MAX {
                 return Ok(());

@@ -51,7 +51,8 @@ fn first_broker(table: &RouteTable, now: Instant) -> Option<String> {
 
 #[test]
 fn higher_term_wins_and_deposed_leader_is_rejected() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     assert_eq!(table.register(group("a", 3, 1, 50), TTL, now), Ok(Accepted::Changed));
     assert_eq!(table.register(group("a", 4, 2, 10), TTL, now), Ok(Accepted::Changed));
     let error = table.register(group("a", 3, 1, 99), TTL, now).unwrap_err();
@@ -61,7 +62,8 @@ fn higher_term_wins_and_deposed_leader_is_rejected() {
 
 #[test]
 fn one_term_has_one_leader() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 3, 1, 1), TTL, now).unwrap();
     let error = table.register(group("a", 3, 2, 9), TTL, now).unwrap_err();
     assert_eq!(error, RegisterError::OtherLeader { term: 3, leader_id: 1 });
@@ -69,7 +71,8 @@ fn one_term_has_one_leader() {
 
 #[test]
 fn expired_group_is_listed_as_unreachable_unless_draining() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 3, 1, 1), TTL, now).unwrap();
     table.register(GroupRoute { is_draining: true, ..group("b", 3, 1, 1) }, TTL, now).unwrap();
     assert!(table.unreachable_groups(now).is_empty());
@@ -80,7 +83,8 @@ fn expired_group_is_listed_as_unreachable_unless_draining() {
 
 #[test]
 fn stale_heartbeat_changes_nothing() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     let mut newer = group("a", 3, 1, 7);
     newer.topics.push(topic("later"));
     table.register(group("a", 3, 1, 6), TTL, now).unwrap();
@@ -95,7 +99,8 @@ fn stale_heartbeat_changes_nothing() {
 
 #[test]
 fn route_expires_unless_renewed() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     let later = now + TTL - Duration::from_millis(1);
     assert_eq!(table.register(group("a", 1, 1, 1), TTL, later), Ok(Accepted::Renewed));
@@ -111,7 +116,8 @@ fn route_expires_unless_renewed() {
 
 #[test]
 fn heartbeat_keeps_topics_of_same_term_and_revision() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     let needs_topics = Err(RegisterError::NeedsTopics);
     assert_eq!(table.register(heartbeat(3, 1, 7), TTL, now), needs_topics);
     assert_eq!(table.size(), (0, 0));
@@ -141,7 +147,8 @@ fn heartbeat_keeps_topics_of_same_term_and_revision() {
 
 #[test]
 fn topics_are_not_copied_while_the_table_is_locked() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 3, 1, 7), TTL, now).unwrap();
     let listed = table.list(now);
     table.register(heartbeat(3, 1, 7), TTL, now).unwrap();
@@ -150,14 +157,16 @@ fn topics_are_not_copied_while_the_table_is_locked() {
 
 #[test]
 fn lower_term_is_accepted_after_route_expires() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 9, 1, 1), TTL, now).unwrap();
     assert_eq!(table.register(group("a", 1, 2, 1), TTL, now + TTL), Ok(Accepted::Changed));
 }
 
 #[test]
 fn time_to_live_is_bounded() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 1, 1, 1), Duration::ZERO, now).unwrap();
     table.register(group("b", 1, 1, 1), Duration::MAX, now).unwrap();
     let left: Vec<_> = table.list(now).iter().map(|listed| listed.expires_in_ms).collect();
@@ -166,7 +175,8 @@ fn time_to_live_is_bounded() {
 
 #[test]
 fn a_topic_is_merged_over_all_groups_that_have_it() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     let mut without = group("c", 1, 1, 1);
     without.topics.clear();
     for route in [group("b", 1, 3, 1), group("a", 1, 2, 1), without] {
@@ -186,7 +196,8 @@ fn a_topic_is_merged_over_all_groups_that_have_it() {
 
 #[test]
 fn unknown_topic_is_distinguished_from_empty_table() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     let other = Resource { name: "other".to_owned(), ..Resource::default() };
     assert_eq!(table.message_queues(&other, Shape::OneAddress, now), Err(NoRoute::NoGroup));
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
@@ -198,7 +209,8 @@ fn unknown_topic_is_distinguished_from_empty_table() {
 
 #[test]
 fn unknown_topic_routes_to_group_that_would_create_it() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     for name in ["b", "c"] {
         let route = GroupRoute { auto_create_topics: true, ..group(name, 1, 2, 1) };
@@ -230,7 +242,8 @@ fn unknown_topic_routes_to_group_that_would_create_it() {
 
 #[test]
 fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     let orders = RouteTopic { message_types: vec![MessageType::Fifo.into()], ..topic("orders") };
     let first = GroupRoute { topics: vec![orders], ..group("a", 1, 1, 1) };
     table.register(first.clone(), TTL, now).unwrap();
@@ -245,7 +258,8 @@ fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
     // An admin request creates a topic without a route query. The cluster listing must therefore
     // also name the leaderless group `a`, so that group `b` does not create a second `orders`.
     let owners = |table: &RouteTable, cluster: &str| {
-        let (cluster, ordered_topic) = (cluster.to_owned(), "orders".to_owned());
+        let cluster = cluster.to_owned();
+        let ordered_topic = "orders".to_owned();
         let request =
             ListClusterRequest { cluster, ordered_topic, ..ListClusterRequest::default() };
         let groups = table.cluster(&request, later).into_iter();
@@ -260,7 +274,8 @@ fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
 
 #[test]
 fn draining_group_is_read_only_if_another_group_has_the_topic() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     let drained = GroupRoute { is_draining: true, ..group("a", 1, 1, 1) };
     table.register(drained, TTL, now).unwrap();
     let writable = |table: &RouteTable| {
@@ -277,7 +292,8 @@ fn draining_group_is_read_only_if_another_group_has_the_topic() {
 
 #[test]
 fn cluster_listing_returns_groups_with_newer_metadata() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     for (name, hash, newest_ms) in [("a", 1, 5), ("b", 2, 4), ("c", 3, 9)] {
         let definitions = Some(DefinitionsVersion { hash, newest_ms });
         let route = GroupRoute { definitions, ..group(name, 1, 1, 1) };
@@ -307,7 +323,8 @@ fn conflicting_group(term: u64) -> GroupRoute {
 
 #[test]
 fn group_name_belongs_to_the_first_group_that_registers_it() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     let error = table.register(conflicting_group(5), TTL, now).unwrap_err().to_string();
     assert!(error.contains("node 1 at 127.0.0.1:8181, cluster DefaultCluster"), "{error}");
@@ -324,7 +341,8 @@ fn group_name_belongs_to_the_first_group_that_registers_it() {
 
 #[test]
 fn copy_of_a_group_is_rejected_while_the_original_is_alive() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     let copy = GroupRoute { broker_group_id: 0, ..conflicting_group(5) };
     let error = table.register(copy.clone(), TTL, now).unwrap_err().to_string();
@@ -337,7 +355,8 @@ fn copy_of_a_group_is_rejected_while_the_original_is_alive() {
 
 #[test]
 fn group_name_is_released_after_its_owner_expires() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     assert!(
         table.register(conflicting_group(5), TTL, now + TTL).is_err(),
@@ -359,7 +378,8 @@ fn group_name_is_released_after_its_owner_expires() {
 
 #[test]
 fn group_restored_at_old_address_gets_name_after_route_expires() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 5, 1, 1), TTL, now).unwrap();
     let mut restored = GroupRoute { broker_group_id: 9, ..group("a", 1, 1, 1) };
     restored.members.truncate(1);
@@ -369,7 +389,8 @@ fn group_restored_at_old_address_gets_name_after_route_expires() {
 
 #[test]
 fn older_group_wins_name_after_restart_in_any_order() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(conflicting_group(5), TTL, now).unwrap();
     assert_eq!(table.register(group("a", 1, 1, 1), TTL, now), Ok(Accepted::Changed));
     assert!(table.register(conflicting_group(5), TTL, now).is_err());
@@ -398,7 +419,8 @@ fn group_in_cluster(name: &str, cluster_id: u64) -> GroupRoute {
 
 #[test]
 fn a_group_with_the_data_of_another_cluster_gets_no_routes() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group_in_cluster("a", 7), TTL, now).unwrap();
     // The cluster keeps its id while its groups are down.
     for at in [now, now + 2 * NAME_TTL] {
@@ -413,7 +435,8 @@ fn a_group_with_the_data_of_another_cluster_gets_no_routes() {
 
 #[test]
 fn groups_that_start_together_get_the_first_proposed_cluster_id() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     assert_eq!(table.cluster_id("DefaultCluster", now), 0);
     for proposed in [9, 8] {
         table.propose_cluster_id("DefaultCluster", proposed);
@@ -425,7 +448,8 @@ fn groups_that_start_together_get_the_first_proposed_cluster_id() {
 
 #[test]
 fn previously_served_cluster_regains_routes_after_restart() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group_in_cluster("b", 9), TTL, now).unwrap();
     let served = GroupRoute { was_accepted: true, ..group_in_cluster("a", 7) };
     assert_eq!(table.register(served, TTL, now), Ok(Accepted::Changed));
@@ -435,7 +459,8 @@ fn previously_served_cluster_regains_routes_after_restart() {
 
 #[test]
 fn invalid_routes_are_rejected() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     let mut reject = |change: fn(&mut GroupRoute)| {
         let mut route = group("a", 1, 1, 1);
         change(&mut route);
@@ -472,7 +497,8 @@ fn with_topics(name: &str, count: usize) -> GroupRoute {
 
 #[test]
 fn limits_evict_newest_group_and_guarantee_a_minimum() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(with_topics("first", 1), TTL, now).unwrap();
     let later = now + Duration::from_secs(1);
     table.register(with_topics("greedy", TOPICS_MAX + TOPICS_GUARANTEED), TTL, later).unwrap();
@@ -503,7 +529,8 @@ fn limits_evict_newest_group_and_guarantee_a_minimum() {
 
 #[test]
 fn implausible_term_jump_is_rejected() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 3, 1, 1), TTL, now).unwrap();
     let error = table.register(group("a", u64::MAX, 2, 1), TTL, now).unwrap_err();
     assert_eq!(error.to_string(), format!("term {} is implausibly far ahead of term 3", u64::MAX));
@@ -512,7 +539,8 @@ fn implausible_term_jump_is_rejected() {
 
 #[test]
 fn route_response_includes_every_group_and_fits_client_limit() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     for number in 0..900 {
         let mut route = group(&format!("g{number}"), 1, 1, 1);
         route.topics[0].queue_count = QUEUES_MAX;
@@ -535,7 +563,8 @@ fn placed(table: &RouteTable, topic: &str, now: Instant) -> Result<Vec<(String, 
 
 #[test]
 fn remoting_clients_get_routes_for_the_template_and_the_cluster_but_not_for_missing_topics() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     assert_eq!(placed(&table, "TBW102", now), Err(NoRoute::UnknownTopic));
     let creates = GroupRoute { auto_create_topics: true, ..group("b", 1, 1, 1) };
@@ -548,7 +577,8 @@ fn remoting_clients_get_routes_for_the_template_and_the_cluster_but_not_for_miss
 
 #[test]
 fn remoting_route_keeps_the_queues_of_an_unreachable_group() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     let topics = vec![topic("demo"), topic("deleted")];
     table.register(GroupRoute { topics, ..group("a", 1, 1, 1) }, TTL, now).unwrap();
     table.register(GroupRoute { is_draining: true, ..group("c", 1, 1, 1) }, TTL, now).unwrap();
@@ -564,7 +594,8 @@ fn remoting_route_keeps_the_queues_of_an_unreachable_group() {
 
 #[test]
 fn rejected_registration_evicts_no_group() {
-    let (mut table, now) = (RouteTable::default(), Instant::now());
+    let mut table = RouteTable::default();
+    let now = Instant::now();
     table.register(group_in_cluster("b", 9), TTL, now).unwrap();
     let older = GroupRoute { was_accepted: true, leader_id: 99, ..group_in_cluster("a", 7) };
     assert!(matches!(table.register(older, TTL, now), Err(RegisterError::Malformed(_))));

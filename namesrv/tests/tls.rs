@@ -112,7 +112,8 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     let query = QueryRouteRequest { topic, ..QueryRouteRequest::default() };
     let mut unread = JoinSet::new();
     for _ in 0..1000 {
-        let (mut client, query) = (MessagingServiceClient::new(stalled.clone()), query.clone());
+        let mut client = MessagingServiceClient::new(stalled.clone());
+        let query = query.clone();
         unread.spawn(async move { client.query_route(query).await.is_ok() });
     }
     let full = async {

@@ -138,8 +138,10 @@ impl Decoder {
                 self.input.advance(HEADER_BYTES);
                 continue;
             }
-            let (message_bytes, payload_bytes) = (message_bytes as usize, payload_bytes as usize);
-            let (bytes, max) = (message_bytes.saturating_add(payload_bytes), self.frame_bytes_max);
+            let message_bytes = message_bytes as usize;
+            let payload_bytes = payload_bytes as usize;
+            let bytes = message_bytes.saturating_add(payload_bytes);
+            let max = self.frame_bytes_max;
             if bytes > max {
                 return Err(invalid(format!("a frame has {bytes} bytes, but the limit is {max}")));
             }
@@ -471,7 +473,8 @@ mod tests {
     async fn frames_of_all_sizes_survive_partial_reads_and_writes() {
         let sizes = [0, 1, COPIED_BYTES_MAX + 1, 100, READ_BYTES, 3 * PREALLOCATED_BYTES_MAX, 0];
         let (near, far) = duplex(4099);
-        let (mut sender, mut receiver) = (FramedStream::new(near), FramedStream::new(far));
+        let mut sender = FramedStream::new(near);
+        let mut receiver = FramedStream::new(far);
         receiver.set_frame_bytes_max(8 * PREALLOCATED_BYTES_MAX);
         let payload = |bytes| [Bytes::from_static(b"first"), Bytes::from(vec![9; bytes])];
         for bytes in sizes {
@@ -533,7 +536,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_connection_stays_open_until_the_peer_freezes() {
         let (near, far) = duplex(1 << 20);
-        let (mut near, mut far) = (FramedStream::new(near), FramedStream::new(far));
+        let mut near = FramedStream::new(near);
+        let mut far = FramedStream::new(far);
         tokio::select! {
             _ = near.receive::<HelloResponse>() => panic!("the near end stopped waiting"),
             _ = far.receive::<HelloResponse>() => panic!("the far end stopped waiting"),

@@ -251,7 +251,8 @@ impl MessageLimits {
 
 impl FieldLimits {
     fn check(&self, entries: usize, value: Option<&[u8]>) -> Result<(), RejectedRequest> {
-        let (path, entries_max) = (&self.path, self.entries_max);
+        let path = &self.path;
+        let entries_max = self.entries_max;
         if entries > entries_max {
             let message = format!("{path} has more than {entries_max} entries");
             return Err(RejectedRequest { code: self.entries_code, message });

@@ -321,7 +321,8 @@ pub fn suggestion<'a>(
     name: &str,
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
-    let (lowercase, edits_max) = (name.to_lowercase(), (name.len() / 4).clamp(1, 3));
+    let lowercase = name.to_lowercase();
+    let edits_max = (name.len() / 4).clamp(1, 3);
     let similar = candidates.into_iter().filter(|candidate| {
         *candidate != name && candidate.len().abs_diff(name.len()) <= edits_max
     });

@@ -353,7 +353,8 @@ mod tests {
 
     #[test]
     fn queues_are_generated_lazily() {
-        let (route, resource) = (route(2), Resource::default());
+        let route = route(2);
+        let resource = Resource::default();
         let huge = RouteTopic { queue_count: u32::MAX, ..topic() };
         for shape in [Shape::Go, PYTHON] {
             assert_eq!(message_queues(&route, &huge, &resource, shape).take(9).count(), 9);
@@ -486,8 +487,8 @@ mod tests {
             }
             route
         };
-        let (shared, ipv6) =
-            (with_addresses(&|_| "all:1".into()), with_addresses(&|id| format!("[::{id}]:1")));
+        let shared = with_addresses(&|_| "all:1".into());
+        let ipv6 = with_addresses(&|id| format!("[::{id}]:1"));
         for shape in [JAVA, Shape::Go] {
             assert_eq!(brokers(&shared, &fifo(), shape), ["all:1"]);
             assert_eq!(brokers(&ipv6, &fifo(), shape), ["[::2]:1", "[::3]:1"]);

@@ -121,7 +121,8 @@ impl<'a> SignedRequest<'a> {
             (false, true) => (CLOCK_SKEW_MAX, "future"),
             (false, false) => (ZONE_OFFSET_MAX + CLOCK_SKEW_MAX, "future"),
         };
-        let (distance, limit) = (seconds.abs_diff(now), limit.as_secs());
+        let distance = seconds.abs_diff(now);
+        let limit = limit.as_secs();
         if age_max.is_zero() || distance <= limit {
             return Ok(());
         }
@@ -153,7 +154,9 @@ fn parse_date(text: &str) -> Option<SignedDate> {
     let timestamp: Result<Timestamp, _> = if has_zone {
         text.parse()
     } else {
-        let (year, month, day_and_hour) = (&text[..4], &text[4..6], &text[6..11]);
+        let year = &text[..4];
+        let month = &text[4..6];
+        let day_and_hour = &text[6..11];
         format!("{year}-{month}-{day_and_hour}:{}:{}", &text[11..13], &text[13..]).parse()
     };
     Some(SignedDate { seconds: timestamp.ok()?.seconds, has_zone })

@@ -216,10 +216,12 @@ impl ObjectStore {
     pub(crate) async fn list(&self, group_id: u64) -> io::Result<Vec<wire::StoredObject>> {
         let parse = |name: &str| {
             let (first, next) = name.split_once('-')?;
-            let (first_index, next_index) = (first.parse().ok()?, next.parse().ok()?);
+            let first_index = first.parse().ok()?;
+            let next_index = next.parse().ok()?;
             Some(wire::StoredObject { group_id, first_index, next_index, bytes: 0 })
         };
-        let (folder, mut found) = (group_folder(group_id), Vec::new());
+        let folder = group_folder(group_id);
+        let mut found = Vec::new();
         match &self.backend {
             Backend::Directory(root) => {
                 found.extend(names_in(&root.join(folder))?.iter().filter_map(|name| parse(name)));
@@ -281,7 +283,8 @@ fn open_bucket(location: &str) -> io::Result<Backend> {
     const PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
     let url = url::Url::parse(location).map_err(io::Error::other)?;
     let settings = std::env::vars_os().filter_map(|(name, value)| {
-        let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
+        let name = name.into_string().ok()?;
+        let value = value.into_string().ok()?;
         // `object_store` also accepts unprefixed aliases such as `TOKEN`, which may be meant for
         // another program.
         PREFIXES.iter().any(|prefix| name.starts_with(prefix)).then_some((name, value))

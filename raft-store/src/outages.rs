@@ -77,7 +77,8 @@ impl OutageLog {
     fn advance(&mut self, current: &BTreeMap<Outage, String>) -> Vec<(Outage, Phase, Duration)> {
         let mut lines = Vec::new();
         self.0.retain(|outage, progress| {
-            let (age, is_logged) = (progress.since.elapsed(), !progress.logged.is_empty());
+            let age = progress.since.elapsed();
+            let is_logged = !progress.logged.is_empty();
             let Some(cause) = current.get(outage) else {
                 lines.extend(is_logged.then(|| (outage.clone(), Phase::Ended, age)));
                 return false;
@@ -156,7 +157,8 @@ mod tests {
     /// Reports `outage` once a second, with the cause for that second, and returns the lines with
     /// their times.
     fn lines(outage: &Outage, cause: impl Fn(u64) -> Option<String>) -> Vec<(u64, Phase)> {
-        let (mut log, mut lines) = (OutageLog::default(), Vec::new());
+        let mut log = OutageLog::default();
+        let mut lines = Vec::new();
         for second in 0..200 {
             let current = cause(second).map(|cause| (outage.clone(), cause)).into_iter().collect();
             lines.extend(log.advance(&current).into_iter().map(|(_, phase, _)| (second, phase)));

@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn clock_is_skewed_only_if_ahead_of_a_quorum() {
-        let (now, later) = (1_000_000_000, 2_000_000_000);
+        let now = 1_000_000_000;
+        let later = 2_000_000_000;
         assert_eq!(ahead_of_majority_ms(later, vec![now, now + 5], 3), later - now - 5);
         assert_eq!(ahead_of_majority_ms(later, vec![now], 3), 0);
         assert_eq!(ahead_of_majority_ms(later, vec![now, later], 3), 0);

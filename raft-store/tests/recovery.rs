@@ -274,7 +274,8 @@ async fn truncation_does_not_affect_readers_of_retained_entries() {
     let log = CommitLog::open(config(directory.path())).unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let read = {
-        let (log, stop) = (log.clone(), stop.clone());
+        let log = log.clone();
+        let stop = stop.clone();
         move || {
             while !stop.load(Ordering::Relaxed) {
                 assert_eq!(log.read_range(5, 10, 1 << 20).unwrap().len(), 5);
@@ -432,7 +433,8 @@ async fn zeros_are_unused_space_unless_they_replace_flushed_entries() {
     let directory = tempfile::tempdir().unwrap();
     write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
-    let (intact, end) = (std::fs::read(&path).unwrap(), read_used(&path).len());
+    let intact = std::fs::read(&path).unwrap();
+    let end = read_used(&path).len();
     assert!(intact.len() > end, "the segment has no preallocated space");
     let corruptions = || inspect::inspect(directory.path(), |_| ()).unwrap();
     assert_eq!(corruptions(), []);
@@ -484,8 +486,10 @@ async fn any_subset_of_unflushed_sectors_recovers_without_old_or_forged_entries(
     log.truncate_after(Some(18)).await.unwrap();
     append(&log, 19..20).await;
     log.flush().await.unwrap();
-    let (path, synced) = (segments(directory.path()).remove(0), directory.path().join("synced"));
-    let (before, checkpoint) = (std::fs::read(&path).unwrap(), std::fs::read(&synced).unwrap());
+    let path = segments(directory.path()).remove(0);
+    let synced = directory.path().join("synced");
+    let before = std::fs::read(&path).unwrap();
+    let checkpoint = std::fs::read(&synced).unwrap();
     let start = read_used(&path).len();
 
     let frame = |index, body: &[u8]| format::encode_frame(2, index, FrameKind::Normal, body);
@@ -495,7 +499,8 @@ async fn any_subset_of_unflushed_sectors_recovers_without_old_or_forged_entries(
     log.append(positions.zip(frames.clone()).collect(), |_| ()).await.unwrap();
     drop(log);
     wait_for_writer_exit(directory.path());
-    let (after, end) = (std::fs::read(&path).unwrap(), read_used(&path).len());
+    let after = std::fs::read(&path).unwrap();
+    let end = read_used(&path).len();
     assert!(end <= before.len(), "the flush must overwrite preallocated space");
 
     let sectors = start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);

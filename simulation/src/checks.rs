@@ -175,7 +175,8 @@ impl Checks {
             ms if plan.faults.contains(&Fault::Clock) => ms - 4000,
             ms => ms,
         };
-        let (quorum, flushed) = (plan.node_count as usize / 2 + 1, plan.flush == FlushMode::Sync);
+        let quorum = plan.node_count as usize / 2 + 1;
+        let flushed = plan.flush == FlushMode::Sync;
         let model =
             Model { disks, quorum, retention_ms, is_sync_flush: flushed, ..Model::default() };
         Arc::new(Self { model: Mutex::new(model) })
@@ -289,7 +290,8 @@ impl Checks {
 
     fn check_applied(&self, process: &Process, position: LogPosition, body: &Bytes, state: u64) {
         let mut model = self.model.lock();
-        let (entry, index) = (Committed::new(position, body, state), position.index);
+        let entry = Committed::new(position, body, state);
+        let index = position.index;
         trace::record(format_args!(
             "{process:?} applies {index} of term {} state {state:x}",
             position.term
@@ -483,7 +485,8 @@ impl Apply for CheckedRecovery {
             state = batch.state_hash();
             write(batch);
         });
-        let (mut model, index) = (self.checks.model.lock(), position.index);
+        let mut model = self.checks.model.lock();
+        let index = position.index;
         let entry = Committed::new(position, body, state);
         trace::record(format_args!("a recovery applies {index} of term {}", entry.term));
         match model.committed.get_mut(&index) {

@@ -100,8 +100,8 @@ impl Cluster {
             })
         });
         let nodes = nodes.collect();
-        let (checks, members) =
-            (Checks::new(disks, &plan), Mutex::new((1..=plan.node_count).collect()));
+        let checks = Checks::new(disks, &plan);
+        let members = Mutex::new((1..=plan.node_count).collect());
         let storage = Process::start(STORAGE_HOST, 0, Disk::default());
         storage.disk().set_faults(|faults| faults.flush_us = (1_000, 20_000));
         Arc::new(Self { plan, checks, storage, nodes, members, is_stopped: AtomicBool::new(false) })
@@ -416,7 +416,8 @@ const LOST_ENTRIES: &str = "the broker group has lost entries";
 async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroker, StartError> {
     process.set_open_files_max(cluster.plan.open_files_max);
     let config = config(&cluster, &process, process.node_id());
-    let (dying, flush) = (process.clone(), cluster.plan.flush);
+    let dying = process.clone();
+    let flush = cluster.plan.flush;
     let on_fatal = Arc::new(move |error: &std::io::Error| {
         let reason = error.to_string();
         let is_lost = flush == FlushMode::Async && reason.contains(LOST_ENTRIES);
@@ -433,7 +434,8 @@ async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroke
 /// Returns the configuration of a process that claims `node_id`. Its addresses use
 /// `process.node_id()`, which differs from `node_id` only if the process impersonates a member.
 pub fn config(cluster: &Cluster, process: &Process, node_id: u64) -> Config {
-    let (plan, host) = (&cluster.plan, process.node_id());
+    let plan = &cluster.plan;
+    let host = process.node_id();
     let address = |host: u64, port: u16| format!("node-{host}:{port}");
     let host_of = |member: u64| if member == node_id { host } else { member };
     let members = cluster

@@ -68,7 +68,8 @@ impl Load {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let Some(leader) = self.cluster.leader() else { continue };
             let Some((process, broker)) = self.cluster.node(leader) else { continue };
-            let (queue_count, fifo) = (self.cluster.plan.queue_count, self.cluster.plan.fifo);
+            let queue_count = self.cluster.plan.queue_count;
+            let fifo = self.cluster.plan.fifo;
             let create = process.run(async move {
                 use MessageType::*;
                 for (name, types) in [
@@ -77,7 +78,8 @@ impl Load {
                     (LITE_TOPIC, &[Lite]),
                 ] {
                     let message_types = types.iter().map(|kind| i32::from(*kind)).collect();
-                    let (name, compacted) = (name.to_owned(), name == COMPACTED_TOPIC);
+                    let compacted = name == COMPACTED_TOPIC;
+                    let name = name.to_owned();
                     let topic = CreateTopic {
                         name,
                         queue_count,
@@ -146,7 +148,8 @@ impl Load {
             transaction.is_decision_sent = true;
             transaction.commits
         };
-        let (commit, rollback) = (TransactionResolution::Commit, TransactionResolution::Rollback);
+        let commit = TransactionResolution::Commit;
+        let rollback = TransactionResolution::Rollback;
         let decided = if commits { commit } else { rollback };
         if self.resolve(client, id, decided).await && !commits {
             // The transaction is rolled back, so a late commit must have no effect.
@@ -187,8 +190,8 @@ impl Load {
             let Some((process, broker)) = self.cluster.node(self.cluster.any_id()) else {
                 continue;
             };
-            let (load, request) =
-                (self.clone(), request(CHECKER_CLIENT_ID, settings.clone(), REQUEST_TIMEOUT));
+            let load = self.clone();
+            let request = request(CHECKER_CLIENT_ID, settings.clone(), REQUEST_TIMEOUT);
             tokio::spawn(process.run(async move {
                 let request = request.map(telemetry_stream);
                 let Ok(response) = broker.client().telemetry(request).await else {
@@ -303,7 +306,8 @@ impl Load {
         // With asynchronous flushing, lost entries can cause repeated deliveries, so skip the
         // checks.
         if self.cluster.checks.is_sync_flush() {
-            let (history, time_ms) = (self.history.lock(), self.cluster.checks.time_ms());
+            let history = self.history.lock();
+            let time_ms = self.cluster.checks.time_ms();
             let received = messages.iter().filter_map(|message| message.system_properties.as_ref());
             received.for_each(|message| history.check_received(message, time_ms));
         }

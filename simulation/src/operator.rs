@@ -273,12 +273,13 @@ impl Operator {
     /// is set, it stops before the final step, which makes the result permanent.
     async fn run_recover_command(&self, survivors: &[u64], commits: bool) -> io::Result<Report> {
         let tools: Vec<_> = survivors.iter().map(|id| self.tool(*id)).collect();
-        let (tool, machine) = (tools[0].clone(), self.cluster.checks.watch_recovery());
+        let tool = tools[0].clone();
+        let machine = self.cluster.checks.watch_recovery();
         let tiered_storage_url = self.cluster.tiered_storage_url();
         let merge = async move {
             let read = tools.iter().map(|tool| Survivor::read(&tool.directory(), |_| ()));
-            let (survivors, mut recovery) =
-                (read.collect::<io::Result<Vec<_>>>()?, Recovery::default());
+            let survivors = read.collect::<io::Result<Vec<_>>>()?;
+            let mut recovery = Recovery::default();
             survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
             if let Some(location) = tiered_storage_url {
                 recovery
@@ -320,11 +321,14 @@ impl Operator {
         let first = cluster.any_id();
         let restore = cluster.while_stopped(async {
             cluster.disk(first).wipe();
-            let (tool, expected) = (self.tool(first), backup.requested_at);
-            let (directory, machine) = (tool.directory(), cluster.checks.watch_recovery());
+            let tool = self.tool(first);
+            let expected = backup.requested_at;
+            let directory = tool.directory();
+            let machine = cluster.checks.watch_recovery();
             let location = cluster.storage.directory().join("backup").display().to_string();
             let report = tool.run(async move {
-                let (target, mut recovery) = (Target::empty(&directory)?, Recovery::default());
+                let target = Target::empty(&directory)?;
+                let mut recovery = Recovery::default();
                 for (file, bytes) in backup.source.files.iter().zip(&backup.files) {
                     target.add_snapshot_file(&backup.source.snapshot_id, &file.name, bytes)?;
                 }
@@ -350,7 +354,8 @@ impl Operator {
     /// Checks that the recovery on node `first` reached the entry `expected`, and wipes the other
     /// nodes. Returns whether the run can continue.
     fn begin_group(&self, first: u64, report: io::Result<Report>, expected: u64) -> bool {
-        let (cluster, checks) = (&self.cluster, &self.cluster.checks);
+        let cluster = &self.cluster;
+        let checks = &self.cluster.checks;
         trace::record(format_args!("node {first} starts a new group: {report:?}"));
         let report = match report {
             Ok(report) if report.last_index >= expected => report,
@@ -497,8 +502,8 @@ async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
 /// Returns the index of the last of `entries` that stores a delayed, half or compacted message whose
 /// timer still exists. For a relocated message, this is the index of its original entry.
 fn last_entry_with_timer(raft: &RaftHandle, entries: Range<u64>) -> Option<u64> {
-    let (entries, mut last) =
-        (LogIndex(entries.start.min(entries.end))..LogIndex(entries.end), None);
+    let entries = LogIndex(entries.start.min(entries.end))..LogIndex(entries.end);
+    let mut last = None;
     raftmq_state::timers_in_log(raft.store(), entries, |timer| {
         last = Some(timer.log_index);
         true

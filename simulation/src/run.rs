@@ -267,7 +267,8 @@ impl Scenario {
             let Some((process, broker)) = self.cluster.node(node_id) else { continue };
             let deadline = Instant::now() + REPAIR_TIMEOUT;
             loop {
-                let (reader, hash) = (broker.clone(), broker.raft().applied().state_hash);
+                let reader = broker.clone();
+                let hash = broker.raft().applied().state_hash;
                 let contents = process.run(async move { reader.contents() });
                 let Ok(contents) = tokio::time::timeout(READ_TIMEOUT, contents).await else {
                     return trace::violation(format_args!(
@@ -332,7 +333,8 @@ impl Scenario {
 }
 
 fn check_contents(node_id: u64, contents: &[StoredMessage], history: &History) {
-    let (mut ids, mut keys) = (BTreeSet::new(), BTreeSet::new());
+    let mut ids = BTreeSet::new();
+    let mut keys = BTreeSet::new();
     for message in contents.iter().filter(|message| !message.topic.starts_with('%')) {
         let id = &message.message_id;
         match &message.body {

@@ -173,7 +173,8 @@ pub(crate) async fn connect_tcp(address: String) -> io::Result<TcpStream> {
 /// Connects to the first of `addresses` that accepts. If an attempt stalls, for example on IPv6
 /// behind a firewall, the next address is tried in parallel, as in Happy Eyeballs (RFC 8305).
 async fn connect_any(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
-    let (mut attempts, mut last_error) = (JoinSet::new(), io::ErrorKind::AddrNotAvailable.into());
+    let mut attempts = JoinSet::new();
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
     loop {
         if let Some(address) = addresses.next() {
             attempts.spawn(TcpStream::connect(address));

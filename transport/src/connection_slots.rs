@@ -325,7 +325,8 @@ impl ConnectionInfo {
         let OpenConnections { unprotected, protected } = &mut *self.slots.open.lock();
         // A connection without a sender is already being closed.
         if let Some(sender) = unprotected.remove(&self.owner.id) {
-            let (state, _permit) = (self.state.clone(), permit.flatten());
+            let state = self.state.clone();
+            let _permit = permit.flatten();
             protected.insert(self.owner.id, ProtectedConnection { state, sender, _permit });
         }
     }

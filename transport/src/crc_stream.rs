@@ -54,7 +54,8 @@ impl<T> CrcStream<T> {
         let Some((mut header, rest)) = self.read_buffer.split_at_checked(HEADER_BYTES) else {
             return Ok(None);
         };
-        let (length, expected) = (header.get_u32_le(), header.get_u32_le());
+        let length = header.get_u32_le();
+        let expected = header.get_u32_le();
         let bytes = length as usize;
         if !(1..=PAYLOAD_BYTES_MAX).contains(&bytes) {
             return Err(corruption_error(format!("invalid record length {length}")));

@@ -219,8 +219,8 @@ impl MemoryUsage {
     /// large requests are thus rejected first, which leaves room for small ones.
     pub fn is_fair(&self, requester: Requester, bytes_max: usize) -> bool {
         let tenant_bytes = self.by_tenant.get(&requester.tenant());
-        let (used, connection_bytes) =
-            (self.by_tenant.bytes + tenant_bytes, self.by_connection.get(&requester));
+        let used = self.by_tenant.bytes + tenant_bytes;
+        let connection_bytes = self.by_connection.get(&requester);
         // Exclude the connection's own bytes, which `used` counts twice.
         let free = (bytes_max + 2 * connection_bytes).saturating_sub(used);
         used <= bytes_max && connection_bytes.saturating_mul(bytes_max) <= free.saturating_mul(free)
@@ -246,7 +246,9 @@ impl RequestBudget {
 
     /// Starts accounting for a request of `requester`.
     pub fn begin(self: &Arc<Self>, requester: impl Into<Requester>) -> RequestPermit {
-        let (requester, bytes, sequence) = (Mutex::new(requester.into()), 0.into(), 0.into());
+        let requester = Mutex::new(requester.into());
+        let bytes = 0.into();
+        let sequence = 0.into();
         let charge = Arc::new(Charge { requester, bytes, sequence });
         RequestPermit { budget: self.clone(), charge, provisional: None }
     }
@@ -287,7 +289,8 @@ impl RequestPermit {
         let RequestBudget { bytes_max, connection_bytes_max, reserve_bytes, .. } = *self.budget;
         let mut ledger = self.budget.ledger.lock();
         let claimant = self.list_if_provisional(&mut ledger);
-        let (requester, charge) = (self.charge.requester(), &self.charge);
+        let requester = self.charge.requester();
+        let charge = &self.charge;
         let before = charge.bytes.fetch_add(bytes, Ordering::Relaxed);
         ledger.usage.update(requester, before, before + bytes);
         let reserve = if before + bytes > SMALL_REQUEST_BYTES { 0 } else { reserve_bytes };
@@ -311,7 +314,8 @@ impl RequestPermit {
     /// If the connection has still not authenticated, lists the charge in [`Ledger::provisional`] and
     /// returns the connection. Otherwise moves the charge to the connection's user.
     fn list_if_provisional(&self, ledger: &mut Ledger) -> Option<&(IpAddr, Arc<ConnectionOwner>)> {
-        let ((ip, owner), requester) = (self.provisional.as_ref()?, self.charge.requester());
+        let (ip, owner) = self.provisional.as_ref()?;
+        let requester = self.charge.requester();
         if requester.user.is_some() || requester == EVICTED {
             return None;
         }
@@ -580,7 +584,8 @@ mod tests {
     fn reclaim(
         authenticate: impl Fn(&Arc<RequestBudget>, &[&ConnectionInfo]) -> Vec<RequestPermit>,
     ) -> Vec<bool> {
-        let (budget, slots) = (RequestBudget::new(64 * MIB, 64 * MIB, 0), ConnectionSlots::new(99));
+        let budget = RequestBudget::new(64 * MIB, 64 * MIB, 0);
+        let slots = ConnectionSlots::new(99);
         let begin = |port| {
             let slot = slots.try_acquire(connection(port).unwrap()).unwrap();
             (budget.begin_on(Some(slot.connection_info())), slot)

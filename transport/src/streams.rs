@@ -107,7 +107,8 @@ impl Drop for StreamPermit {
 /// Use it for a body that its handler may leave unread for a while. The connection would otherwise
 /// buffer a whole flow control window, which no budget counts.
 pub fn read_ahead(mut body: Body, permit: &RequestPermit) -> Body {
-    let (account, (sender, receiver)) = (permit.sibling(), mpsc::unbounded_channel());
+    let account = permit.sibling();
+    let (sender, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         loop {
             let frame = tokio::select! {

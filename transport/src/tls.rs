@@ -693,9 +693,10 @@ mod tests {
 
     #[tokio::test]
     async fn reload_applies_a_new_certificate_only_with_its_key() {
-        let (authority, directory) = (Authority::new().unwrap(), tempfile::tempdir().unwrap());
-        let (initial, longer_lived) =
-            (authority.issue_broker(&names()).unwrap(), authority.root_certificate().unwrap());
+        let authority = Authority::new().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let initial = authority.issue_broker(&names()).unwrap();
+        let longer_lived = authority.root_certificate().unwrap();
         let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
         std::fs::write(&certificate, initial.certificate).unwrap();
         std::fs::write(&key, initial.key).unwrap();

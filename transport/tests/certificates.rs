@@ -29,7 +29,8 @@ struct Files {
 
 impl Files {
     fn new() -> Self {
-        let (authority, directory) = (Authority::new().unwrap(), tempfile::tempdir().unwrap());
+        let authority = Authority::new().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let files = Self { authority, directory };
         std::fs::write(
             files.path("ca.crt"),
@@ -53,7 +54,8 @@ impl Files {
     }
 
     fn load(&self, plaintext: Option<Plaintext>) -> Certificates {
-        let (certificate, key) = (self.path("tls.crt"), self.path("tls.key"));
+        let certificate = self.path("tls.crt");
+        let key = self.path("tls.key");
         let tls = Tls::Files { certificate, key, ca: Some(self.path("ca.crt")) };
         tls.load(Role::Broker, &[], plaintext).unwrap().unwrap()
     }
@@ -114,7 +116,8 @@ async fn connect_without_tls(port: SocketAddr) -> io::Result<u8> {
 #[tokio::test]
 async fn ports_admit_only_the_required_role() {
     let files = Files::new();
-    let (certificates, ca) = (files.load(None), files.path("ca.crt"));
+    let certificates = files.load(None);
+    let ca = files.path("ca.crt");
     let name_server = files.authority.issue_name_server(&[]).unwrap();
     let operator = files.authority.issue_operator("me").unwrap();
     let broker = files.authority.issue_broker(&[]).unwrap();
@@ -144,7 +147,8 @@ async fn ports_admit_only_the_required_role() {
 #[test]
 fn server_rejects_a_certificate_of_another_role() {
     let files = Files::new();
-    let (certificate, key) = (files.path("tls.crt"), files.path("tls.key"));
+    let certificate = files.path("tls.crt");
+    let key = files.path("tls.key");
     let tls = Tls::Files { certificate, key, ca: Some(files.path("ca.crt")) };
     tls.check(Role::Broker).unwrap();
     let error = tls.check(Role::NameServer).unwrap_err().to_string();
@@ -209,7 +213,8 @@ async fn renewed_certificates_apply_without_a_restart() {
     let files = Files::new();
     let certificates = files.load(None);
     let port = serve(&certificates, None).await;
-    let (ca, next_ca) = (files.path("ca.crt"), files.path("next.crt"));
+    let ca = files.path("ca.crt");
+    let next_ca = files.path("next.crt");
     let next = Authority::new().unwrap();
     std::fs::write(&next_ca, next.root_certificate().unwrap().certificate).unwrap();
 

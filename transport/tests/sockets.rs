@@ -175,7 +175,8 @@ async fn fixed_receive_buffer_does_not_grow_while_the_server_reads() {
     let mut server = tokio_stream::StreamExt::next(&mut incoming).await.unwrap().unwrap();
     tokio::spawn(async move { client.write_all(&vec![0; 256 << 20]).await });
     // The runtime has one thread, so a read returns about what the kernel has queued.
-    let (mut buffer, mut largest) = (vec![0; 32 << 20], 0);
+    let mut buffer = vec![0; 32 << 20];
+    let mut largest = 0;
     while let bytes @ 1.. = server.read(&mut buffer).await.unwrap() {
         largest = largest.max(bytes);
     }

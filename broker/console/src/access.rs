@@ -116,7 +116,8 @@ pub(super) async fn authenticate(
     parts: &Parts,
     permission: &'static str,
 ) -> Result<AuthContext, Status> {
-    let (node, headers) = (&console.service.node, &parts.headers);
+    let node = &console.service.node;
+    let headers = &parts.headers;
     if parts.method != Method::GET && is_cross_site(headers) {
         return Err(Status::permission_denied("cross-site requests are not allowed"));
     }
@@ -251,7 +252,8 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
     let node = &console.service.node;
     match authenticate(&console, &parts, SESSION_PERMISSION).await {
         Ok(access) if access.user.is_some() => {
-            let (user, from) = (access.user.as_deref(), access.from);
+            let user = access.user.as_deref();
+            let from = access.from;
             if node.may_audit(&access) {
                 tracing::info!(target: "audit", user, %from, "signed in to the console");
             }

@@ -191,7 +191,8 @@ impl Route {
             }
         };
         let missing = missing_broker_groups(response.metadata());
-        let (output, response) = (self.method.output(), response.into_inner());
+        let output = self.method.output();
+        let response = response.into_inner();
         let has_messages = MESSAGE_RESPONSES.contains(&output.name());
         let bytes_max = ENCODED_BYTES_MAX + if has_messages { MESSAGE_BYTES_MAX } else { 0 };
         if response.len() > bytes_max {
@@ -202,7 +203,8 @@ impl Route {
             return Ok((to_json(output, response, &missing)?, response_permit));
         }
         response_permit.resize(json_capacity(&response));
-        let (permit, memory) = (response_permit.clone(), node.memory.clone());
+        let permit = response_permit.clone();
+        let memory = node.memory.clone();
         let convert = move || {
             // The conversion continues if the request is cancelled.
             let _permits = (permit, memory.working_permit(response.len()));
@@ -219,7 +221,8 @@ impl Route {
         if is_message && !permit.add(MESSAGE_OVERHEAD_BYTES) {
             return Err(to_status(&request_budget_exceeded()));
         }
-        let (mut chunks, mut buffer) = (body.into_data_stream(), BytesMut::new());
+        let mut chunks = body.into_data_stream();
+        let mut buffer = BytesMut::new();
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(|error| Status::invalid_argument(error.to_string()))?;
             if buffer.len() + chunk.len() > bytes_max {
@@ -398,9 +401,11 @@ fn split_lists(
     message: &MessageDescriptor,
     mut encoded: Bytes,
 ) -> Result<(Bytes, Lists), prost::DecodeError> {
-    let (mut rest, mut lists) = (Vec::new(), Lists::new());
+    let mut rest = Vec::new();
+    let mut lists = Lists::new();
     while !encoded.is_empty() {
-        let (start, context) = (encoded.clone(), encoding::DecodeContext::default());
+        let start = encoded.clone();
+        let context = encoding::DecodeContext::default();
         let (number, wire_type) = encoding::decode_key(&mut encoded)?;
         if let Some(field) = message.get_field(number).filter(|field| field.is_list())
             && let Kind::Message(kind) = field.kind()
@@ -522,7 +527,8 @@ mod tests {
     #[test]
     fn query_parameters_set_request_fields() {
         let fields = |name: &str, query: &str| {
-            let (input, mut fields) = (method(name).input(), Map::new());
+            let input = method(name).input();
+            let mut fields = Map::new();
             for (name, text) in form_urlencoded::parse(query.as_bytes()) {
                 set_field(&input, &mut fields, &name, text.into_owned());
             }

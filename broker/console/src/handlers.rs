@@ -126,8 +126,8 @@ macro_rules! fan_out {
     ($broker_groups:ident.$mode:ident, $local:ident.$method:ident($request:ident)) => {{
         let remote = |channel| -> Part<'static, _> {
             let client = ConsolePartClient::new(channel);
-            let (mut client, request) =
-                (client.max_decoding_message_size(PART_BYTES_MAX), $request.to_owned());
+            let mut client = client.max_decoding_message_size(PART_BYTES_MAX);
+            let request = $request.to_owned();
             Box::pin(async move { client.$method(request).await.map(Response::into_inner) })
         };
         let local = $local.$method(Request::new($request.to_owned())).map_ok(Response::into_inner);
@@ -151,8 +151,8 @@ impl History {
             sent_per_second: rates.map(|[sent, _]| sent),
             received_per_second: rates.map(|[_, received]| received),
         };
-        let (samples, step_ms) =
-            (resampled.steps.into_iter().map(sample).collect(), resampled.step_ms);
+        let samples = resampled.steps.into_iter().map(sample).collect();
+        let step_ms = resampled.step_ms;
         wire::TrafficHistory { samples, from_ms, to_ms, step_ms, missing_broker_groups }
     }
 
@@ -163,8 +163,8 @@ impl History {
             lag_count: lag.map(|[count, _]| count as u64),
             lag_ms: lag.map(|[_, age_ms]| age_ms as u64),
         };
-        let (samples, step_ms) =
-            (resampled.steps.into_iter().map(sample).collect(), resampled.step_ms);
+        let samples = resampled.steps.into_iter().map(sample).collect();
+        let step_ms = resampled.step_ms;
         wire::LagHistory { samples, from_ms, to_ms, step_ms, missing_broker_groups }
     }
 }
@@ -185,8 +185,8 @@ impl ConsoleHandler {
                  (24 hours)"
             )));
         }
-        let (broker_groups, local) =
-            (self.broker_groups(method).await, self.local(REQUEST_TIMEOUT));
+        let broker_groups = self.broker_groups(method).await;
+        let local = self.local(REQUEST_TIMEOUT);
         let to_ms = now_ms();
         let from_ms = to_ms.saturating_sub(range_ms);
         let request = wire::GetSeriesRequest { subject, from_ms };
@@ -204,7 +204,8 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::GetOverviewRequest>,
     ) -> AdminResult<wire::Overview> {
         self.authorize(Resources::default())?;
-        let (request, local) = (request.into_inner(), self.local(LEADER_TIMEOUT));
+        let request = request.into_inner();
+        let local = self.local(LEADER_TIMEOUT);
         let parts = async {
             let broker_groups = self.broker_groups("cluster_status").await;
             fan_out!(broker_groups.all, local.get_overview(request))
@@ -238,7 +239,8 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::GetTopicStatsRequest>,
     ) -> AdminResult<wire::TopicStats> {
-        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
+        let request = request.into_inner();
+        let local = self.local(REQUEST_TIMEOUT);
         self.authorize(Resources::topic(&request.topic))?;
         let broker_groups = self.broker_groups("describe_topic").await;
         let mut stats =
@@ -257,7 +259,8 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::ListClientsRequest>,
     ) -> AdminResult<wire::ListClientsResponse> {
         self.authorize(Resources::default())?;
-        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
+        let request = request.into_inner();
+        let local = self.local(REQUEST_TIMEOUT);
         let filter = clients::filter(&request)?;
         let broker_groups = self.broker_groups("cluster_status").await;
         let parts = fan_out!(broker_groups.all, local.list_clients(request))?;
@@ -278,9 +281,10 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::PageRequest>,
     ) -> AdminResult<wire::PageTopicsResponse> {
         self.authorize(Resources::default())?;
-        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
-        let (count, broker_groups) =
-            (page_size(&request, stats::topic_key)?, self.broker_groups("list_topics").await);
+        let request = request.into_inner();
+        let local = self.local(REQUEST_TIMEOUT);
+        let count = page_size(&request, stats::topic_key)?;
+        let broker_groups = self.broker_groups("list_topics").await;
         // The rows of a single broker group are paged in place, because there may be millions.
         let (snapshot, parts) = if broker_groups.is_local_only() {
             (Some(local.snapshot().await?), None)
@@ -302,9 +306,10 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::PageRequest>,
     ) -> AdminResult<wire::PageGroupsResponse> {
         self.authorize(Resources::default())?;
-        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
-        let (count, broker_groups) =
-            (page_size(&request, stats::group_key)?, self.broker_groups("list_groups").await);
+        let request = request.into_inner();
+        let local = self.local(REQUEST_TIMEOUT);
+        let count = page_size(&request, stats::group_key)?;
+        let broker_groups = self.broker_groups("list_groups").await;
         // The rows of a single broker group are paged in place, because there may be millions.
         let (snapshot, parts) = if broker_groups.is_local_only() {
             (Some(local.snapshot().await?), None)
@@ -333,7 +338,8 @@ impl wire::console_server::Console for ConsoleHandler {
         &self,
         request: Request<wire::ListDelayedRequest>,
     ) -> AdminResult<wire::ListDelayedResponse> {
-        let (request, local) = (request.into_inner(), self.local(REQUEST_TIMEOUT));
+        let request = request.into_inner();
+        let local = self.local(REQUEST_TIMEOUT);
         // An empty name selects all topics, so the caller needs permission for all topics.
         self.authorize(Resources::topic(&request.topic))?;
         let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)? as usize;
@@ -357,7 +363,8 @@ impl wire::console_server::Console for ConsoleHandler {
 
     async fn send(&self, request: Request<wire::SendRequest>) -> AdminResult<wire::SendResponse> {
         self.check_local(&request.get_ref().topic).await?;
-        let (service, context) = (&self.console.service, self.request_context(REQUEST_TIMEOUT));
+        let service = &self.console.service;
+        let context = self.request_context(REQUEST_TIMEOUT);
         let topic = request.get_ref().topic.clone();
         let sent = grpc::json_api::send(service, &context, request.into_inner()).await;
         let sent = sent.map_err(|error| to_status(&error));
@@ -376,7 +383,8 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::ReceiveRequest>,
     ) -> AdminResult<wire::ReceiveResponse> {
         self.check_local(&request.get_ref().topic).await?;
-        let (service, context) = (&self.console.service, self.request_context(REQUEST_TIMEOUT));
+        let service = &self.console.service;
+        let context = self.request_context(REQUEST_TIMEOUT);
         let received = grpc::json_api::receive(service, &context, request.into_inner()).await;
         received.map(Response::new).map_err(|error| to_status(&error))
     }

@@ -24,8 +24,10 @@ struct Problems(Vec<wire::Problem>);
 
 impl Problems {
     fn add(&mut self, severity: Severity, kind: Kind, subject: &str, amount: u64, detail: &str) {
-        let (subject, detail) = (subject.to_owned(), detail.to_owned());
-        let (severity, kind) = (severity.into(), kind.into());
+        let subject = subject.to_owned();
+        let detail = detail.to_owned();
+        let severity = severity.into();
+        let kind = kind.into();
         self.0.push(wire::Problem { severity, kind, subject, amount, detail });
     }
 }
@@ -37,7 +39,8 @@ pub(super) fn assess(
     mut name_servers: Vec<wire::NameServerStatus>,
     may_query_others: bool,
 ) -> wire::Overview {
-    let (mut problems, mut broker_groups) = (Problems::default(), Vec::new());
+    let mut problems = Problems::default();
+    let mut broker_groups = Vec::new();
     for missing in &overview.missing_broker_groups {
         let (state, severity, kind) = if may_query_others {
             (State::Down, Critical, Kind::BrokerGroupDown)
@@ -45,7 +48,8 @@ pub(super) fn assess(
             (State::Unknown, Warning, Kind::BrokerGroupUnknown)
         };
         problems.add(severity, kind, &missing.name, 0, &missing.reason);
-        let (name, nodes) = (missing.name.clone(), remembered_nodes(&name_servers, &missing.name));
+        let name = missing.name.clone();
+        let nodes = remembered_nodes(&name_servers, &missing.name);
         broker_groups.push(wire::BrokerGroupSummary { name, state: state.into(), nodes });
     }
     let responding = overview.cluster.iter();
@@ -118,7 +122,8 @@ fn summarize(
     name_servers: &[wire::NameServerStatus],
     problems: &mut Problems,
 ) -> wire::BrokerGroupSummary {
-    let (name, members) = (&broker_group.broker_group, &broker_group.members);
+    let name = &broker_group.broker_group;
+    let members = &broker_group.members;
     let statuses = || members.iter().filter_map(|member| member.status.as_ref());
     let voters_up = statuses().filter(|status| status.membership == "voter").count() as u64;
     let has_quorum = voters_up > u64::from(broker_group.voter_count / 2);
@@ -135,9 +140,11 @@ fn summarize(
     clocks.sort_unstable();
     let median_clock_ms = clocks.get(clocks.len() / 2).copied().unwrap_or_default();
 
-    let (mut nodes, mut is_degraded) = (Vec::new(), false);
+    let mut nodes = Vec::new();
+    let mut is_degraded = false;
     for member in members {
-        let (node_id, name) = (member.node_id, member.broker_name.clone());
+        let node_id = member.node_id;
+        let name = member.broker_name.clone();
         let Some(status) = &member.status else {
             problems.add(Warning, Kind::NodeDown, &name, 0, &member.unreachable);
             nodes.push(wire::NodeSummary { node_id, name, ..Default::default() });
@@ -194,7 +201,8 @@ fn check_node(
     if !warnings.is_empty() && warnings != status.not_ready {
         problems.add(Warning, Kind::NodeWarning, name, 0, &warnings);
     }
-    let (free_bytes, reserve_bytes) = (status.disk_free_bytes, member.disk_reserve_bytes);
+    let free_bytes = status.disk_free_bytes;
+    let reserve_bytes = member.disk_reserve_bytes;
     if status.disk_total_bytes > 0 && free_bytes < reserve_bytes + reserve_bytes / 4 {
         let severity = if free_bytes < reserve_bytes { Critical } else { Warning };
         problems.add(severity, Kind::DiskLow, name, free_bytes, "");

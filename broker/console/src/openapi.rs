@@ -25,11 +25,12 @@ fn build_document() -> Value {
     let text = json!({ "type": "string" });
     let error = json!({ "type": "object", "properties": { "code": text, "message": text } });
     let error_schema = json!({ "type": "object", "properties": { "error": error } });
-    let (mut paths, mut schemas) =
-        (Map::new(), BTreeMap::from([("Error".to_owned(), error_schema)]));
+    let mut paths = Map::new();
+    let mut schemas = BTreeMap::from([("Error".to_owned(), error_schema)]);
     for (verb, path, name, permission) in ROUTES {
         let method = method(name);
-        let (input, output) = (method.input(), method.output());
+        let input = method.input();
+        let output = method.output();
         let in_path: Vec<_> = path.split(['{', '}']).skip(1).step_by(2).collect();
         let is_in_body =
             |name: &str| *verb != "GET" && !has_raw_body(&input) && !in_path.contains(&name);

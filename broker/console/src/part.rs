@@ -103,7 +103,8 @@ impl wire::console_part_server::ConsolePart for PartHandler {
             self.call(&GetSendLatency),
             self.console.stats.snapshot_or_stale(node),
         );
-        let (cluster, snapshot) = (cluster?.into_inner(), snapshot.ok_or_else(shutting_down)?);
+        let cluster = cluster?.into_inner();
+        let snapshot = snapshot.ok_or_else(shutting_down)?;
         let traffic = traffic.ok().map(|flows| flows.map(|flow| flow.per_second[0]));
         let lagging = snapshot.groups.iter().map(|row| &row.stats);
         let (oldest_ms, topic_count, group_count) = {
@@ -156,7 +157,8 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         let node = self.node();
         self.catch_up().await?;
         let topic = local_topic(&node.state.read(), &request.get_ref().topic)?.record.clone();
-        let (topic_id, broker_ms) = (topic.id(), node.config.retention.as_millis() as u64);
+        let topic_id = topic.id();
+        let broker_ms = node.config.retention.as_millis() as u64;
         let (retention_ms, source) = match topic.retention_ms {
             _ if topic.compacted => (0, RetentionSource::Compacted),
             own_ms if own_ms > 0 && (broker_ms == 0 || own_ms <= broker_ms) => {
@@ -190,7 +192,8 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         &self,
         request: Request<wire::PageRequest>,
     ) -> AdminResult<wire::PageTopicsResponse> {
-        let (snapshot, search) = (self.snapshot().await?, request.into_inner().search);
+        let snapshot = self.snapshot().await?;
+        let search = request.into_inner().search;
         let found = run_blocking(self.node(), move |_| {
             let all = snapshot.topics.iter().map(|row| &row.stats);
             let topics = stats::search(all, &search, stats::topic_key).cloned().collect();
@@ -203,7 +206,8 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         &self,
         request: Request<wire::PageRequest>,
     ) -> AdminResult<wire::PageGroupsResponse> {
-        let (snapshot, search) = (self.snapshot().await?, request.into_inner().search);
+        let snapshot = self.snapshot().await?;
+        let search = request.into_inner().search;
         let found = run_blocking(self.node(), move |_| {
             let all = snapshot.groups.iter().map(|row| &row.stats);
             let groups = stats::search(all, &search, stats::group_key).cloned().collect();
@@ -231,7 +235,9 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         };
         let from = first_timer(&after, next_due_ms)?;
         let listed = run_blocking(self.node(), move |node| {
-            let (mut found, mut scanned, mut stopped_at) = (Vec::new(), 0, None);
+            let mut found = Vec::new();
+            let mut scanned = 0;
+            let mut stopped_at = None;
             state::timers_starting_at(node.raft.store(), &from, |timer, record, entry| {
                 // Skip the timers that are not for delayed messages: those that trigger transaction
                 // checks, and those that track the newest message of a key in a compacted topic.
@@ -329,7 +335,8 @@ fn disk_full_after_ms(
     (retention_ms, retention_bytes): (u64, u64),
 ) -> Option<u64> {
     let status = member.status.as_ref().filter(|status| status.log_bytes > 0)?;
-    let (log_bytes, age_ms) = (status.log_bytes as f64, log_age_ms as f64);
+    let log_bytes = status.log_bytes as f64;
+    let age_ms = log_age_ms as f64;
     let bound = |limit: u64, bytes: f64| if limit > 0 { bytes } else { f64::INFINITY };
     let max_log_bytes = bound(retention_ms, log_bytes * retention_ms as f64 / age_ms)
         .min(bound(retention_bytes, retention_bytes as f64));

@@ -150,14 +150,17 @@ pub(super) struct Sampler {
 impl Sampler {
     /// Takes a reading every [`INTERVAL`]. Never returns.
     pub(super) async fn run(&self, node: &Node) {
-        let (mut woke_ms, mut read_index, mut pause_end) = (0, None, Instant::now());
+        let mut woke_ms = 0;
+        let mut read_index = None;
+        let mut pause_end = Instant::now();
         loop {
             sleep_aligned(INTERVAL).await;
             // After a late wake-up, the next one can be too close for a meaningful rate.
             if now_ms().abs_diff(woke_ms) < INTERVAL.as_millis() as u64 / 2 {
                 continue;
             }
-            let (status, time_ms) = (node.raft.status(), now_ms());
+            let status = node.raft.status();
+            let time_ms = now_ms();
             let has_stalled = time_ms.abs_diff(std::mem::replace(&mut woke_ms, time_ms)) > STALL_MS;
             // A node that is cut off would report no traffic, and one that catches up too much.
             if has_stalled || !status.not_ready.is_empty() {
@@ -284,7 +287,9 @@ fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Readi
                 state.consumer_states.ids_for_group(group_id).collect()
             };
             all.extend(unstarted.iter().filter(|ids| ids.group == group_id));
-            let (time_ms, mut count, mut age_ms) = (now_ms(), 0, 0);
+            let time_ms = now_ms();
+            let mut count = 0;
+            let mut age_ms = 0;
             for ids in all {
                 let Some(lag) = Lag::compute(node, ids) else { continue };
                 count += lag.ready + lag.inflight;
@@ -297,7 +302,8 @@ fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Readi
 
 /// Returns the number of messages ever added to the queues of a topic, including its lite topics.
 fn stored_count(node: &Node, topic_id: TopicId) -> Option<u64> {
-    let (mut count, mut from) = (0, QueueId(0));
+    let mut count = 0;
+    let mut from = QueueId(0);
     loop {
         let state = node.state.read();
         let queues = state.topics.get(&topic_id)?.queues_from(from);
@@ -318,7 +324,8 @@ mod tests {
     #[test]
     fn requests_evict_neither_busy_topics_nor_groups() {
         let sampler = Sampler::default();
-        let (busy, group) = (Subject::Topic(TopicId(1)), Subject::Group(GroupId(1)));
+        let busy = Subject::Topic(TopicId(1));
+        let group = Subject::Group(GroupId(1));
         sampler.set_busy(&[busy]);
         sampler.spans(group, 0);
         for id in 2..1000 {

@@ -59,7 +59,9 @@ pub(super) fn push(spans: &mut Vec<Span>, span: Span, kind: Kind) {
 /// Combines the values between `from_ms` and `to_ms`. Returns `None` if that time is a gap.
 pub(super) fn over(spans: &[Span], from_ms: u64, to_ms: u64, kind: Kind) -> Option<[f64; 2]> {
     let later = &spans[spans.partition_point(|span| span.to_ms <= from_ms)..];
-    let (mut sums, mut peaks, mut covered_ms) = ([0.0; 2], [0.0_f64; 2], 0.0);
+    let mut sums = [0.0; 2];
+    let mut peaks = [0.0_f64; 2];
+    let mut covered_ms = 0.0;
     for span in later.iter().take_while(|span| span.from_ms < to_ms) {
         let overlap_ms = span.to_ms.min(to_ms).saturating_sub(span.from_ms.max(from_ms)) as f64;
         covered_ms += overlap_ms;
@@ -131,7 +133,8 @@ mod tests {
 
     #[test]
     fn two_days_fit_in_bounded_memory_and_keep_averages_peaks_and_gaps() {
-        let (end_ms, burst_ms) = (48 * HOUR_MS, 36 * HOUR_MS);
+        let end_ms = 48 * HOUR_MS;
+        let burst_ms = 36 * HOUR_MS;
         let outage = 40 * HOUR_MS..41 * HOUR_MS;
         for (kind, expected) in [(Kind::Rates, 2.0), (Kind::Lag, 301.0)] {
             let mut spans = Vec::new();

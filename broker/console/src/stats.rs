@@ -238,7 +238,8 @@ fn group_rows(
         };
         (group.id(), Row { id: group.id(), total: 0, stats })
     }));
-    let (now_ms, mut passed) = (now_ms(), HashMap::new());
+    let now_ms = now_ms();
+    let mut passed = HashMap::new();
     for ids in node.consumed_ids() {
         let Some(lag) = Lag::compute(node, ids) else { continue };
         passed.insert(ids, lag.passed);
@@ -273,7 +274,8 @@ fn topic_rows(
     let totals = rows.map(|row| (row.id, row.total)).collect::<HashMap<TopicId, u64>>();
     let mut dead_letters = 0;
     let mut topics = node.state.filter_map_topics(|topic| {
-        let (record, queues) = (&topic.record, &topic.queues);
+        let record = &topic.record;
+        let queues = &topic.queues;
         let total = queues.iter().map(|queue| queue.max.get()).sum::<u64>();
         if topic.is_dead_letter_topic() {
             dead_letters += total;

@@ -232,7 +232,8 @@ pub enum Restriction {
 impl Restriction {
     /// Returns the restriction that keeps a consumer group from receiving from a topic, if any.
     pub(crate) fn of_delivery(state: &State, ids: GroupTopic) -> Option<Self> {
-        let (group, topic) = (state.groups.get(&ids.group)?, &state.topics.get(&ids.topic)?.record);
+        let group = state.groups.get(&ids.group)?;
+        let topic = &state.topics.get(&ids.topic)?.record;
         if group.paused {
             return Some(Self::GroupPaused(group.name.clone()));
         }
@@ -572,7 +573,8 @@ mod tests {
 
     #[test]
     fn transaction_end_time_is_formatted_as_rfc_3339() {
-        let (transaction_id, how) = ("7".to_owned(), "committed".to_owned());
+        let transaction_id = "7".to_owned();
+        let how = "committed".to_owned();
         let ended =
             RequestError::TransactionEnded { transaction_id, how, ended_ms: 1_797_888_226_922 };
         assert_eq!(ended.to_string(), "transaction 7 was committed at 2026-12-21T21:23:46.922Z");

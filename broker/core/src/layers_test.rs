@@ -26,7 +26,9 @@ fn code(source: &str) -> String {
 /// `{a, b::{c, d}}`.
 fn leading_paths(text: &str) -> Vec<&str> {
     let Some(group) = text.strip_prefix('{') else { return vec![text] };
-    let (mut items, mut start, mut depth) = (Vec::new(), 0, 0);
+    let mut items = Vec::new();
+    let mut start = 0;
+    let mut depth = 0;
     for (index, character) in group.char_indices() {
         match character {
             ',' | '}' if depth == 0 => {
@@ -60,7 +62,8 @@ fn each_module_of_a_grouped_import_is_found() {
 
 #[test]
 fn modules_depend_only_on_lower_layers() {
-    let (layers, root) = (layers(), Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    let layers = layers();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let position = |module: &str| layers.iter().position(|layer| *layer == module);
     let mut violations = Vec::new();
     for path in files(&root) {

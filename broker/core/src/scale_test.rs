@@ -33,7 +33,8 @@ async fn propose(node: &Node, command: Command) {
 }
 
 async fn create_topic(node: &Node, name: &str, message_type: MessageType) {
-    let (name, message_types) = (name.to_owned(), vec![message_type.into()]);
+    let name = name.to_owned();
+    let message_types = vec![message_type.into()];
     let topic = wire::CreateTopic { name, message_types, ..Default::default() };
     propose(node, Command::CreateTopic(topic)).await;
 }
@@ -45,7 +46,8 @@ async fn state_lock_is_never_held_for_long() {
     node.wait_for_leadership().await;
     create_topic(&node, "t", MessageType::Normal).await;
     create_topic(&node, "lite", MessageType::Lite).await;
-    let (name, lite_subscriptions_max) = ("g".to_owned(), ITEM_COUNT);
+    let name = "g".to_owned();
+    let lite_subscriptions_max = ITEM_COUNT;
     // With `max_attempts` of 1, the deliveries could expire and be dead-lettered on a slow machine
     // before the assertions run.
     let max_attempts = 16;
@@ -87,7 +89,8 @@ async fn state_lock_is_never_held_for_long() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     stop.cancel();
     redelivery_task.await.unwrap();
-    let (topic, group) = ("lite".to_owned(), "g".to_owned());
+    let topic = "lite".to_owned();
+    let group = "g".to_owned();
     propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group })).await;
     propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic })).await;
     raft.shutdown().await;

@@ -66,7 +66,8 @@ impl Tags {
     /// Builds the canonical expression. A filter may name a tag that contains `|`, so the separator
     /// is padded with spaces where it would be ambiguous.
     fn new(names: &BTreeSet<&str>) -> Self {
-        let (mut text, mut tags) = (String::new(), Vec::with_capacity(names.len()));
+        let mut text = String::new();
+        let mut tags = Vec::with_capacity(names.len());
         for tag in names {
             if !text.is_empty() {
                 let needs_padding = text.ends_with('|') || tag.starts_with('|');

@@ -63,7 +63,8 @@ impl AdmissionLayer {
             others: server.max_decoding_message_size(REQUEST_BYTES_MAX),
         };
         let memory = &layer.node.memory;
-        let (requests, streams) = (memory.requests.clone(), memory.streams.clone());
+        let requests = memory.requests.clone();
+        let streams = memory.streams.clone();
         BudgetedService::new(layer, move |on| requests.begin_on(on), admission_error_status)
             .with_stream_budget(streams, STREAM_BYTES)
     }
@@ -93,7 +94,8 @@ impl Service<http::Request<Body>> for AdmissionLayer {
         let node = self.node.clone();
         Box::pin(async move {
             let (mut head, mut body) = request.into_parts();
-            let (headers, connection) = (&head.headers, head.extensions.get::<ConnectionInfo>());
+            let headers = &head.headers;
+            let connection = head.extensions.get::<ConnectionInfo>();
             // Authenticate before reading the body, so that requests without a valid signature are
             // cheap to reject.
             let signed = || SignedRequest::from_headers(headers);

@@ -116,8 +116,8 @@ mod tests {
     fn stored(
         change: impl FnOnce(&mut v2::Message, &mut v2::SystemProperties),
     ) -> Result<Record, RequestError> {
-        let (mut message, mut properties) =
-            (v2::Message::default(), v2::SystemProperties::default());
+        let mut message = v2::Message::default();
+        let mut properties = v2::SystemProperties::default();
         change(&mut message, &mut properties);
         message.system_properties = Some(properties);
         from_client(message, "t".to_owned(), "client:1", "node:2")
@@ -155,7 +155,9 @@ mod tests {
     fn born_timestamp_is_always_set() {
         let message = stored(|_, _| ()).unwrap();
         assert!(to_client(message.clone()).system_properties.unwrap().born_timestamp.is_some());
-        let (queue_id, offset, is_dead_letter) = (QueueId(0), QueueOffset(0), false);
+        let queue_id = QueueId(0);
+        let offset = QueueOffset(0);
+        let is_dead_letter = false;
         let queued = QueuedMessage { message, queue_id, offset, stored_ms: 3_000, is_dead_letter };
         let system = api_types::queued(queued, &v2::Resource::default()).system_properties.unwrap();
         assert_eq!(system.born_timestamp, Some(Timestamp { seconds: 3, nanos: 0 }));

@@ -100,7 +100,8 @@ impl MessagingService {
         method: &'static str,
         request: &Request<T>,
     ) -> Result<RequestContext, RequestError> {
-        let (node, metadata) = (&self.service.node, request.metadata());
+        let node = &self.service.node;
+        let metadata = request.metadata();
         let client_id = header(metadata, "x-mq-client-id");
         if client_id.trim().is_empty() {
             return Err(RequestError::NoClientId);
@@ -234,7 +235,8 @@ impl MessagingService {
         caller: &RequestContext,
         topic: &v2::Resource,
     ) -> Result<(GroupRoute, RouteTopic), RequestError> {
-        let (node, topic) = (&self.service.node, qualified_name(caller, Some(topic)));
+        let node = &self.service.node;
+        let topic = qualified_name(caller, Some(topic));
         let resources = Resources::topic(&topic);
         node.authorize(&caller.access, resources)?;
         raftmq_core::service::validate_names(resources)?;
@@ -455,7 +457,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let caller = self.context("receive_message", &request);
         let permit = self.response_permit(&caller);
         let reservation = RequestPermit::from_request(&request);
-        let (service, request) = (self.service.clone(), request.into_inner());
+        let service = self.service.clone();
+        let request = request.into_inner();
         let responses = async move {
             let started = std::time::Instant::now();
             let mut delivered = None;
@@ -635,8 +638,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 }
             };
             let queue = request.message_queue.unwrap_or_default();
-            let (topic, queue_id) =
-                (qualified_name(&caller, queue.topic.as_ref()), queue.id.into());
+            let topic = qualified_name(&caller, queue.topic.as_ref());
+            let queue_id = queue.id.into();
             let query = QueryOffset { topic, queue_id, position };
             let offset = self.service.call(&caller, &query).await?.get() as i64;
             Ok(v2::QueryOffsetResponse { status: Some(codes::ok()), offset })
@@ -683,7 +686,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         request: Request<v2::NotifyClientTerminationRequest>,
     ) -> GrpcResult<v2::NotifyClientTerminationResponse> {
         self.handle_unary("notify_client_termination", request, async |caller, _| {
-            let (clients, id) = (&self.service.node.clients, &caller.client_key);
+            let clients = &self.service.node.clients;
+            let id = &caller.client_key;
             if !clients.is_owned_by(id, &caller.address) || !clients.remove(id) {
                 return Err(unknown_client(&caller));
             }
@@ -785,7 +789,8 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let service = MessagingService::new(Service::new(node.clone()));
-        let (name, queue_count) = ("t".to_owned(), 1000);
+        let name = "t".to_owned();
+        let queue_count = 1000;
         let topic = wire::CreateTopic { name, queue_count, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         let topic = Some(v2::Resource { name: "t".to_owned(), ..Default::default() });

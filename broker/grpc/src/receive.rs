@@ -111,7 +111,8 @@ pub(super) fn invisible_duration(
     if (min..=INVISIBLE_MAX).contains(&invisible) {
         Ok(invisible)
     } else {
-        let (min_s, max_s) = (min.as_secs(), INVISIBLE_MAX.as_secs());
+        let min_s = min.as_secs();
+        let max_s = INVISIBLE_MAX.as_secs();
         Err(RequestError::InvisibleDuration { min_s, max_s })
     }
 }
@@ -127,7 +128,8 @@ fn polling_time(requested: Duration, caller: &RequestContext) -> Result<Duration
     if fits || available >= POLLING_MIN {
         return Ok(requested.min(available));
     }
-    let (available_ms, requested_ms) = (available.as_millis() as u64, requested.as_millis() as u64);
+    let available_ms = available.as_millis() as u64;
+    let requested_ms = requested.as_millis() as u64;
     Err(RequestError::PollingTime { available_ms, asked_ms: requested_ms })
 }
 

@@ -282,7 +282,8 @@ impl Session {
         for topic in &topics {
             self.service.node.authorize(&self.caller.access, Resources::topic(topic))?;
         }
-        let (clients, client_id) = (&self.service.node.clients, &self.caller.client_key);
+        let clients = &self.service.node.clients;
+        let client_id = &self.caller.client_key;
         self.service.register_client(&self.caller, profile)?;
         if self.stream.is_none() {
             self.stream = clients.stream_opened(client_id, self.notifications.clone());
@@ -344,7 +345,8 @@ fn customized(delays_ms: impl Iterator<Item = i64>) -> Strategy {
 }
 
 fn exponential(initial_ms: u64, max_ms: u64, multiplier: f32) -> Strategy {
-    let (initial, max) = (Some(duration(initial_ms as i64)), Some(duration(max_ms as i64)));
+    let initial = Some(duration(initial_ms as i64));
+    let max = Some(duration(max_ms as i64));
     Strategy::ExponentialBackoff(v2::ExponentialBackoff { initial, max, multiplier })
 }
 

@@ -157,16 +157,18 @@ impl<'a> SendCoalescer<'a> {
     }
 
     fn flush(&mut self) {
-        let (requests, permits) =
-            (std::mem::take(&mut self.requests), std::mem::take(&mut self.permits));
+        let requests = std::mem::take(&mut self.requests);
+        let permits = std::mem::take(&mut self.permits);
         self.bytes = 0;
         let Some(first) = requests.first() else { return };
         if let Some((topic, rate_max)) = produce::rate_limit(self.session, first) {
-            let (topic, sends) = (topic.to_owned(), requests.into_iter().zip(permits));
+            let topic = topic.to_owned();
+            let sends = requests.into_iter().zip(permits);
             return held_sends::hold(self.session, topic, rate_max, sends, self.responses);
         }
         let can_merge = requests.len() > 1 && produce::can_merge(self.session, first);
-        let (session, responses) = (self.session.clone(), self.responses.clone());
+        let session = self.session.clone();
+        let responses = self.responses.clone();
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         if !can_merge {
             return session.spawn_each(requests, permits, deadline, &responses);
@@ -445,12 +447,13 @@ impl Session {
                 continue;
             }
             if let Some((topic, rate_max)) = produce::rate_limit(&self, &frame) {
-                let (topic, batch) = (topic.to_owned(), (frame, (permit, reservation)));
+                let topic = topic.to_owned();
+                let batch = (frame, (permit, reservation));
                 held_sends::hold(&self, topic, rate_max, std::iter::once(batch), &responses);
                 continue;
             }
-            let (ticket, deadline) =
-                (sequencer.enqueue(&frame), Instant::now() + request_timeout(frame.code));
+            let ticket = sequencer.enqueue(&frame);
+            let deadline = Instant::now() + request_timeout(frame.code);
             self.spawn_request(frame, ticket, (permit, reservation), deadline, &responses);
         }
     }
@@ -464,7 +467,8 @@ impl Session {
         deadline: Instant,
         responses: &mpsc::Sender<PendingResponse>,
     ) {
-        let (session, responses) = (self.clone(), responses.clone());
+        let session = self.clone();
+        let responses = responses.clone();
         tokio::spawn(async move {
             if let Some(response) = session.handle(request, ticket, deadline).await {
                 // The send fails only if the client has disconnected.
@@ -494,7 +498,8 @@ impl Session {
         mut responses: mpsc::Receiver<PendingResponse>,
         mut notifications: mpsc::Receiver<QueuedNotification>,
     ) -> io::Result<()> {
-        let (mut batch, mut buffer) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut buffer = Vec::new();
         loop {
             tokio::select! {
                 count = responses.recv_many(&mut batch, RESPONSE_BATCH_MAX) => if count == 0 {
@@ -650,7 +655,8 @@ impl Session {
                 request.body.len()
             )));
         }
-        let (node, name) = (&self.service.node, request_name(request.code));
+        let node = &self.service.node;
+        let name = request_name(request.code);
         let signed = || SignedRequest::from_frame(request);
         caller.access = node.authenticate(name, self.connection_info.as_ref(), signed).await?;
         if caller.client_key.user() != caller.access.user.as_deref() {
@@ -858,11 +864,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stopping_node_closes_a_connection_between_sends() {
-        let (requests, sends) = (Semaphore::new(REQUESTS_MAX), Semaphore::new(SENDS_MAX));
+        let requests = Semaphore::new(REQUESTS_MAX);
+        let sends = Semaphore::new(SENDS_MAX);
         let stop = CancellationToken::new();
         stop.cancel();
         for (send_ms, ends_ms) in [(0, 100), (300, 300), (5_000, 1_100)] {
-            let (begin, send) = (Instant::now(), sends.acquire().await);
+            let begin = Instant::now();
+            let send = sends.acquire().await;
             let sending = async {
                 tokio::time::sleep(Duration::from_millis(send_ms)).await;
                 drop(send);
@@ -881,8 +889,10 @@ mod tests {
         let memory = MemoryBudget::default();
         let reservation = memory.request_permit(None);
         let (mut client, server) = tokio::io::duplex(1 << 10);
-        let (mut reader, request) = (BufReader::new(server), Frame::request(1));
-        let (bytes, mut idle) = (request.encode(), pin!(tokio::time::sleep(TRANSFER_TIMEOUT / 4)));
+        let mut reader = BufReader::new(server);
+        let request = Frame::request(1);
+        let bytes = request.encode();
+        let mut idle = pin!(tokio::time::sleep(TRANSFER_TIMEOUT / 4));
         let sending = async {
             client.write_all(&bytes[..9]).await.unwrap();
             tokio::time::sleep(TRANSFER_TIMEOUT / 2).await;
@@ -907,7 +917,8 @@ mod tests {
             request_permit: None,
         });
         // The small capacity causes partial writes.
-        let ((mut client, mut server), mut buffer) = (tokio::io::duplex(999), Vec::new());
+        let (mut client, mut server) = tokio::io::duplex(999);
+        let mut buffer = Vec::new();
         let reading = async {
             for frame in &frames {
                 assert_eq!(read_frame(&mut client, |_| true).await.unwrap().as_ref(), Some(frame));
@@ -988,8 +999,8 @@ mod tests {
             properties: [("__transactionId__".to_owned(), "one".to_owned())].into(),
             ..Default::default()
         };
-        let (transaction_id, message) =
-            ("one-2".to_owned(), Box::new(raftmq_core::log::Record::new(half)));
+        let transaction_id = "one-2".to_owned();
+        let message = Box::new(raftmq_core::log::Record::new(half));
         let check = Notification::CheckTransaction { transaction_id, message, number: 3 };
         let permit = node.memory.response_permit("c", "");
         let check = members::notification(&session(&node), check, &permit).await;
@@ -1004,7 +1015,8 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         for (name, send_rate_max) in [("limited", 1), ("t", 0)] {
-            let (name, queue_count) = (name.to_owned(), 1);
+            let name = name.to_owned();
+            let queue_count = 1;
             let topic =
                 wire::CreateTopic { name, queue_count, send_rate_max, ..Default::default() };
             let create = raftmq_state::command::Command::CreateTopic(topic);

@@ -105,8 +105,10 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
             Err(error) => return Err(error),
         };
     }
-    let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
-    let (clients, client_id) = (&request.node().clients, &*request.caller.client_key);
+    let topic = request.field("topic");
+    let group = request.field("consumerGroup");
+    let clients = &request.node().clients;
+    let client_id = &*request.caller.client_key;
     let version = request.int_field("subVersion").unwrap_or(0);
     if flags & FLAG_SUBSCRIPTION == 0 {
         check_broadcasting(request, group).await?;
@@ -151,7 +153,8 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     };
     if Box::pin(skips_new_queue(request, &pull)).await? {
         // The client has not stored an offset yet, so it can simply continue at another one.
-        let (first, end) = (QueueOffset(0), QueueOffset(pull.offset as u64));
+        let first = QueueOffset(0);
+        let end = QueueOffset(pull.offset as u64);
         return Ok(with_offsets(
             request.response(codes::PULL_RETRY_IMMEDIATELY),
             first,
@@ -269,7 +272,8 @@ async fn filter_from_leader(
     request: &ClientRequest<'_>,
     version: i64,
 ) -> Result<TopicFilter, RemotingError> {
-    let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
+    let topic = request.field("topic");
+    let group = request.field("consumerGroup");
     let query = GetGroupFilter { topic: topic.to_owned(), group: group.to_owned(), version };
     match request.call(&query).await? {
         FilterLookup::Own(filter) | FilterLookup::Inferred(filter) => Ok(filter),
@@ -441,7 +445,8 @@ fn offset_error_response(request: &Frame, error: RemotingError) -> Result<Frame,
 }
 
 async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, RemotingError> {
-    let (clients, group) = (&request.node().clients, request.field("consumerGroup"));
+    let clients = &request.node().clients;
+    let group = request.field("consumerGroup");
     let mut get = GetOffset {
         topic: request.field("topic").to_owned(),
         group: group.to_owned(),
@@ -475,7 +480,8 @@ async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, Remoti
 
 /// Handles `UPDATE_CONSUMER_OFFSET` (`UpdateConsumerOffsetRequestHeader`).
 pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
+    let topic = request.field("topic");
+    let group = request.field("consumerGroup");
     let queue_id = request.queue()?.queue_id();
     let reader = request.session.readers.get(ReaderKey { group, topic, queue_id });
     let has_joined = request.session.has_joined(group);
@@ -562,9 +568,11 @@ pub(super) async fn encode_at(
     topic: &str,
     positions: impl IntoIterator<Item = (QueueId, QueueOffset)>,
 ) -> Result<Vec<u8>, RequestError> {
-    let (node, permit) = (request.node(), &request.caller.response_permit);
+    let node = request.node();
+    let permit = &request.caller.response_permit;
     let Ok(topic_id) = node.topic_id(topic) else { return Ok(Vec::new()) };
-    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     for (queue_id, offset) in positions {
         let Some(entry) = node.index_entry(topic_id, queue_id, offset).await else { continue };
         entries.push((queue_id, offset, entry));
@@ -591,7 +599,8 @@ pub(super) fn record_anonymous_read(request: &ClientRequest<'_>) {
     if !request.session.is_identified()
         && let Ok(queue) = request.queue()
     {
-        let (group, topic) = (request.field("consumerGroup"), request.field("topic"));
+        let group = request.field("consumerGroup");
+        let topic = request.field("topic");
         let key = QueueKey::new(group, topic, queue.queue_id());
         request.node().connections.record_anonymous_read(request.session.connection_id, key);
     }

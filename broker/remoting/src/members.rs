@@ -341,7 +341,8 @@ fn language(request: &Frame) -> &'static str {
 /// consumer of a client.
 pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     request.session.is_sending.store(false, Ordering::Relaxed);
-    let (clients, client_id) = (&request.node().clients, request.field("clientID"));
+    let clients = &request.node().clients;
+    let client_id = request.field("clientID");
     let client_key = request.client_key(client_id);
     let is_owner = clients.is_owned_by(&client_key, &request.caller.address)
         && !request.session.has_other_client(&client_key);
@@ -363,7 +364,8 @@ pub(super) async fn register_pop_consumer(
     client_id: &str,
     group: &str,
 ) -> Result<(), RemotingError> {
-    let (clients, client_key) = (&request.node().clients, request.client_key(client_id));
+    let clients = &request.node().clients;
+    let client_key = request.client_key(client_id);
     // The client requests an assignment for each of its topics, but one registration covers all of
     // them.
     if clients.client_uses_pop(&client_key, group) {
@@ -472,7 +474,8 @@ pub(super) async fn notification(
 
 /// Gives a message that is in no queue a placeholder position, so that it can be encoded.
 fn unqueued(message: Record, stored_ms: u64) -> QueuedMessage {
-    let (queue_id, offset) = (QueueId(0), QueueOffset(0));
+    let queue_id = QueueId(0);
+    let offset = QueueOffset(0);
     QueuedMessage { message, queue_id, offset, stored_ms, is_dead_letter: false }
 }
 
@@ -491,8 +494,8 @@ fn check_transaction(
     let stored_ms = message.born_ms.unwrap_or(0);
     let queued = unqueued(message, stored_ms);
     let physical_offset = PhysicalOffset::new(topic_id, QueueId(0), QueueOffset(0)).encode();
-    let (mut half, mut body) =
-        (crate::consume::to_record(session, &topic, topic_id, &queued), Vec::new());
+    let mut half = crate::consume::to_record(session, &topic, topic_id, &queued);
+    let mut body = Vec::new();
     message::mark_pending(&mut half, &queued.message);
     if queued.message.message_id != transaction_id {
         // The Go client responds with this property rather than the ID in the header. If the
@@ -515,7 +518,8 @@ fn check_transaction(
 
 /// Builds a `PUSH_REPLY_MESSAGE_TO_CLIENT` request (`ReplyMessageRequestHeader`).
 fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
-    let (topic, born_ms) = (reply.topic.clone(), reply.born_ms.unwrap_or(sent_ms));
+    let topic = reply.topic.clone();
+    let born_ms = reply.born_ms.unwrap_or(sent_ms);
     let born_host = reply.born_host.clone();
     let queued = unqueued(reply, sent_ms);
     let location = ClientLocation {

@@ -224,7 +224,8 @@ fn take_delay(
     properties: &mut SentProperties<'_>,
     applied: (&str, &str),
 ) -> Option<(&'static str, u64)> {
-    let (mut new, mut inherited_level) = (None, None);
+    let mut new = None;
+    let mut inherited_level = None;
     for name in DELAY_PROPERTIES {
         let Some(text) = properties.remove(name) else { continue };
         let Ok(number) = text.parse::<u64>() else {
@@ -310,7 +311,8 @@ pub(super) struct ClientLocation<'a> {
 /// transcoded a gzip body, which they do not support (see [`crate::consume::transcode`]).
 pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -> record::Record {
     let message = &*queued.message;
-    let (encoding, body) = (message.body_encoding(), message.body.clone());
+    let encoding = message.body_encoding();
+    let body = message.body.clone();
     let is_transactional = message.message_type() == wire::MessageType::Transaction;
     record::Record {
         queue_id: location.queue_id as i32,
@@ -543,7 +545,8 @@ mod tests {
         let due_ms = |properties| from_client(sent(properties, 0)).deliver_at_ms;
         assert_eq!(due_ms("TIMER_DELIVER_MS\u{1}5\u{2}"), Some(5));
         assert_eq!(due_ms("DELAY\u{1}0\u{2}"), None);
-        let (before_ms, after) = (clock::now_ms(), due_ms("DELAY\u{1}3\u{2}").unwrap());
+        let before_ms = clock::now_ms();
+        let after = due_ms("DELAY\u{1}3\u{2}").unwrap();
         assert!((before_ms + 10_000..=clock::now_ms() + 10_000).contains(&after));
         assert!(due_ms("DELAY\u{1}99\u{2}").unwrap() >= before_ms + 7_200_000);
     }
@@ -551,7 +554,8 @@ mod tests {
     /// Sends a message with these properties, and returns what a consumer receives.
     fn received(properties: &[(&str, &str)]) -> record::Record {
         let message = from_client(sent(&properties::encode(properties.iter().copied()), 0));
-        let (queue_id, offset) = (QueueId(0), QueueOffset(0));
+        let queue_id = QueueId(0);
+        let offset = QueueOffset(0);
         let queued =
             QueuedMessage { message, queue_id, offset, stored_ms: 8, is_dead_letter: false };
         let store_host = record::parse_host("10.0.0.2:6");

@@ -76,8 +76,9 @@ mod tests {
         let last = (1 << OFFSET_BITS) - 1;
         let positions = [(1, 0, 0, false), (5000, 1023, last, true), (2047, 7, 1 << 40, true)];
         for (topic_id, queue_id, offset, is_retry) in positions {
-            let (topic_id, queue_id, offset) =
-                (TopicId(topic_id), QueueId(queue_id), QueueOffset(offset));
+            let topic_id = TopicId(topic_id);
+            let queue_id = QueueId(queue_id);
+            let offset = QueueOffset(offset);
             let position =
                 PhysicalOffset { is_retry, ..PhysicalOffset::new(topic_id, queue_id, offset) };
             let number = position.encode();

@@ -107,7 +107,8 @@ async fn query_broker_groups(
     let client = node.peers.name_server_channel(name_server).map(MessagingServiceClient::new);
     let mut client =
         client.ok_or_else(|| Status::invalid_argument("invalid name server address"))?;
-    let (topic, group) = (Some(resource(topic)), Some(resource(consumer_group)));
+    let topic = Some(resource(topic));
+    let group = Some(resource(consumer_group));
     let mut request = Request::new(v2::QueryAssignmentRequest { topic, group, endpoints: None });
     request.metadata_mut().insert("x-mq-client-id", MetadataValue::from_static("broker"));
     let v2::QueryAssignmentResponse { status, assignments } =
@@ -140,7 +141,8 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
         one_per_message_group: true,
     };
     let clients = &request.node().clients;
-    let (client_id, group) = (&request.caller.client_key, &receive.group);
+    let client_id = &request.caller.client_key;
+    let group = &receive.group;
     if clients.is_member(client_id, group) && !clients.client_uses_pop(client_id, group) {
         // The client registered as a pop consumer on the node that answered its assignment request.
         // That node may have failed since, so register the client here too.
@@ -150,15 +152,16 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     let messages = request.session.service.call(&caller, &receive).await?;
     let messages = transcode(request, messages, |delivered| &mut delivered.placed.message).await?;
     let bytes = |delivered: &Delivered| delivered.placed.message.bytes().len() + OVERHEAD_BYTES;
-    let (now_ms, mut body) =
-        (clock::now_ms(), Vec::with_capacity(messages.iter().map(bytes).sum()));
+    let now_ms = clock::now_ms();
+    let mut body = Vec::with_capacity(messages.iter().map(bytes).sum());
     let broker_index = request.broker_index().unwrap_or(0);
     let broker = broker_name(&request.node().config.broker_group, broker_index);
     for Delivered { placed, receipt_handle, attempt } in &messages {
         let topic_id =
             handle::decode(receipt_handle).map_or(TopicId(0), |receipt| receipt.topic_id());
         let mut record = to_record(request.session, &receive.topic, topic_id, placed);
-        let (queue_id, offset) = (record.queue_id, record.queue_offset);
+        let queue_id = record.queue_id;
+        let offset = record.queue_offset;
         record.reconsume_times = attempt.saturating_sub(1).min(REPORTED_RETRIES_MAX) as i32;
         let info = format!(
             "{offset} {now_ms} {invisible_ms} 0 0 {broker} {queue_id} {offset} {receipt_handle}"

@@ -63,7 +63,8 @@ impl Readers {
     }
 
     fn update(&self, key: ReaderKey<'_>, change: impl FnOnce(&mut Reader)) {
-        let (mut readers, key) = (self.entries.lock(), key.digest());
+        let mut readers = self.entries.lock();
+        let key = key.digest();
         if let Some((reader, _)) = readers.get_mut(&key) {
             change(reader);
         } else if readers.len() < CONNECTION_ENTRIES_MAX

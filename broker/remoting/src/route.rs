@@ -13,7 +13,9 @@ use raftmq_core::request::RequestError;
 
 /// Handles `GET_ROUTEINFO_BY_TOPIC` and returns a `TopicRouteData`.
 pub(super) fn topic_route(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let (node, name, format) = (request.node(), request.field("topic"), observe(request));
+    let node = request.node();
+    let name = request.field("topic");
+    let format = observe(request);
     let broker_group = node.route_without_topics();
     let existing = node.state.read().topic(name).map(|topic| route_topic(&topic.record));
     let placement = existing.map(|topic| Placement::new(&broker_group, &topic));

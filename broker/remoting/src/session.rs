@@ -308,8 +308,8 @@ impl Session {
         }
         let permit = caller.response_permit.for_client(&caller.client_key);
         let notification = (Notification::MembersChanged(group.to_owned()), permit);
-        let (notifications, is_scheduled) =
-            (self.notifications.clone(), self.is_rebalance_scheduled.clone());
+        let notifications = self.notifications.clone();
+        let is_scheduled = self.is_rebalance_scheduled.clone();
         tokio::spawn(self.disconnected.clone().run_until_cancelled_owned(async move {
             tokio::time::sleep(REBALANCE_DELAY).await;
             is_scheduled.store(false, Ordering::Relaxed);
@@ -335,7 +335,9 @@ impl Session {
             return;
         }
         let stream = self.service.node.clients.stream_opened(id, self.notifications.clone());
-        let (id, language, access) = (id.clone(), language.clone(), access.clone());
+        let id = id.clone();
+        let language = language.clone();
+        let access = access.clone();
         let previous = client.replace(ClientIdentity { id, language, stream, access });
         drop(client);
         *self.unidentified_producer.lock() = None;

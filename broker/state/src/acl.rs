@@ -397,7 +397,8 @@ mod tests {
     #[test]
     fn invalid_policies_are_rejected() {
         let is_invalid = |resource: &str, action: &str, network: &str| {
-            let (actions, source_ips) = (vec![action.to_owned()], vec![network.to_owned()]);
+            let actions = vec![action.to_owned()];
+            let source_ips = vec![network.to_owned()];
             let resource = resource.to_owned();
             validate_policy(wire::Policy { resource, actions, source_ips, deny: false }).is_err()
         };

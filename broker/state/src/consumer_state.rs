@@ -507,8 +507,8 @@ impl ConsumerState {
                 positions.insert((queue_id, offset));
             }
         }
-        let (is_deferred, message_group_hash) =
-            (delivery.is_deferred(), delivery.message_group_hash());
+        let is_deferred = delivery.is_deferred();
+        let message_group_hash = delivery.message_group_hash();
         let cursor = self.cursor_or_insert(queue_id);
         cursor.put(offset, delivery);
         let is_first = cursor.before_in_message_group(message_group_hash, offset).next().is_none();
@@ -1087,7 +1087,8 @@ mod tests {
     fn expired_deliveries_are_ordered_by_deadline_across_attempts() {
         let mut consumer_state = ConsumerState::default();
         for (offset, attempt) in [(1, 2), (2, 1), (3, 5), (4, 1)] {
-            let (visible_at_ms, offset) = (offset, QueueOffset(offset));
+            let visible_at_ms = offset;
+            let offset = QueueOffset(offset);
             consumer_state.insert(
                 QueueId(0),
                 offset,
@@ -1106,7 +1107,8 @@ mod tests {
 
     #[test]
     fn owned_by_skips_deliveries_discarded_by_a_reset() {
-        let (ids, mut all) = (ids(1, 2), ConsumerStates::default());
+        let ids = ids(1, 2);
+        let mut all = ConsumerStates::default();
         all.get_or_insert(ids);
         let deliver = |all: &mut ConsumerStates, queue_id, offset| {
             let renew_client_id = "c".to_owned();
@@ -1182,7 +1184,8 @@ mod tests {
 
     #[test]
     fn expiry_and_renewal_are_indexed_by_deadline() {
-        let (ids, mut all) = (ids(1, 2), ConsumerStates::default());
+        let ids = ids(1, 2);
+        let mut all = ConsumerStates::default();
         all.get_or_insert(ids);
         let due_count = |all: &ConsumerStates, now_ms| all.ids_due_in(0..now_ms + 1).count();
         all.insert_delivery(ids, QueueId(0), QueueOffset(1), delivery(1, 0));
@@ -1205,7 +1208,8 @@ mod tests {
 
     #[test]
     fn an_expired_delivery_does_not_mask_a_pending_renewal() {
-        let (ids, mut all) = (ids(1, 2), ConsumerStates::default());
+        let ids = ids(1, 2);
+        let mut all = ConsumerStates::default();
         all.get_or_insert(ids);
         all.insert_delivery(ids, QueueId(0), QueueOffset(1), delivery(1, 0));
         let renew_client_id = "c".to_owned();

@@ -294,7 +294,8 @@ impl Delivery {
     /// visible at the time in `command`. Returns `None` if the delivery does not belong to that
     /// client.
     pub fn release(&self, command: &wire::ReleaseClient) -> Option<Inflight> {
-        let (inflight, client_id) = (self.inflight()?, self.client_id()?);
+        let inflight = self.inflight()?;
+        let client_id = self.client_id()?;
         let released = Inflight {
             state: InflightState::Timed,
             visible_at_ms: command.visible_at_ms,

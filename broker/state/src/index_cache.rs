@@ -39,7 +39,8 @@ impl TailIndexCache {
 
     /// Returns a cached index entry. On `None`, the caller must consult the state store.
     pub fn get(&self, topic: &Topic, queue_id: QueueId, offset: QueueOffset) -> Option<IndexEntry> {
-        let (queue, key) = (topic.queue(queue_id)?, (topic.id(), queue_id, offset));
+        let queue = topic.queue(queue_id)?;
+        let key = (topic.id(), queue_id, offset);
         let (cached_key, entry) = (*self.slots.get(slot(key))?)?;
         (cached_key == key && queue.is_contiguous() && queue.min <= offset).then_some(entry)
     }
@@ -64,7 +65,8 @@ mod tests {
     fn cache_serves_the_newest_entries_of_contiguous_queues() {
         let entry =
             |offset| IndexEntry { log_index: LogIndex(offset), length: 1, ..Default::default() };
-        let (mut state, mut cache) = (State::default(), TailIndexCache::default());
+        let mut state = State::default();
+        let mut cache = TailIndexCache::default();
         let count = ENTRIES_MAX as u64 + 2;
         state.insert_topic(wire::TopicRecord { id: 1, queue_count: 1, ..Default::default() });
         (0..count).for_each(|offset| {

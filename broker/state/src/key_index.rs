@@ -51,7 +51,8 @@ pub(crate) type Name = SmallVec<[u8; 64]>;
 
 /// The value of each upper-case hexadecimal digit by its ASCII code, and 0xff for other codes.
 static HEX_VALUES: [u8; 256] = {
-    let (mut values, mut value) = ([0xff; 256], 0);
+    let mut values = [0xff; 256];
+    let mut value = 0;
     while value < 16 {
         values[b"0123456789ABCDEF"[value] as usize] = value as u8;
         value += 1;
@@ -64,10 +65,12 @@ static HEX_VALUES: [u8; 256] = {
 pub(crate) fn message_id_name(topic_id: TopicId, message_id: &[u8]) -> Name {
     let mut name = Name::new();
     put_varint(&mut name, 2 * u64::from(topic_id.get()));
-    let (id_start, (pairs, odd)) = (name.len(), message_id.as_chunks::<2>());
+    let id_start = name.len();
+    let (pairs, odd) = message_id.as_chunks::<2>();
     let mut all_digits = 0;
     name.extend(pairs.iter().map(|[high, low]| {
-        let (high, low) = (HEX_VALUES[usize::from(*high)], HEX_VALUES[usize::from(*low)]);
+        let high = HEX_VALUES[usize::from(*high)];
+        let low = HEX_VALUES[usize::from(*low)];
         all_digits |= high | low;
         (high << 4) | low
     }));

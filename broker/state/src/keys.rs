@@ -316,7 +316,8 @@ pub(super) fn put_varint(bytes: &mut impl Extend<u8>, mut value: u64) {
 
 /// Consumes an integer that [`put_varint`] has written.
 pub(super) fn take_varint(bytes: &mut &[u8]) -> u64 {
-    let (mut value, mut length) = (0, 0);
+    let mut value = 0;
+    let mut length = 0;
     loop {
         let byte = bytes[length];
         value |= u64::from(byte & 0x7f) << (7 * length);

@@ -579,7 +579,8 @@ impl State {
         });
         scan(store, table::INFLIGHT, |key, value| {
             let ids = keys::group_topic(key);
-            let (queue_id, offset) = (keys::queue_id_at(key, 9), keys::offset_at(key, 13));
+            let queue_id = keys::queue_id_at(key, 9);
+            let offset = keys::offset_at(key, 13);
             let record: wire::InflightRecord = decode(value);
             state.put_delivery(ids, queue_id, offset, record.into());
         });
@@ -665,7 +666,8 @@ impl State {
     /// because no message was ever removed from them.
     fn load_untrimmed_queues(&mut self, store: &StateStore, mut from: Vec<u8>, to: &[u8]) {
         while from.as_slice() < to {
-            let (mut last, mut count) = (TopicQueue::default(), 0);
+            let mut last = TopicQueue::default();
+            let mut count = 0;
             store.scan(&from, to, |key, value| {
                 let ids = keys::topic_queue(key);
                 count = if ids == last { count + 1 } else { 1 };
@@ -724,8 +726,8 @@ impl State {
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         let mut entries = queue_index::decode_block(key, value);
         let Some(first) = entries.next() else { return };
-        let ((last_offset, last), is_first) =
-            (entries.last().unwrap_or(first), queue.min == queue.max);
+        let (last_offset, last) = entries.last().unwrap_or(first);
+        let is_first = queue.min == queue.max;
         queue.max = last_offset + 1;
         topic.lite.touch(queue_id, last.stored_ms);
         if is_first {
@@ -760,7 +762,8 @@ impl State {
     /// This reads the state store under the state lock. Without the lock, the scan could miss an
     /// entry that is requeued concurrently, both at its old position and at its new one.
     pub fn first_needed_index(&self, store: &StateStore) -> LogIndex {
-        let (mut needed, mut scanned) = (self.trimmed_before, 0);
+        let mut needed = self.trimmed_before;
+        let mut scanned = 0;
         requeued_before(store, needed, |_, requeued| {
             scanned += 1;
             // Skip entries that are already trimmed; the next trim deletes them. If there are too
@@ -829,7 +832,8 @@ pub fn search_queue(
     first_in_range: impl Fn(QueueOffset, QueueOffset) -> Option<(QueueOffset, IndexEntry)>,
     predicate: impl Fn(&IndexEntry) -> bool,
 ) -> QueueOffset {
-    let (mut low, mut high) = (queue.min, queue.max);
+    let mut low = queue.min;
+    let mut high = queue.max;
     while low < high {
         let middle = low + (high - low) / 2;
         match first_in_range(middle, high) {
@@ -918,7 +922,8 @@ pub fn count_blocked_before(
     queue_id: QueueId,
     offset: QueueOffset,
 ) -> u64 {
-    let (prefix, mut count) = (keys::key(table::BLOCKED, (ids, queue_id)), 0);
+    let prefix = keys::key(table::BLOCKED, (ids, queue_id));
+    let mut count = 0;
     store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
         count += u64::from(keys::blocked_key_offset(key) < offset);
         true
@@ -953,8 +958,8 @@ pub(crate) fn requeued_before(
     let end = keys::log_index_key(table::REQUEUED, log_index);
     store.scan(&[table::REQUEUED], &end, |key, value| {
         let (topic_id, queue_id, _) = keys::requeued_position(key);
-        let (log_index, enqueued_index) =
-            (keys::log_index_at(key, 1), keys::log_index_at(value, 0));
+        let log_index = keys::log_index_at(key, 1);
+        let enqueued_index = keys::log_index_at(value, 0);
         visit(key, RequeuedEntry { topic_id, queue_id, log_index, enqueued_index })
     });
 }

@@ -213,7 +213,8 @@ mod tests {
                 wire::MetadataVersion { deleted_ms: number as u64 + 1, ..Default::default() };
             catalog.put((Kind::Topic, number.to_string()), version)
         };
-        let (mut all, mut last) = (MetadataCatalog::default(), MetadataCatalog::default());
+        let mut all = MetadataCatalog::default();
+        let mut last = MetadataCatalog::default();
         let evicted = (0..TOMBSTONES_MAX + 5).filter_map(|number| put(&mut all, number));
         assert_eq!(evicted.count(), 5);
         (5..TOMBSTONES_MAX + 5).for_each(|number| assert_eq!(put(&mut last, number), None));

@@ -117,8 +117,8 @@ impl PopReader<'_> {
     /// been deleted.
     pub fn cursors(self) -> Option<CursorSnapshot> {
         let state = self.state.read();
-        let (topic, consumer_state) =
-            (state.topics.get(&self.ids.topic)?, state.consumer_states.get(&self.ids)?);
+        let topic = state.topics.get(&self.ids.topic)?;
+        let consumer_state = state.consumer_states.get(&self.ids)?;
         let queues = QueueId::all().zip(&topic.queues).map(|(queue_id, queue)| {
             let next_offset =
                 consumer_state.queues.get(&queue_id).map_or(queue.min, |cursor| cursor.next_offset);
@@ -249,8 +249,8 @@ impl PopReader<'_> {
         positions: impl Iterator<Item = ((QueueId, QueueOffset), Option<IndexEntry>)>,
     ) -> Vec<Candidate> {
         let state = self.state.read();
-        let (topic, consumer_state) =
-            (state.topics.get(&self.ids.topic), state.consumer_states.get(&self.ids));
+        let topic = state.topics.get(&self.ids.topic);
+        let consumer_state = state.consumer_states.get(&self.ids);
         let candidates = positions.map(|((queue_id, offset), known_entry)| {
             let cursor = consumer_state.and_then(|state| state.cursor(queue_id));
             let delivery = cursor.and_then(|cursor| cursor.inflight.get(&offset));

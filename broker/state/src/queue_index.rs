@@ -195,7 +195,8 @@ pub(crate) fn decode_block<'a>(
     key: &[u8],
     mut value: &'a [u8],
 ) -> impl Iterator<Item = (QueueOffset, IndexEntry)> + use<'a> {
-    let (start, mut previous) = (keys::offset_at(key, 9), IndexEntry::default());
+    let start = keys::offset_at(key, 9);
+    let mut previous = IndexEntry::default();
     iter::from_fn(move || {
         let (position, entry) = (!value.is_empty()).then(|| previous.read_next(&mut value))?;
         previous = entry;
@@ -310,7 +311,8 @@ mod tests {
         ) {
             let entries: Vec<_> =
                 entries.into_iter().map(|(offset, entry)| (QueueOffset(offset), entry)).collect();
-            let (mut value, mut part) = (Vec::new(), Vec::new());
+            let mut value = Vec::new();
+            let mut part = Vec::new();
             for entries in entries.chunks(part_entries) {
                 encode_block(&mut part, entries);
                 value.extend_from_slice(&part);

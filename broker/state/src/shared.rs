@@ -92,7 +92,8 @@ impl SharedState {
         collection: impl Fn(&State) -> &BTreeMap<K, V>,
         mut map: impl FnMut(&V) -> Option<T>,
     ) -> Vec<T> {
-        let (mut found, mut from) = (Vec::new(), Bound::Unbounded);
+        let mut found = Vec::new();
+        let mut from = Bound::Unbounded;
         loop {
             let state = self.read();
             let is_done =
@@ -113,7 +114,8 @@ impl SharedState {
         items: &[T],
         mut map: impl FnMut(&State, &T) -> F,
     ) -> Vec<F::Item> {
-        let (mut found, mut rest) = (Vec::new(), items.iter());
+        let mut found = Vec::new();
+        let mut rest = items.iter();
         loop {
             let state = self.read();
             if state.step(rest.by_ref(), |item| found.extend(map(&state, item))) {

@@ -109,8 +109,10 @@ mod tests {
             let splits = |added| Splits { initial_count, offsets: &offsets[..added] };
             assert_eq!(u64::from(splits(0).queue(hash).get()), hash % u64::from(initial_count));
             for added in 1..offsets.len() {
-                let (before, after) = (splits(added - 1), splits(added));
-                let (from, to) = (before.queue(hash), after.queue(hash));
+                let before = splits(added - 1);
+                let after = splits(added);
+                let from = before.queue(hash);
+                let to = after.queue(hash);
                 if from != to {
                     assert_eq!((to, after.parent(to)), (QueueId(before.queue_count()), Some(from)));
                     assert!(

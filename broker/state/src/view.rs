@@ -145,7 +145,8 @@ impl View<'_> {
 
     fn queue(&self, topic_id: TopicId, queue_id: QueueId, queue: Queue) -> QueueView {
         let mut messages = Vec::new();
-        let (from, to) = (QueueOffset(0), QueueOffset::MAX);
+        let from = QueueOffset(0);
+        let to = QueueOffset::MAX;
         crate::index_entries(self.store, topic_id, queue_id, from, to, |offset, entry| {
             messages.push((offset, entry));
             true
@@ -206,7 +207,8 @@ impl View<'_> {
                 true
             });
             inflight.sort_unstable_by_key(|(offset, _)| *offset);
-            let (next_offset, commit_offset) = (cursor.next_offset, cursor.commit_offset());
+            let next_offset = cursor.next_offset;
+            let commit_offset = cursor.commit_offset();
             (*queue_id, QueueCursorView { next_offset, commit_offset, inflight })
         };
         queues.iter().map(view).collect()

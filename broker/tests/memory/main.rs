@@ -83,7 +83,8 @@ impl Bench {
     /// Sends the rows of `population.txt` without measuring them. Each comes from its own client,
     /// and consecutive rows of one type run concurrently.
     async fn populate(&self) {
-        let (cluster, config) = (&self.cluster, &self.cluster.configs[0]);
+        let cluster = &self.cluster;
+        let config = &self.cluster.configs[0];
         let methods = &inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
         for rows in inputs::rows("population.txt").chunk_by(|left, right| left.name == right.name) {
             let requests = rows.iter().enumerate().map(|(number, row)| async move {
@@ -156,7 +157,8 @@ impl Bench {
     }
 
     async fn grpc(&mut self, method: &MethodDescriptor, label: &str, expected: &str, body: &[u8]) {
-        let (config, frame) = (self.cluster.configs[0].clone(), grpc_frame(body));
+        let config = self.cluster.configs[0].clone();
+        let frame = grpc_frame(body);
         // The clone keeps the request allocated, so that freeing it cannot hide other allocations.
         self.measure(label, expected, wire::grpc(&config, method, "c", frame.clone())).await;
     }
@@ -238,8 +240,8 @@ fn grpc_frame(message: &[u8]) -> Bytes {
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_requests_allocate_no_more_than_they_account_for() {
     let mut bench = Bench::start().await;
-    let (methods, rows) =
-        (inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]), inputs::rows("rpcs.txt"));
+    let methods = inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
+    let rows = inputs::rows("rpcs.txt");
     for row in &rows {
         if let Some(method) = methods.iter().find(|method| method.name() == row.name) {
             bench.grpc_row(method, row).await;
@@ -259,7 +261,8 @@ async fn grpc_requests_allocate_no_more_than_they_account_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn http_requests_allocate_no_more_than_they_account_for() {
     let mut bench = Bench::start().await;
-    let (routes, rows) = (bench.http_routes().await, inputs::rows("rpcs.txt"));
+    let routes = bench.http_routes().await;
+    let rows = inputs::rows("rpcs.txt");
     for row in &rows {
         bench.http_row(&routes, row).await;
     }
@@ -280,7 +283,8 @@ async fn http_requests_allocate_no_more_than_they_account_for() {
 async fn listings_of_a_populated_node_allocate_no_more_than_they_account_for() {
     let mut bench = Bench::start().await;
     bench.populate().await;
-    let (methods, routes) = (inputs::methods(&[ADMIN_SERVICE]), bench.http_routes().await);
+    let methods = inputs::methods(&[ADMIN_SERVICE]);
+    let routes = bench.http_routes().await;
     for row in &inputs::rows("listings.txt") {
         if let Some(method) = methods.iter().find(|method| method.name() == row.name) {
             bench.grpc_row(method, row).await;
@@ -299,8 +303,8 @@ async fn remoting_requests_allocate_no_more_than_they_account_for() {
     for row in &rows {
         bench.remoting_row(row).await;
     }
-    let (covered, trees) =
-        (rows.iter().map(Row::code).collect::<BTreeSet<_>>(), inputs::json_trees());
+    let covered = rows.iter().map(Row::code).collect::<BTreeSet<_>>();
+    let trees = inputs::json_trees();
     for code in (0..1 << 18).filter(|code| raftmq_remoting::is_supported(*code)) {
         if !covered.contains(&code) {
             bench.failures.push(format!("the request code {code} has no row"));

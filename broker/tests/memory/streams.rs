@@ -29,7 +29,8 @@ fn request(method: &str) -> http::Request<()> {
 async fn open_streams_are_limited_by_the_memory_of_the_node() {
     let _exclusive = EXCLUSIVE.lock().await;
     let cluster = Cluster::start_with(1, |config| config.memory_limit_bytes = Some(1 << 29)).await;
-    let (mut client, mut streams) = (connect(cluster.address(0)).await, Vec::new());
+    let mut client = connect(cluster.address(0)).await;
+    let mut streams = Vec::new();
     for _ in 0..4000 {
         client = client.ready().await.unwrap();
         let request = request(&format!("{CLIENT_SERVICE}/Heartbeat"));
@@ -80,7 +81,8 @@ async fn unread_listings_exhaust_the_response_budget_of_their_client() {
     let memory = cluster.nodes[0].as_ref().unwrap().memory();
     let fitting_count = memory.limits.client_response_bytes.div_ceil(bytes);
 
-    let (mut client, mut unread) = (connect(&cluster.configs[0].admin_listen).await, Vec::new());
+    let mut client = connect(&cluster.configs[0].admin_listen).await;
+    let mut unread = Vec::new();
     let status = loop {
         client = client.ready().await.unwrap();
         let request = request(&format!("{ADMIN_SERVICE}/DescribeTopic"));

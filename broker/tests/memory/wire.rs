@@ -37,7 +37,8 @@ pub async fn grpc(config: &Config, method: &MethodDescriptor, id: &str, body: By
     let (response, mut stream) = client.send_request(request.body(()).unwrap(), false).unwrap();
     stream.send_data(body, true).unwrap();
     let (parts, mut body) = response.await.unwrap().into_parts();
-    let (mut head, mut bytes) = (Vec::new(), 0);
+    let mut head = Vec::new();
+    let mut bytes = 0;
     while let Some(Ok(chunk)) = body.data().await {
         bytes += chunk.len();
         head.extend(chunk.iter().take(HEAD_BYTES - head.len()));

@@ -181,7 +181,8 @@ async fn a_user_without_policies_is_denied_in_every_protocol() {
     let cluster = start().await;
     let route = v2::QueryRouteRequest { topic: Some(resource("t")), ..Default::default() };
     let list = wire::ListTopicsRequest::default();
-    let (mut client, mut admin) = (cluster.client(0).await, cluster.admin(0).await);
+    let mut client = cluster.client(0).await;
+    let mut admin = cluster.admin(0).await;
     let response = client.query_route(cluster::request(route.clone(), TEST_TIMEOUT)).await.unwrap();
     assert_eq!(code(&response.into_inner().status), Code::Unauthorized);
     let response = client.query_route(signed_by("app", route)).await.unwrap();
@@ -351,7 +352,8 @@ async fn a_deny_on_one_topic_forbids_listing_the_transactions_of_all() {
 async fn a_redrive_requires_send_permission_on_the_target_topics() {
     let cluster = start_with(1, |_| ()).await;
     let redrive = async |topic: &str| {
-        let (group, topic) = ("g".to_owned(), topic.to_owned());
+        let group = "g".to_owned();
+        let topic = topic.to_owned();
         let redrive =
             wire::DeadLettersRequest { group, topic, execute: true, ..Default::default() };
         let response = cluster.admin(0).await.redrive_dead_letters(signed_by("app", redrive)).await;

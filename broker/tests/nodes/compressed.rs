@@ -98,7 +98,8 @@ async fn peek_and_search_count_uncompressed_bodies() {
     // A scan matches the decompressed body, and stops at its byte limit or when a page is full.
     for (text, count) in [("absent", 0), ("\0\0\0\0\0\0\0\0", 1)] {
         let scan = wire::Scan { body_contains: text.into(), ..Default::default() };
-        let (topic, by) = ("t".into(), Some(wire::find_messages_request::By::Scan(scan)));
+        let topic = "t".into();
+        let by = Some(wire::find_messages_request::By::Scan(scan));
         let find = wire::FindMessagesRequest { topic, by, count: 3, ..Default::default() };
         let found = admin.find_messages(find).await.unwrap().into_inner();
         assert_eq!(found.messages.len(), count);

@@ -97,7 +97,8 @@ async fn assert_serves_all_messages(cluster: &Cluster, index: usize, group: &str
     cluster.admin(index).await.create_group(group_request).await.unwrap();
     let retained = cluster.retained_messages(index, "t").await;
     assert!(retained > 30, "only {retained} messages are retained");
-    let (mut client, mut read) = (cluster.client(index).await, 0);
+    let mut client = cluster.client(index).await;
+    let mut read = 0;
     wait_for("every retained message is read", async || {
         let messages = cluster::receive(&mut client, "t", group, Duration::ZERO).await;
         assert!(messages.iter().all(|message| message.body.len() == BODY_BYTES));
@@ -226,7 +227,8 @@ async fn a_wiped_node_rejoins_although_the_leaders_state_store_is_corrupt() {
     store_files.sort_by_key(|path| path.metadata().unwrap().len());
     // Modify the file in place, so that its hard links in snapshots are corrupt too.
     let table = std::fs::OpenOptions::new().read(true).write(true).open(store_files.pop().unwrap());
-    let (table, mut byte) = (table.unwrap(), [0]);
+    let table = table.unwrap();
+    let mut byte = [0];
     let middle = table.metadata().unwrap().len() / 2;
     table.read_exact_at(&mut byte, middle).unwrap();
     table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
@@ -262,7 +264,8 @@ async fn a_single_node_rebuilds_a_corrupt_state_store() {
 /// correct log is back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_keeps_its_state_store_when_given_a_foreign_log() {
-    let (mut cluster, mut other) = (start_trimming(1).await, Cluster::start(1).await);
+    let mut cluster = start_trimming(1).await;
+    let mut other = Cluster::start(1).await;
     send_80(&cluster, 0).await;
     wait_for("old segments are deleted", async || {
         status_matches(&cluster, 0, |status| status.message_first_index > 10).await
@@ -270,7 +273,8 @@ async fn a_single_node_keeps_its_state_store_when_given_a_foreign_log() {
     .await;
     cluster.stop_node(0).await;
     other.stop_node(0).await;
-    let (log, saved) = (cluster.data_dir(0).join("log"), cluster.data_dir(0).join("kept"));
+    let log = cluster.data_dir(0).join("log");
+    let saved = cluster.data_dir(0).join("kept");
     std::fs::rename(&log, &saved).unwrap();
     std::fs::rename(other.data_dir(0).join("log"), &log).unwrap();
     assert!(cluster.try_start_node(0).await.is_err());
@@ -291,7 +295,8 @@ async fn a_single_node_does_not_start_without_its_log() {
         let sent = cluster::send(&mut cluster.client(0).await, vec![message("t", "id", "x")]).await;
         assert_eq!(code(&sent.status), Code::Ok);
         cluster.stop_node(0).await;
-        let (log, saved) = (cluster.data_dir(0).join("log"), cluster.data_dir(0).join("kept"));
+        let log = cluster.data_dir(0).join("log");
+        let saved = cluster.data_dir(0).join("kept");
         std::fs::rename(&log, &saved).unwrap();
         for _ in 0..2 {
             assert!(cluster.try_start_node(0).await.is_err(), "{flush:?}");
@@ -316,7 +321,8 @@ async fn assert_single_node_continues(corrupt: fn(&Path)) {
     assert!(error.contains("`raftmq cluster recover`"), "{error}");
     let survivor = Survivor::read(cluster.data_dir(0), |_| ()).unwrap();
     assert!(survivor.group_id > 0 && !survivor.corruptions.is_empty());
-    let (target, mut recovery) = (Target::replacing(&survivor).unwrap(), Recovery::default());
+    let target = Target::replacing(&survivor).unwrap();
+    let mut recovery = Recovery::default();
     recovery.add_survivor(&survivor).unwrap();
     let report = Box::pin(recovery.run(&target, Applier::for_recovery())).await.unwrap();
     target.commit(&report, "of a test").unwrap();
@@ -324,7 +330,8 @@ async fn assert_single_node_continues(corrupt: fn(&Path)) {
     cluster.start_node(0).await;
     cluster.wait_until_ready().await;
     send_80(&cluster, 1).await;
-    let (mut client, mut ids) = (cluster.client(0).await, BTreeSet::new());
+    let mut client = cluster.client(0).await;
+    let mut ids = BTreeSet::new();
     wait_for("the remaining messages are received", async || {
         let messages = cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await;
         ids.extend(
@@ -368,7 +375,8 @@ async fn a_single_node_continues_after_accepting_the_loss_of_a_segment() {
     cluster.wait_until_ready().await;
     let lost = accept_losses(&cluster).await as usize;
     assert!((1..20).contains(&lost), "{lost}");
-    let (mut client, mut count) = (cluster.client(0).await, 0);
+    let mut client = cluster.client(0).await;
+    let mut count = 0;
     wait_for("all other messages are received", async || {
         count += cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await.len();
         count + lost == 80
@@ -379,7 +387,8 @@ async fn a_single_node_continues_after_accepting_the_loss_of_a_segment() {
 /// Waits until node 0 lists log entries of which it finds no intact copy, and accepts their loss,
 /// which drops their messages. Returns the number of lost messages.
 pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
-    let (mut admin, mut ranges) = (cluster.admin(0).await, Vec::new());
+    let mut admin = cluster.admin(0).await;
+    let mut ranges = Vec::new();
     wait_for("the entries are listed as unavailable", async || {
         ranges =
             admin.list_losses(wire::ListLossesRequest {}).await.unwrap().into_inner().unavailable;
@@ -443,7 +452,8 @@ async fn a_node_can_join_a_single_node_that_has_a_corrupt_message() {
     .await;
     cluster.wait_for_convergence().await;
     cluster.stop_all().await;
-    let (log, mut entries) = (cluster.data_dir(1).join("log"), Vec::new());
+    let log = cluster.data_dir(1).join("log");
+    let mut entries = Vec::new();
     let corruptions = inspect::inspect(&log, |entry| entries.push(entry.index)).unwrap();
     assert_eq!(corruptions.len(), 1, "{corruptions:?}");
     assert_eq!(

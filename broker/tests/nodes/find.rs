@@ -226,7 +226,8 @@ async fn messages_are_found_by_id_key_and_time() {
     assert_eq!(error.code(), tonic::Code::InvalidArgument);
 
     // An unknown queue is an error, not an empty result.
-    let (topic, queue_id) = ("t".to_owned(), Some(99));
+    let topic = "t".to_owned();
+    let queue_id = Some(99);
     let peek = wire::PeekMessagesRequest { topic: topic.clone(), queue_id, ..Default::default() };
     assert_eq!(admin.peek_messages(peek).await.unwrap_err().code(), tonic::Code::NotFound);
     let by = Some(By::Key("key-1".into()));
@@ -336,7 +337,8 @@ async fn message_history_lists_every_event_from_store_to_redrive() {
     assert_eq!(found[0].groups[0].state(), State::Passed);
     let copy = |topic: &str| wire::MessagePlace { topic: topic.into(), queue_id: 0, offset: 0 };
     assert_eq!(found[0].copies, [copy("%DLQ%g")]);
-    let (id, key) = (|text: &str| By::MessageId(text.into()), |text: &str| By::Key(text.into()));
+    let id = |text: &str| By::MessageId(text.into());
+    let key = |text: &str| By::Key(text.into());
     for (by, count) in
         [(id("id"), 1), (key("key"), 1), (id("key"), 0), (key("id"), 0), (key(""), 0)]
     {

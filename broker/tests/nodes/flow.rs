@@ -45,7 +45,8 @@ async fn receive(
     };
     let request = cluster::request(message, wait + TEST_TIMEOUT);
     let mut parts = client.receive_message(request).await.unwrap().into_inner();
-    let (mut status, mut count) = (v2::Status::default(), 0);
+    let mut status = v2::Status::default();
+    let mut count = 0;
     while let Some(part) = parts.message().await.unwrap() {
         match part.content {
             Some(Content::Status(reported)) => status = reported,
@@ -138,7 +139,8 @@ async fn receives_over_the_rate_limit_are_delayed() {
     let updated = cluster.admin(0).await.update_group(empty_update).await.unwrap().into_inner();
     assert_eq!(updated.receive_rate_max, 20, "an update keeps omitted settings");
     let started = Instant::now();
-    let (mut received, mut responses) = (0, 0);
+    let mut received = 0;
+    let mut responses = 0;
     while received < 80 {
         let (status, count) = receive(&mut client, "t", "g", Duration::from_secs(5)).await;
         assert_eq!(status.code(), Code::Ok, "throttling must not fail a receive: {status:?}");
@@ -164,7 +166,8 @@ async fn receives_over_the_rate_limit_are_delayed() {
 async fn queues_can_be_added_while_a_topic_is_consumed() {
     const QUEUES: u32 = 20;
     let cluster = Cluster::start(1).await;
-    let (mut admin, mut client) = (cluster.admin(0).await, cluster.client(0).await);
+    let mut admin = cluster.admin(0).await;
+    let mut client = cluster.client(0).await;
     let create = |name: &str, types: &[v2::MessageType]| wire::CreateTopicRequest {
         name: name.into(),
         queue_count: 1,
@@ -227,8 +230,10 @@ async fn adding_queues_to_a_fifo_topic_preserves_message_group_order() {
     const MESSAGE_GROUPS: usize = 48;
     const MESSAGES_PER_GROUP: usize = 20;
     let cluster = Cluster::start(1).await;
-    let (mut admin, mut client) = (cluster.admin(0).await, cluster.client(0).await);
-    let (name, message_types) = ("t".to_owned(), vec![v2::MessageType::Fifo.into()]);
+    let mut admin = cluster.admin(0).await;
+    let mut client = cluster.client(0).await;
+    let name = "t".to_owned();
+    let message_types = vec![v2::MessageType::Fifo.into()];
     let topic =
         wire::CreateTopicRequest { name, queue_count: 2, message_types, ..Default::default() };
     admin.create_topic(topic).await.unwrap();
@@ -252,7 +257,8 @@ async fn adding_queues_to_a_fifo_topic_preserves_message_group_order() {
             .map(|message_group| send(client.clone(), message_group, numbers.clone()));
         let update = async {
             send(client.clone(), MESSAGE_GROUPS, numbers.start..numbers.start + 3).await;
-            let (name, queue_count) = ("t".to_owned(), Some(queue_count));
+            let name = "t".to_owned();
+            let queue_count = Some(queue_count);
             let update = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
             admin.update_topic(update).await.unwrap();
         };
@@ -267,7 +273,8 @@ async fn adding_queues_to_a_fifo_topic_preserves_message_group_order() {
 
     // In each round, the consumer receives everything that is available. The remaining messages
     // wait behind unacknowledged ones, so its next receive blocks until acknowledgements wake it.
-    let (mut received, mut inflight) = (vec![Vec::new(); MESSAGE_GROUPS + 1], Vec::new());
+    let mut received = vec![Vec::new(); MESSAGE_GROUPS + 1];
+    let mut inflight = Vec::new();
     let mut consumer = cluster.client(0).await;
     while received.iter().map(Vec::len).sum::<usize>() < MESSAGE_GROUPS * MESSAGES_PER_GROUP + 6 {
         let began = Instant::now();
@@ -314,7 +321,8 @@ async fn a_group_at_its_inflight_limit_does_not_slow_other_groups() {
     }
     // The slow group receives up to its in-flight limit and acknowledges nothing.
     let mut consumer = client.clone();
-    let (mut delivered, mut empty_receives) = (0, 0);
+    let mut delivered = 0;
+    let mut empty_receives = 0;
     while empty_receives < 3 {
         let (_, count) = receive(&mut consumer, "t", "slow", Duration::ZERO).await;
         delivered += count;

@@ -209,7 +209,8 @@ async fn feature_level(cluster: &Cluster, index: usize) -> u32 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
     // Node 2 runs this version, and the others simulate the next version.
-    let (old, new) = (FEATURE_LEVEL, TEST_FEATURE_LEVEL);
+    let old = FEATURE_LEVEL;
+    let new = TEST_FEATURE_LEVEL;
     let mut cluster = Cluster::start_with(3, |config| {
         config.feature_level = if config.node_id == 2 { FEATURE_LEVEL } else { TEST_FEATURE_LEVEL };
     })

@@ -113,7 +113,8 @@ async fn sends_waiting_for_a_leader_are_bounded_by_a_memory_budget() {
     let client = cluster.client(follower).await;
     let body = Bytes::from(vec![7; 4 << 20]);
     let send = |number: usize, timeout| {
-        let (mut client, body) = (client.clone(), body.clone());
+        let mut client = client.clone();
+        let body = body.clone();
         let messages = vec![v2::Message { body, ..message("t", &format!("id-{number}"), "") }];
         async move {
             let send = request(v2::SendMessageRequest { messages }, timeout);
@@ -193,11 +194,13 @@ async fn a_client_that_does_not_read_responses_is_throttled_alone() {
     // With many concurrent pulls, responses that exceed a follower's memory budget must not clog
     // its connections to the leader.
     let follower = (leader + 1) % 3;
-    let (lazy, mut eager) = (cluster.client(follower).await, cluster.client(follower).await);
+    let lazy = cluster.client(follower).await;
+    let mut eager = cluster.client(follower).await;
     let started = Instant::now();
     let _unread = loop {
         let pulls = (0..60).map(|_| {
-            let (mut lazy, pull) = (lazy.clone(), pull_request("lazy", 2, 20));
+            let mut lazy = lazy.clone();
+            let pull = pull_request("lazy", 2, 20);
             async move { lazy.pull_message(pull).await }
         });
         let unread: JoinSet<_> = pulls.collect();

@@ -105,8 +105,9 @@ async fn receive_as(
     let mut request = request(client_id, message);
     request.metadata_mut().insert("x-mq-language", language.parse().unwrap());
     let parts = client.receive_message(request).await.unwrap();
-    let (mut status_code, mut parts, mut messages) =
-        (Code::Unspecified, parts.into_inner(), Vec::new());
+    let mut status_code = Code::Unspecified;
+    let mut parts = parts.into_inner();
+    let mut messages = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
         match part.content {
             Some(Content::Status(status)) => status_code = status.code(),
@@ -231,7 +232,8 @@ async fn subscribers_of_the_same_lite_topics_share_their_messages() {
     let client = &mut cluster.client(0).await;
     subscribe(client, "c", &["a", "b"]).await;
     subscribe(client, "d", &["a", "b"]).await;
-    let (mut one, mut other) = (client.clone(), client.clone());
+    let mut one = client.clone();
+    let mut other = client.clone();
     let waiting =
         tokio::spawn(
             async move { tokio::join!(received(&mut one, "c"), received(&mut other, "d")) },
@@ -271,7 +273,8 @@ async fn only_simple_consumers_get_several_lite_topics_in_one_response() {
 async fn subscriptions_and_inflight_messages_survive_a_leader_change() {
     let mut cluster = start(3, |_, _| ()).await;
     let leader = cluster.leader().await;
-    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
     let client = &mut cluster.client(follower).await;
     subscribe(client, "c", &["a", "b"]).await;
     assert_eq!(send(client, "a", &["a1"]).await, Code::Ok);

@@ -174,7 +174,8 @@ async fn a_message_wakes_the_receive_whose_filter_matches() {
     }
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel::<Vec<String>>();
     let members = TAGS.map(|tag| {
-        let (mut client, sender) = (client.clone(), sender.clone());
+        let mut client = client.clone();
+        let sender = sender.clone();
         async move { while sender.send(receive(&mut client, tag, |_| ()).await).is_ok() {} }
     });
     let sends = async {

@@ -42,7 +42,9 @@ async fn receive(cluster: &Cluster, group: &str) -> Vec<v2::Message> {
 }
 
 async fn reset(cluster: &Cluster, offset: u64) {
-    let (group, topic, to) = ("g".into(), "t".into(), Some(To::Offset(offset)));
+    let group = "g".into();
+    let topic = "t".into();
+    let to = Some(To::Offset(offset));
     let reset = wire::ResetOffsetRequest { group, topic, to, execute: true, ..Default::default() };
     cluster.admin(0).await.reset_offset(reset).await.unwrap();
 }

@@ -164,7 +164,8 @@ async fn a_pull_at_the_end_waits_for_the_next_message() {
     assert_eq!(pulled.bodies, ["b"]);
     assert!(waited < WAIT, "the pull was not woken: {waited:?}");
 
-    let (begin, wait) = (Instant::now(), Duration::from_secs(1));
+    let begin = Instant::now();
+    let wait = Duration::from_secs(1);
     let nothing = pull(&mut queue.client, (FilterType::Tag, "*"), 2, 32, wait).await;
     assert_eq!((nothing.code, nothing.next_offset), (Code::Ok, Some(2)));
     assert!(nothing.bodies.is_empty());
@@ -251,7 +252,8 @@ async fn pulling_a_large_batch_does_not_reread_its_entry_for_each_message() {
     queue.cluster.wait_until_ready().await;
     queue.client = queue.cluster.client(0).await;
     let before = read_bytes();
-    let (mut offset, mut count) = (0, 0);
+    let mut offset = 0;
+    let mut count = 0;
     while count < 1000 {
         let pulled = queue.pull(offset, 32).await;
         assert_eq!(pulled.code, Code::Ok);

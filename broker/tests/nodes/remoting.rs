@@ -197,7 +197,8 @@ impl Client {
     /// Waits until the members of group `g` are exactly `ids`. Returns the time of the first
     /// response with a different list, if there was one.
     async fn wait_for_members(&mut self, ids: &[&str]) -> Option<Instant> {
-        let (started, mut first_wrong) = (Instant::now(), None);
+        let started = Instant::now();
+        let mut first_wrong = None;
         let group = [("consumerGroup", "g".to_owned())];
         loop {
             let response = self.invoke(codes::GET_CONSUMER_LIST_BY_GROUP, &group, "").await;
@@ -631,7 +632,8 @@ async fn a_client_that_changes_its_id_counts_as_one_member() {
     let mut client = Client(TcpStream::connect(follower).await.unwrap());
     for id in ["before", "now"] {
         client.heartbeat(id, "*", 1).await;
-        let (only, since) = (json!({ "consumerIdList": [id] }).to_string(), Instant::now());
+        let only = json!({ "consumerIdList": [id] }).to_string();
+        let since = Instant::now();
         loop {
             let members = client.members().await;
             if members == only {
@@ -684,7 +686,8 @@ async fn processes_that_share_a_client_id_keep_their_group_memberships() {
         assert_eq!(response.code, codes::SUCCESS);
         processes.push(client);
     }
-    let (only, since) = (json!({ "consumerIdList": ["same"] }).to_string(), Instant::now());
+    let only = json!({ "consumerIdList": ["same"] }).to_string();
+    let since = Instant::now();
     // Check the newest member first: a bug would evict the others once the leader has registered
     // it.
     for group in ["j", "i", "h", "g"] {
@@ -916,7 +919,9 @@ async fn statistics_of_all_broker_names_sum_to_the_number_of_sends() {
         let sent = tool.invoke(codes::SEND_MESSAGE, &fields, number.to_string()).await;
         assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
     }
-    let (mut total, mut topic_total, mut per_second) = (0, 0, 0.0);
+    let mut total = 0;
+    let mut topic_total = 0;
+    let mut per_second = 0.0;
     for number in 0..3 {
         let runtime = tool.invoke(codes::GET_BROKER_RUNTIME_INFO, &[broker_name(number)], "").await;
         let runtime: serde_json::Value = serde_json::from_slice(&runtime.body).unwrap();
@@ -956,7 +961,8 @@ async fn only_the_lock_holder_among_members_commits_a_locked_queue() {
     for body in ["a", "b", "c"] {
         tool.send("t", &[], body).await;
     }
-    let (mut former_owner, mut owner) = (Client::new(&cluster).await, Client::new(&cluster).await);
+    let mut former_owner = Client::new(&cluster).await;
+    let mut owner = Client::new(&cluster).await;
     former_owner.heartbeat("before", "*", 1).await;
     owner.heartbeat("now", "*", 1).await;
     let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
@@ -977,7 +983,8 @@ async fn a_late_commit_of_a_departed_member_does_not_rewind_the_group() {
     for body in ["a", "b", "c"] {
         tool.send("t", &[], body).await;
     }
-    let (mut departed, mut remaining) = (Client::new(&cluster).await, Client::new(&cluster).await);
+    let mut departed = Client::new(&cluster).await;
+    let mut remaining = Client::new(&cluster).await;
     departed.heartbeat("left", "*", 1).await;
     remaining.heartbeat("stays", "*", 1).await;
     let leave = |id: &str| [("clientID", id.to_owned()), ("consumerGroup", "g".to_owned())];
@@ -1024,7 +1031,8 @@ async fn locks_are_released_early_only_if_their_holder_disconnects_and_stays_awa
         wire::CreateGroupRequest { name: "kept".into(), keep_locks: true, ..Default::default() };
     cluster.admin(leader).await.create_group(kept).await.unwrap();
     cluster.wait_for_convergence().await;
-    let (node, stopped_node) = ((leader + 1) % 3, (leader + 2) % 3);
+    let node = (leader + 1) % 3;
+    let stopped_node = (leader + 2) % 3;
     let since = Instant::now();
     // Each holder has a consumer group, a client ID, a queue and a node.
     let holders = [
@@ -1289,7 +1297,8 @@ async fn routes_drop_a_dead_follower_and_include_it_again_after_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
     let leader = cluster.leader().await;
-    let (dead, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    let dead = (leader + 1) % 3;
+    let follower = (leader + 2) % 3;
     cluster.stop_node(dead).await;
     let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
     // Routes normally omit the leader, but now it takes the place of the dead follower.
@@ -1310,7 +1319,8 @@ async fn a_single_queue_topic_accepts_sends_when_its_routed_node_is_dead() {
     let counts = |key: &str| [0_usize, 1, 2].map(|name| route["queueDatas"][name][key].as_u64());
     assert_eq!(counts("readQueueNums"), [Some(1), Some(0), Some(0)], "{route}");
     assert_eq!(counts("writeQueueNums"), [Some(1); 3], "{route}");
-    let (dead, next) = (nodes[0], nodes[1]);
+    let dead = nodes[0];
+    let next = nodes[1];
     assert_ne!(dead, next, "{route}");
     cluster.stop_node(dead).await;
 

@@ -70,7 +70,8 @@ fn assert_intact(received: &v2::Message, id: &str) {
     let sent = full_message(id);
     assert_eq!(received.body, sent.body, "{id}");
     assert_eq!(received.user_properties, sent.user_properties, "{id}");
-    let (received, sent) = (received.system_properties.clone(), sent.system_properties.unwrap());
+    let received = received.system_properties.clone();
+    let sent = sent.system_properties.unwrap();
     let received = received.unwrap();
     assert_eq!(received.message_id, id);
     assert_eq!((received.keys, received.tag), (sent.keys, sent.tag), "{id}");
@@ -315,7 +316,8 @@ async fn create_compacted_topic(cluster: &Cluster) {
 async fn assert_compacted(cluster: &Cluster, group: &str) {
     let create = wire::CreateGroupRequest { name: group.into(), ..Default::default() };
     cluster.admin(0).await.create_group(create).await.unwrap();
-    let (mut client, mut rows) = (cluster.client(0).await, Vec::new());
+    let mut client = cluster.client(0).await;
+    let mut rows = Vec::new();
     while rows.len() < 2 {
         let received = cluster::receive(&mut client, "table", group, Duration::from_secs(5)).await;
         assert!(!received.is_empty(), "received only {rows:?}");
@@ -475,8 +477,8 @@ async fn retention_does_not_rewrite_a_log_that_has_only_pending_messages() {
     let message_types = vec![MessageType::Delay.into()];
     let topic = wire::CreateTopicRequest { name: "t".into(), message_types, ..Default::default() };
     cluster.admin(0).await.create_topic(topic).await.unwrap();
-    let (next_week, body) =
-        (SystemTime::now() + Duration::from_secs(7 * 86_400), "x".repeat(100 << 10));
+    let next_week = SystemTime::now() + Duration::from_secs(7 * 86_400);
+    let body = "x".repeat(100 << 10);
     for number in 0..20 {
         let mut delayed = message("t", &format!("id-{number}"), &body);
         let system = delayed.system_properties.as_mut().unwrap();

@@ -34,7 +34,8 @@ pub(super) async fn send(cluster: &Cluster, node: usize, numbers: Range<u32>) {
 
 /// Shortens the retention of a topic, and waits until its messages are deleted.
 pub(super) async fn expire(cluster: &Cluster, topic: &str) {
-    let (name, retention_ms) = (topic.into(), Some(1000));
+    let name = topic.into();
+    let retention_ms = Some(1000);
     let update =
         wire::UpdateTopicRequest { name, retention_ms, execute: true, ..Default::default() };
     cluster.admin(0).await.update_topic(update).await.unwrap();
@@ -72,7 +73,8 @@ async fn pages_cover_every_match_once_in_both_directions() {
     for oldest_first in [true, false] {
         let mut request =
             wire::Scan { tags: "odd".into(), limit: 7, oldest_first, ..Default::default() };
-        let (mut numbers, mut scanned) = (Vec::new(), 0);
+        let mut numbers = Vec::new();
+        let mut scanned = 0;
         loop {
             let page = scan(&cluster, 0, &request, 4).await;
             scanned += page.progress.scanned_count;

@@ -91,7 +91,8 @@ fn has_offloaded_all(cluster: &Cluster, node: usize) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     let directory = tempfile::tempdir().unwrap();
-    let (store, lost) = (directory.path().join("store"), directory.path().join("lost"));
+    let store = directory.path().join("store");
+    let lost = directory.path().join("lost");
     let mut cluster = Cluster::start_with(3, |config| enable_tiering(config, &store)).await;
     cluster.create_topic_and_group("new", "g").await;
     let topic = wire::CreateTopicRequest { name: "t".into(), queue_count: 1, ..Default::default() };
@@ -167,7 +168,8 @@ async fn admin_requests_time_out_when_the_object_store_hangs() {
     cluster.start_node(0).await;
     cluster.wait_until_ready().await;
 
-    let (mut peeker, mut finder) = (cluster.admin(0).await, cluster.admin(0).await);
+    let mut peeker = cluster.admin(0).await;
+    let mut finder = cluster.admin(0).await;
     let peek = wire::PeekMessagesRequest {
         topic: "t".into(),
         offset: Some(0),

@@ -138,7 +138,8 @@ async fn route_permissions(cluster: &Cluster, node: usize) -> (Value, v2::Permis
 async fn a_follower_shows_every_acknowledged_write() {
     let (cluster, follower) = start(3).await;
     let leader = cluster.leader().await;
-    let (writer, reader) = (Tool(cluster.address(leader)), Tool(cluster.address(follower)));
+    let writer = Tool(cluster.address(leader));
+    let reader = Tool(cluster.address(follower));
     for count in 1..=10 {
         writer.ok(send(count)).await;
         let stats = reader.text(on_queue(codes::GET_TOPIC_STATS_INFO)).await;
@@ -267,7 +268,8 @@ async fn a_pause_ends_long_polls_that_already_wait() {
     let tool = Tool(cluster.address(node));
     let pause_and_send = async {
         // A receive has started once the group has a filter.
-        let (mut admin, name) = (cluster.admin(node).await, "g".to_owned());
+        let mut admin = cluster.admin(node).await;
+        let name = "g".to_owned();
         let describe = wire::DescribeGroupRequest { name, local: false };
         while admin.describe_group(describe.clone()).await.unwrap().get_ref().filters.is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;

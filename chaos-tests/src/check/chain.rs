@@ -73,7 +73,8 @@ pub(super) fn chains<'a>(
                 chain.acks.push(Ack { attempt: *attempt, operation });
             }
             Action::ChangeInvisible { group, topic, value, attempt, invisible_ms } => {
-                let (attempt, invisible_ms) = (*attempt, *invisible_ms);
+                let attempt = *attempt;
+                let invisible_ms = *invisible_ms;
                 let chain = chains.entry((group, topic, value)).or_default();
                 chain.changes.push(VisibilityChange { attempt, invisible_ms, operation });
             }

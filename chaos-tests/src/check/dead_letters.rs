@@ -26,7 +26,8 @@ use super::{Checker, Finding};
 pub fn check(view: &HistoryView<'_>) -> Finding {
     let mut report = FindingBuilder::new(Checker::DeadLetters);
     let groups: BTreeMap<&str, u32> = view.groups().map(|(name, max, _)| (name, max)).collect();
-    let (mut dead_letter_count, mut messages) = (0, 0);
+    let mut dead_letter_count = 0;
+    let mut messages = 0;
     for (group, max_attempts) in &groups {
         let group = Group::new(view, group, *max_attempts);
         dead_letter_count += group.dead_letters.len();
@@ -92,7 +93,8 @@ impl<'v> Group<'v> {
     }
 
     fn check_attempt_limit(&self, report: &mut FindingBuilder) {
-        let (name, max) = (self.name, self.max_attempts);
+        let name = self.name;
+        let max = self.max_attempts;
         for ((topic, value), chain) in &self.chains {
             if let Some(excess) = chain.deliveries.iter().find(|delivery| delivery.attempt > max) {
                 let attempt = excess.attempt;

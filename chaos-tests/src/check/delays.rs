@@ -27,7 +27,9 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Delays);
     let delayed = delayed(view);
     let observations = Observations::new(view);
-    let (mut delivered, mut recalled, mut late_ms) = (0, 0, 0_u64);
+    let mut delivered = 0;
+    let mut recalled = 0;
+    let mut late_ms = 0_u64;
     for (key, message) in &delayed {
         let deliveries = observations.delivered.get(key).map_or(&[][..], Vec::as_slice);
         let recalls = message.recalls;

@@ -30,7 +30,8 @@ use super::{Checker, Expectations, Finding};
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Duplicate);
     let stored = check_stored_once(view, &mut report);
-    let (mut delivered, mut redelivered) = (0, 0);
+    let mut delivered = 0;
+    let mut redelivered = 0;
     let dead_letters: HashSet<(&str, &str)> = view
         .sightings()
         .filter_map(|seen| Some((dead_letter_group(seen.position.topic)?, seen.value)))
@@ -65,7 +66,8 @@ type PositionsByKey<'a> = HashMap<(&'a str, &'a str), Vec<(MessagePosition<'a>, 
 /// Reports values and message IDs that are stored at several positions. Returns the number of
 /// values with a known position.
 fn check_stored_once(view: &HistoryView<'_>, report: &mut FindingBuilder) -> usize {
-    let (mut values, mut ids) = (PositionsByKey::new(), PositionsByKey::new());
+    let mut values = PositionsByKey::new();
+    let mut ids = PositionsByKey::new();
     for seen in view.sightings() {
         let namespace = dead_letter_group(seen.position.topic).unwrap_or_default();
         for (positions_by_key, key) in [(&mut values, seen.value), (&mut ids, seen.message_id)] {
@@ -119,13 +121,15 @@ impl<'a> DeliveryChain<'a> {
         let subject = format!("{value} of topic {topic} in group {group}");
         let mut latest = self.deliveries.first();
         for pair in self.deliveries.windows(2) {
-            let (previous, delivery) = (&pair[0], &pair[1]);
+            let previous = &pair[0];
+            let delivery = &pair[1];
             latest = latest.into_iter().chain([previous]).max_by_key(|delivery| delivery.invoke_ns);
             let out_of_order = latest.filter(|latest| latest.invoke_ns > delivery.end_ns);
             let (problem, previous) =
                 match (self.redelivery_violation(previous, delivery, slack_ns), out_of_order) {
                     (_, Some(latest)) => {
-                        let (later, earlier) = (delivery.attempt, latest.attempt);
+                        let later = delivery.attempt;
+                        let earlier = latest.attempt;
                         (format!("attempt {later} came before attempt {earlier}"), latest)
                     }
                     (Some(problem), None) => (problem, previous),
@@ -137,14 +141,16 @@ impl<'a> DeliveryChain<'a> {
             );
         }
         for (delivery, ack) in self.accepted_stale_acks(is_dead_lettered) {
-            let (attempt, acked) = (delivery.attempt, ack.attempt);
+            let attempt = delivery.attempt;
+            let acked = ack.attempt;
             let text = format!(
                 "{subject}: the receipt handle of attempt {acked} was accepted for attempt {attempt}"
             );
             report.violation(text, ack.operation.event_indexes().chain([delivery.event_index]));
         }
         for (delivery, ack) in self.deliveries_after_ack() {
-            let (attempt, acked) = (delivery.attempt, ack.attempt);
+            let attempt = delivery.attempt;
+            let acked = ack.attempt;
             let text =
                 format!("{subject}: attempt {attempt} came after the ack of attempt {acked}");
             report.violation(text, ack.operation.event_indexes().chain([delivery.event_index]));
@@ -170,8 +176,8 @@ impl<'a> DeliveryChain<'a> {
         let (visible_ns, invisible_ms) = self.earliest_visible(previous)?;
         let early_ns = visible_ns.saturating_sub(delivery.end_ns).saturating_sub(slack_ns);
         (early_ns > 0).then(|| {
-            let (early_ms, previous_attempt) =
-                (ns_to_ms(visible_ns - delivery.end_ns), previous.attempt);
+            let early_ms = ns_to_ms(visible_ns - delivery.end_ns);
+            let previous_attempt = previous.attempt;
             format!(
                 "attempt {attempt} came {early_ms} ms before the {invisible_ms} ms invisible time \
                  of attempt {previous_attempt} expired"
@@ -211,7 +217,8 @@ impl<'a> DeliveryChain<'a> {
                 .filter(|last| last.attempt > ack.attempt)
         };
         let accepted = self.acks.iter().filter_map(|ack| {
-            let (ok_ns, delivery) = (ack.operation.ok_ns()?, later_delivery_in_flight(ack)?);
+            let ok_ns = ack.operation.ok_ns()?;
+            let delivery = later_delivery_in_flight(ack)?;
             let consumed = self
                 .acks
                 .iter()

@@ -129,10 +129,8 @@ fn check_storage_order(
         .filter_map(|value| Some((value, positions.get(&(topic, *value))?)));
     let stored: Vec<_> = stored.collect();
     for pair in stored.windows(2) {
-        let (
-            (before, (before_position, event_index)),
-            (after, (after_position, other_event_index)),
-        ) = (pair[0], pair[1]);
+        let (before, (before_position, event_index)) = pair[0];
+        let (after, (after_position, other_event_index)) = pair[1];
         let relation = match before_position.queue_id == after_position.queue_id {
             false => "in a different queue from",
             true if after_position.offset < before_position.offset => "before",
@@ -158,7 +156,9 @@ struct ConsumptionTimes<'a> {
 
 impl<'a> ConsumptionTimes<'a> {
     fn for_group(view: &HistoryView<'a>, consumer_group: &str) -> Self {
-        let (begun_ns, ok_ns, received_ns) = (HashMap::new(), HashMap::new(), HashMap::new());
+        let begun_ns = HashMap::new();
+        let ok_ns = HashMap::new();
+        let received_ns = HashMap::new();
         let mut consumed = Self { begun_ns, ok_ns, received_ns };
         for ((_, topic, value), chain) in
             view.chains.iter().filter(|((group, ..), _)| *group == consumer_group)
@@ -230,8 +230,9 @@ fn check_delivery_order(
                         && earliest_consumed_ns(consumed, (receive.topic, value)) > end.time_ns
                 });
                 if let Some(blocker) = blocker {
-                    let (value, attempt, message_group) =
-                        (&delivery.value, delivery.attempt, name.1);
+                    let value = &delivery.value;
+                    let attempt = delivery.attempt;
+                    let message_group = name.1;
                     let text = format!(
                         "message group {message_group}, group {group}: {value} (attempt {attempt}) \
                          was delivered before its predecessor {blocker} was consumed"
@@ -458,7 +459,8 @@ fn blocked_intervals<'a>(
             let intervals =
                 blocked.entry((*topic, sequence.blocking_key(position.queue_id))).or_default();
             for pair in chain.deliveries.windows(2) {
-                let (from_ns, until_ns) = (pair[0].end_ns, pair[1].end_ns);
+                let from_ns = pair[0].end_ns;
+                let until_ns = pair[1].end_ns;
                 if until_ns.saturating_sub(from_ns) >= BLOCKED_NS_MIN {
                     intervals.push(BlockedInterval { message_group, from_ns, until_ns });
                 }

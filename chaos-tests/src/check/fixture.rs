@@ -223,7 +223,8 @@ impl History {
 
     /// Adds a commit or a rollback with the outcome `phase`.
     pub fn end_transaction(&mut self, phase: Phase, value: &str, commit: bool) -> &mut Self {
-        let (topic, value) = ("t".into(), value.into());
+        let topic = "t".into();
+        let value = value.into();
         let refused = phase == Phase::Fail;
         let action = Action::EndTransaction { topic, value, commit, checked: false, refused };
         self.push(6, Phase::Invoke, action.clone(), None).push(6, phase, action, None)
@@ -263,7 +264,9 @@ impl History {
 
     /// Adds a successful request to dead-letter a message.
     pub fn dead_lettered(&mut self, group: &str, value: &str, attempt: u32) -> &mut Self {
-        let (group, topic, value) = (group.to_owned(), "t".to_owned(), value.to_owned());
+        let group = group.to_owned();
+        let topic = "t".to_owned();
+        let value = value.to_owned();
         let action = Action::DeadLetter { group, topic, value, attempt };
         self.push(4, Phase::Invoke, action.clone(), None).push(4, Phase::Ok, action, None)
     }
@@ -286,14 +289,16 @@ impl History {
     }
 
     pub fn commit_offset(&mut self, phase: Phase, offset: u64) -> &mut Self {
-        let (group, topic) = ("g".into(), "t".into());
+        let group = "g".into();
+        let topic = "t".into();
         let action = Action::UpdateOffset { group, topic, queue_id: 0, offset };
         self.push(5, Phase::Invoke, action.clone(), None).push(5, phase, action, None)
     }
 
     pub fn query_offset(&mut self, offset: Option<u64>) -> &mut Self {
         let action = |offset| {
-            let (group, topic) = ("g".into(), "t".into());
+            let group = "g".into();
+            let topic = "t".into();
             Action::GetOffset { group, topic, queue_id: 0, offset }
         };
         self.push(5, Phase::Invoke, action(None), None).push(5, Phase::Ok, action(offset), None)
@@ -371,7 +376,9 @@ impl History {
         attempt: u32,
         invisible_ms: u64,
     ) -> &mut Self {
-        let (group, topic, value) = (group.to_owned(), "t".to_owned(), value.to_owned());
+        let group = group.to_owned();
+        let topic = "t".to_owned();
+        let value = value.to_owned();
         let action = Action::ChangeInvisible { group, topic, value, attempt, invisible_ms };
         self.push(4, Phase::Invoke, action.clone(), None).push(4, phase, action, None)
     }
@@ -410,7 +417,9 @@ impl History {
         offset: u64,
         value: &str,
     ) -> &mut Self {
-        let (topic, value, message_id) = (topic.into(), value.into(), format!("id-{value}"));
+        let topic = topic.into();
+        let message_id = format!("id-{value}");
+        let value = value.into();
         let action = Action::Stored { topic, queue_id, offset, value, message_id };
         self.push(0, Phase::Info, action, Some(node))
     }
@@ -461,7 +470,9 @@ fn send(value: &str, message_id: Option<String>, offset: Option<u64>) -> Action 
 }
 
 fn send_with_kind(value: &str, kind: MessageKind) -> Action {
-    let (topic, value, message_id) = ("t".into(), value.to_owned(), Some(format!("id-{value}")));
+    let topic = "t".into();
+    let message_id = Some(format!("id-{value}"));
+    let value = value.to_owned();
     Action::Send { topic, value, message_id, offset: None, kind }
 }
 
@@ -495,6 +506,7 @@ fn fault(name: &str, target: &str, stage: FaultStage, had_effect: Option<bool>) 
         "emptied-disk" => serde_json::json!({ "emptied": [target] }),
         _ => serde_json::Value::Null,
     };
-    let (name, targets) = (name.into(), vec![target.into()]);
+    let name = name.into();
+    let targets = vec![target.into()];
     Action::Fault { name, targets, stage, bit: had_effect, evidence: None, parameters }
 }

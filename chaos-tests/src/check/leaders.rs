@@ -61,9 +61,11 @@ fn check_leader_agreement(view: &HistoryView<'_>, report: &mut FindingBuilder) {
         if first_status.leader_id != status.leader_id
             && reported.insert((status.term, status.leader_id))
         {
-            let (term, leader_id, other_leader_id) =
-                (status.term, first_status.leader_id, status.leader_id);
-            let (node, other_node) = (first_status.node, status.node);
+            let term = status.term;
+            let leader_id = first_status.leader_id;
+            let other_leader_id = status.leader_id;
+            let node = first_status.node;
+            let other_node = status.node;
             let text = format!(
                 "in term {term}, {node} follows {leader_id} but {other_node} follows {other_leader_id}"
             );
@@ -86,7 +88,8 @@ fn check_transition(
         report.violation(text, event_indexes);
     }
     let restarted = || may_have_restarted(&view.windows, node, interval);
-    let (from, to) = (before.commit_index, status.commit_index);
+    let from = before.commit_index;
+    let to = status.commit_index;
     if to < from && !restarted() {
         report.violation(
             format!("the commit index of {node} went back from {from} to {to}"),

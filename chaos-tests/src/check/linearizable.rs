@@ -30,7 +30,8 @@ pub fn check(view: &HistoryView<'_>) -> Finding {
         match search(&ops, STEPS_MAX) {
             SearchResult::Linearizable => (),
             SearchResult::NotLinearizable { explained, stuck } => {
-                let (total, stuck) = (admins.len(), admins[stuck]);
+                let total = admins.len();
+                let stuck = admins[stuck];
                 let result = match stuck.existed {
                     Some(true) => "which found it",
                     Some(false) => "which did not find it",
@@ -158,8 +159,10 @@ impl SearchState {
 /// completion and produces its recorded response. `ops` must be sorted by invocation time.
 /// Operations whose intervals touch count as concurrent.
 fn search(ops: &[ModelOp<'_>], steps_max: usize) -> SearchResult {
-    let (mut stack, mut visited) = (vec![SearchState::default()], HashSet::new());
-    let (mut explained, mut stuck) = (0, 0);
+    let mut stack = vec![SearchState::default()];
+    let mut visited = HashSet::new();
+    let mut explained = 0;
+    let mut stuck = 0;
     while let Some(state) = stack.pop() {
         let Some((end_ns, first)) = state.earliest_completion(ops) else {
             return SearchResult::Linearizable;
@@ -229,7 +232,9 @@ mod tests {
     fn deleted(phase: Phase) -> History {
         let mut history = History::new();
         history.admin(1, "topic", "x", "create", Some(false));
-        let (kind, name, verb) = ("topic".to_owned(), "x".to_owned(), "delete".to_owned());
+        let kind = "topic".to_owned();
+        let name = "x".to_owned();
+        let verb = "delete".to_owned();
         let delete = Action::Admin { kind, name, verb, existed: None };
         history.push(2, Phase::Invoke, delete.clone(), None).push(2, phase, delete, None);
         history

@@ -47,7 +47,8 @@ pub fn check(view: &HistoryView<'_>) -> Finding {
             deliveries.push((end.time_ns, process));
             let interval = (invoke_ns, end.time_ns);
             if !subscriptions.may_be_subscribed(receive, process, lite_topic, interval) {
-                let (value, group) = (&delivery.value, receive.group);
+                let value = &delivery.value;
+                let group = receive.group;
                 let text = format!(
                     "group {group}: {value} came to process {process}, which does not subscribe to \
                      {lite_topic}"

@@ -58,7 +58,8 @@ impl<'a> Operation<'a> {
 /// A process is a logical client that runs one operation at a time. If it invokes an operation
 /// while another is pending, the outcome of the earlier one is unknown.
 pub(super) fn pair_events(events: &[Event]) -> (Vec<Operation<'_>>, Vec<u64>) {
-    let (mut operations, mut unmatched_ends) = (Vec::<Operation<'_>>::new(), Vec::new());
+    let mut operations = Vec::<Operation<'_>>::new();
+    let mut unmatched_ends = Vec::new();
     let mut pending: HashMap<u32, usize> = HashMap::new();
     for event in events {
         match event.phase {
@@ -101,7 +102,8 @@ mod tests {
             .iter()
             .map(|operation| (operation.outcome(), operation.event_indexes().count()))
             .collect();
-        let (open, none) = ((Outcome::Unknown, 1), Vec::<u64>::new());
+        let open = (Outcome::Unknown, 1);
+        let none = Vec::<u64>::new();
         assert_eq!(seen, [(Outcome::Fail, 2), (Outcome::Ok, 2), open, open]);
         assert_eq!(unmatched_ends, none);
     }

@@ -72,9 +72,12 @@ fn check_queue(queue: &[QueuedSend<'_>], report: &mut FindingBuilder) {
 }
 
 fn violation_text(early: &QueuedSend<'_>, ok_ns: u64, late: &QueuedSend<'_>) -> String {
-    let (ok_ms, began_ms) = (ns_to_ms(ok_ns), ns_to_ms(late.send.operation.invoke_ns()));
-    let (early_position, late_offset) = (early.position, late.position.offset);
-    let (early, late) = (early.send.value, late.send.value);
+    let ok_ms = ns_to_ms(ok_ns);
+    let began_ms = ns_to_ms(late.send.operation.invoke_ns());
+    let early_position = early.position;
+    let late_offset = late.position.offset;
+    let early = early.send.value;
+    let late = late.send.value;
     format!(
         "{early} at {early_position}, acknowledged at {ok_ms} ms, is stored after {late} at offset \
          {late_offset}, whose send began at {began_ms} ms"

@@ -20,7 +20,10 @@ use crate::history::{Action, Delivery};
 pub fn check(view: &HistoryView<'_>) -> Finding {
     let mut report = FindingBuilder::new(Checker::Pull);
     let mut queues: BTreeMap<Key<'_>, QueueOperations<'_>> = BTreeMap::new();
-    let (mut pulls, mut pulled, mut commits, mut queries) = (0, 0, 0, 0);
+    let mut pulls = 0;
+    let mut pulled = 0;
+    let mut commits = 0;
+    let mut queries = 0;
     for operation in &view.operations {
         match operation.action() {
             Action::Pull { group, topic, queue_id, from_offset, deliveries, next_offset } => {
@@ -78,7 +81,8 @@ impl Pull<'_> {
             let text = format!("a pull from offset {} returned offsets {offsets:?}", self.from);
             report.violation(text, self.operation.event_indexes());
         } else if self.next != next {
-            let (from, returned_next) = (self.from, self.next);
+            let from = self.from;
+            let returned_next = self.next;
             let text = format!(
                 "a pull from offset {from} returned {} messages and next offset {returned_next}",
                 offsets.len()
@@ -182,7 +186,9 @@ impl QueueOperations<'_> {
             }
         }
         if let (Some(first), Some(last)) = (missed.first(), missed.last()) {
-            let (count, first, last) = (missed.len(), *first, last.0);
+            let count = missed.len();
+            let first = *first;
+            let last = last.0;
             let text = format!(
                 "group {group}, topic {topic} queue {queue_id}: {count} messages were never \
                  pulled, from offset {} to {last}",

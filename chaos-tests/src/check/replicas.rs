@@ -62,9 +62,11 @@ fn check_hashes(view: &HistoryView<'_>, report: &mut FindingBuilder) -> usize {
         if observation.status.state_hash != status.state_hash
             && !std::mem::replace(&mut observation.reported, true)
         {
-            let (index, hash, other) =
-                (status.applied_index, observation.status.state_hash, status.state_hash);
-            let (node, other_node) = (observation.status.node, status.node);
+            let index = status.applied_index;
+            let hash = observation.status.state_hash;
+            let other = status.state_hash;
+            let node = observation.status.node;
+            let other_node = status.node;
             let text =
                 format!("at index {index} {node} has state {hash:016x}, {other_node} {other:016x}");
             report.violation(text, [observation.status.event.index, status.event.index]);

@@ -25,7 +25,9 @@ use crate::history::{Action, MessageKind};
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Transactions);
     let transactions = transactions(view);
-    let (mut committed, mut rolled_back, mut undecided) = (0, 0, 0);
+    let mut committed = 0;
+    let mut rolled_back = 0;
+    let mut undecided = 0;
     for ((topic, value), transaction) in &transactions {
         let acknowledged =
             [true, false].map(|commit| transaction.acknowledged(commit).next().is_some());

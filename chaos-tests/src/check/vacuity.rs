@@ -33,7 +33,8 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
             ));
         }
     }
-    let (faults, min) = (view.windows.len(), expect.faults_min);
+    let faults = view.windows.len();
+    let min = expect.faults_min;
     if faults < min {
         report.unknown(format!("faults injected: {faults}, required: at least {min}"));
     }

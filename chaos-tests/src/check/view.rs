@@ -273,7 +273,8 @@ impl<'a> HistoryView<'a> {
     /// Returns the `drained` mark if an `end` mark follows it. At that mark, all messages have been
     /// consumed and the final read, which lists the contents of each replica, starts.
     pub(super) fn drained(&self) -> Option<&'a Event> {
-        let (drained, end) = (self.mark("drained")?, self.mark("end")?);
+        let drained = self.mark("drained")?;
+        let end = self.mark("end")?;
         (drained.time_ns <= end.time_ns && drained.index < end.index).then_some(drained)
     }
 
@@ -290,9 +291,11 @@ impl<'a> HistoryView<'a> {
         let delivered = self.receives.iter().flat_map(|receive| {
             let event_index = receive.operation.end.map_or(0, |end| end.index);
             receive.deliveries.iter().filter_map(move |delivery| {
-                let (queue_id, offset) = (delivery.queue_id?, delivery.offset?);
+                let queue_id = delivery.queue_id?;
+                let offset = delivery.offset?;
                 let position = MessagePosition { topic: receive.topic, queue_id, offset };
-                let (value, message_id) = (&*delivery.value, &*delivery.message_id);
+                let value = &*delivery.value;
+                let message_id = &*delivery.message_id;
                 Some(Sighting { position, value, message_id, node: None, event_index })
             })
         });
@@ -306,7 +309,8 @@ impl<'a> HistoryView<'a> {
             };
             deliveries.iter().filter_map(move |delivery| {
                 let position = MessagePosition { topic, queue_id, offset: delivery.offset? };
-                let (value, message_id) = (&*delivery.value, &*delivery.message_id);
+                let value = &*delivery.value;
+                let message_id = &*delivery.message_id;
                 Some(Sighting { position, value, message_id, node: None, event_index })
             })
         });

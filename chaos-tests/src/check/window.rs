@@ -60,7 +60,8 @@ impl Window<'_> {
 
 /// Returns all faults in start order, and the indexes of end events that match no begin event.
 pub(super) fn windows(events: &[Event]) -> (Vec<Window<'_>>, Vec<u64>) {
-    let (mut windows, mut unmatched_ends) = (Vec::<Window<'_>>::new(), Vec::new());
+    let mut windows = Vec::<Window<'_>>::new();
+    let mut unmatched_ends = Vec::new();
     // Few faults are active at a time, so a linear search is cheap.
     let mut active: Vec<usize> = Vec::new();
     for event in events {
@@ -71,7 +72,10 @@ pub(super) fn windows(events: &[Event]) -> (Vec<Window<'_>>, Vec<u64>) {
         };
         if *stage == FaultStage::Begin {
             active.push(windows.len());
-            let (begin, end, had_effect, evidence) = (event, None, None, None);
+            let begin = event;
+            let end = None;
+            let had_effect = None;
+            let evidence = None;
             windows.push(Window { name, targets, begin, end, had_effect, evidence, parameters });
             continue;
         }

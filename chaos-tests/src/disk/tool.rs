@@ -37,7 +37,8 @@ pub(super) fn run<A: AsRef<OsStr>>(
         }
         std::thread::sleep(POLL_INTERVAL);
     };
-    let (mut stdout, mut stderr) = (String::new(), String::new());
+    let mut stdout = String::new();
+    let mut stderr = String::new();
     child.stdout.take().context("no standard output")?.read_to_string(&mut stdout)?;
     child.stderr.take().context("no standard error")?.read_to_string(&mut stderr)?;
     ensure!(status.success(), "{command_line} failed with {status}: {}", stderr.trim());

@@ -82,7 +82,8 @@ impl Drill {
 
     /// Returns `workloads` plus the `extra_workloads` that have different names.
     fn all_workloads(&self) -> Vec<Box<dyn Workload>> {
-        let (mut own, mut extra) = ((self.workloads)(), (self.extra_workloads)());
+        let mut own = (self.workloads)();
+        let mut extra = (self.extra_workloads)();
         extra.retain(|further| own.iter().all(|own| own.name() != further.name()));
         own.extend(extra);
         own

@@ -18,8 +18,8 @@ pub(super) const SHORT_TRANSACTIONS: &[&str] =
     &["--transaction-timeout=1s", "--transaction-check-interval=1s", "--transaction-check-max=15"];
 
 pub(super) fn step(fault: Fault, duration_s: f64, cooldown_s: f64) -> Step {
-    let (duration, cooldown) =
-        (Duration::from_secs_f64(duration_s), Duration::from_secs_f64(cooldown_s));
+    let duration = Duration::from_secs_f64(duration_s);
+    let cooldown = Duration::from_secs_f64(cooldown_s);
     Step { fault, duration, cooldown, wait_for_catch_up: false }
 }
 

@@ -153,7 +153,8 @@ impl Runner<'_> {
         }
         drained?;
         testbed.cluster.wait_for_convergence().await?;
-        let (peers, admins) = (testbed.cluster.peer_addresses(), testbed.cluster.admin_addresses());
+        let peers = testbed.cluster.peer_addresses();
+        let admins = testbed.cluster.admin_addresses();
         // State hashes can be compared only at equal applied indexes. Sample twice, because the
         // leader may append an entry of its own between the responses of two nodes.
         for _ in 0..2 {
@@ -183,7 +184,8 @@ impl Runner<'_> {
         let groups: Vec<_> =
             workloads.iter().flat_map(|workload| workload.group_requests()).collect();
         for group in testbed.cluster.create_with(&topics, &groups).await? {
-            let (max_attempts, fifo) = (group.max_attempts, group.fifo);
+            let max_attempts = group.max_attempts;
+            let fifo = group.fifo;
             self.recorder.observe(Action::Group { group: group.name, max_attempts, fifo }, None);
         }
         Ok(())

@@ -69,7 +69,8 @@ pub(super) async fn full(testbed: &mut Testbed, duration: Duration) -> anyhow::R
     for volume in &testbed.volumes {
         volume.release()?;
     }
-    let (start, before) = (Instant::now(), cluster_counter(testbed, ACCEPTED_METRIC).await?);
+    let start = Instant::now();
+    let before = cluster_counter(testbed, ACCEPTED_METRIC).await?;
     eventually("sends to be accepted again", TIMEOUT, async || {
         ensure!(cluster_counter(testbed, ACCEPTED_METRIC).await? > before, "no send was accepted");
         Ok(())

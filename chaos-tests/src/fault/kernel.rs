@@ -87,7 +87,8 @@ impl MemoryWatch {
         let sample = |pid: u32| status_bytes(pid, "VmRSS").ok().map(|bytes| (pid, bytes));
         let initial: BTreeMap<u32, u64> = pids.into_iter().filter_map(sample).collect();
         let stop = CancellationToken::new();
-        let (stopped, mut peak) = (stop.clone(), initial.clone());
+        let stopped = stop.clone();
+        let mut peak = initial.clone();
         let task = tokio::spawn(async move {
             while !stopped.is_cancelled() {
                 for (pid, peak) in &mut peak {

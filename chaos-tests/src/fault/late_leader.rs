@@ -73,8 +73,8 @@ pub(super) async fn late_leader(
     }
     tokio::time::sleep(duration).await;
     roles.recover(testbed)?;
-    let (name, when) =
-        (testbed.cluster.name(roles.successor), if had_topic { "after" } else { "before" });
+    let name = testbed.cluster.name(roles.successor);
+    let when = if had_topic { "after" } else { "before" };
     let evidence = format!("{name} became leader {when} it applied the topic's creation");
     Ok(Effect { observed: !had_topic, evidence })
 }
@@ -119,7 +119,8 @@ impl Roles {
         // A cut link holds its data back. Restoring it earlier would deliver the old leader's last
         // request, which contains the commit index.
         network_links(testbed)?.restore(&to_successor)?;
-        let (had_topic, error_code) = (had_topic?, error_code?);
+        let had_topic = had_topic?;
+        let error_code = error_code?;
         let name = testbed.cluster.name(self.successor);
         must!(
             error_code != Some(Code::TopicNotFound),
@@ -144,7 +145,8 @@ fn slow_down(testbed: &mut Testbed, broker: usize, sync_delay_ms: u64) -> anyhow
 
 /// Waits until `text` is written to the log in `data`. The flush may still be in progress.
 async fn wait_for_write(data: &Path, text: &str) -> anyhow::Result<()> {
-    let (first, start) = (corruption::newest_segment(data)?, Instant::now());
+    let first = corruption::newest_segment(data)?;
+    let start = Instant::now();
     let length = corruption::frames_end(&first)?;
     while start.elapsed() < REQUEST_TIMEOUT {
         let newest = corruption::newest_segment(data)?;

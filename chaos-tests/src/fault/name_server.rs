@@ -42,7 +42,8 @@ async fn terms(testbed: &Testbed) -> anyhow::Result<Vec<u64>> {
 /// Pauses all name servers during a leader change, so that their routes become stale. After they
 /// resume, each must learn a route from the new leader's term or a later one.
 pub(super) async fn stale(testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
-    let (leader, servers) = (testbed.cluster.wait_for_leader().await?, names(testbed));
+    let leader = testbed.cluster.wait_for_leader().await?;
+    let servers = names(testbed);
     let count = servers.len();
     let killed = testbed.cluster.name(leader).to_owned();
     testbed.record_start_with(servers.into_iter().chain([killed]).collect(), json!({}));

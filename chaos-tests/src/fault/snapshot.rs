@@ -93,7 +93,9 @@ pub(super) async fn interrupted(
     }
     network_links(testbed)?.reset(&links)?;
     testbed.cluster.wait_for_catch_up(broker).await?;
-    let (name, count, hits_at) = (testbed.cluster.name(broker), hits.len(), hits.join(", "));
+    let name = testbed.cluster.name(broker);
+    let count = hits.len();
+    let hits_at = hits.join(", ");
     let evidence = format!(
         "{name} had applied index {applied_index}; its snapshot was interrupted {count} times: \
          {hits_at}"

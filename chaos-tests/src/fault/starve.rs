@@ -27,8 +27,10 @@ pub(super) async fn cpu(testbed: &mut Testbed, duration: Duration) -> anyhow::Re
     let size = testbed.cluster.size() as u32;
     testbed.record_start(0..testbed.cluster.size());
     let term = testbed.cluster.term().await?;
-    let (start, before) = (Instant::now(), total_cpu_time(testbed)?);
-    let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+    let start = Instant::now();
+    let before = total_cpu_time(testbed)?;
+    let stop = CancellationToken::new();
+    let mut tasks = JoinSet::new();
     let run_time = PERIOD.mul_f64(SHARE);
     for broker in 0..size {
         let pid = testbed.cluster.pid(broker as usize).context("a broker is down")?;
@@ -104,7 +106,8 @@ pub(super) async fn memory(testbed: &mut Testbed, duration: Duration) -> anyhow:
     must!(!status.success(), "the broker exited with status 0 when out of memory");
     testbed.cluster.restart(leader)?;
     testbed.cluster.wait_for_catch_up(leader).await?;
-    let (request, spare) = (REQUEST_BYTES >> 20, SPARE_BYTES >> 20);
+    let request = REQUEST_BYTES >> 20;
+    let spare = SPARE_BYTES >> 20;
     let evidence = format!(
         "{REQUESTS} requests of {request} MiB with {spare} MiB of spare memory: the process exited \
          with {status}"
@@ -132,7 +135,8 @@ pub(super) async fn descriptors(
     let address = testbed.cluster.http_address(leader);
     let pid = testbed.cluster.pid(leader).context("the leader is down")?;
     let log_bytes = testbed.cluster.broker_log(leader)?.len();
-    let (start, before) = (Instant::now(), read_counter(&address, ACCEPT_ERRORS_METRIC).await?);
+    let start = Instant::now();
+    let before = read_counter(&address, ACCEPT_ERRORS_METRIC).await?;
     let limit = SoftLimit::set(pid, "nofile", kernel::descriptors(pid)? as u64)?;
     let cluster = &testbed.cluster;
     let ports = [cluster.client_addresses(), cluster.peer_addresses(), cluster.admin_addresses()];

@@ -156,7 +156,8 @@ impl Testbed {
         };
         let cluster = Cluster::start_at(directory, size, broker_options, site_for).await?;
         let random = ChaCha8Rng::seed_from_u64(options.seed.rotate_left(32));
-        let (surge, current_fault) = (Arc::default(), FaultRecord::default());
+        let surge = Arc::default();
+        let current_fault = FaultRecord::default();
         Ok(Self { cluster, shims, volumes, network, surge, random, recorder, current_fault })
     }
 
@@ -190,7 +191,9 @@ impl Testbed {
     fn record(&self, stage: FaultStage, effect: Option<Effect>) {
         let (bit, evidence) = effect.map(|effect| (effect.observed, effect.evidence)).unzip();
         let FaultRecord { name, targets, parameters } = &self.current_fault;
-        let (name, targets, parameters) = (name.clone(), targets.clone(), parameters.clone());
+        let name = name.clone();
+        let targets = targets.clone();
+        let parameters = parameters.clone();
         let fault = Action::Fault { name, targets, stage, bit, evidence, parameters };
         self.recorder.observe(fault, None);
     }

@@ -61,8 +61,8 @@ pub(super) async fn raise_level(
     testbed: &mut Testbed,
     duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let (before, default_level) =
-        (testbed.cluster.feature_level().await?, default_feature_level()?);
+    let before = testbed.cluster.feature_level().await?;
+    let default_level = default_feature_level()?;
     // A debug build also accepts the test-only level, which is one above its default.
     let goal = if accepts_level(default_level + 1)? { default_level + 1 } else { default_level };
     testbed.record_start(0..testbed.cluster.size());

@@ -69,11 +69,13 @@ struct Voter {
 
 impl Voter {
     async fn new(testbed: &Testbed, broker: usize) -> anyhow::Result<Self> {
-        let (name, mut client) = (testbed.cluster.name(broker).to_owned(), peer(testbed, broker)?);
+        let name = testbed.cluster.name(broker).to_owned();
+        let mut client = peer(testbed, broker)?;
         let description = format!("{name} to respond");
         let status =
             eventually(&description, START_TIMEOUT, async || status(&mut client).await).await?;
-        let (group_id, node_id) = (status.broker_group_id, status.node_id);
+        let group_id = status.broker_group_id;
+        let node_id = status.node_id;
         let target_identity = format!("{group_id:016x}/{node_id}/{}", status.volume_id).parse()?;
         Ok(Self { name, client, target_identity, term: status.term })
     }

@@ -72,7 +72,8 @@ mod tests {
 
     fn operation(begin_ns: u64, end_ns: u64) -> ExternalOperation {
         let action = Action::Mark { what: format!("{begin_ns}") };
-        let (invocation, completion) = (action.clone(), action);
+        let invocation = action.clone();
+        let completion = action;
         ExternalOperation {
             begin_ns,
             end_ns,

@@ -224,7 +224,8 @@ mod tests {
         let end_ns = monotonic_ns();
         pause();
         operation.ok(send("own"), None);
-        let (invocation, completion) = (send("other"), send("other"));
+        let invocation = send("other");
+        let completion = send("other");
         let phase = Phase::Ok;
         recorder
             .merge(vec![ExternalOperation {

@@ -19,10 +19,12 @@ pub(crate) async fn record<T, E: Into<RequestError>>(
     action: impl Fn(Option<&Result<T, RequestError>>) -> Action,
     node: fn(&T) -> Option<String>,
 ) -> Result<T, RequestError> {
-    let (invocation, begin_ns) = (action(None), monotonic_ns());
+    let invocation = action(None);
+    let begin_ns = monotonic_ns();
     sink.invoked(&invocation);
     let result = request.await.map_err(Into::into);
-    let (end_ns, completion) = (monotonic_ns(), action(Some(&result)));
+    let end_ns = monotonic_ns();
+    let completion = action(Some(&result));
     let (phase, node, error) = match &result {
         Ok(response) => (Phase::Ok, node(response), None),
         Err(error) if error.had_no_effect => (Phase::Fail, None, Some(error.text.clone())),
@@ -116,7 +118,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_client_errors_definitely_had_no_effect() {
-        let (address, rpc) = (String::new, "AckMessage");
+        let address = String::new;
+        let rpc = "AckMessage";
         let rejected =
             |code| RpcError::Rejected { address: address(), rpc, code, message: String::new() };
         let malformed = RpcError::Malformed { address: address(), rpc, problem: String::new() };

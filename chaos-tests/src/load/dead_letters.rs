@@ -67,7 +67,8 @@ impl Workload for DeadLetters {
     }
 
     fn group_requests(&self) -> Vec<wire::CreateGroupRequest> {
-        let (name, max_attempts) = (self.group().to_owned(), self.max_attempts);
+        let name = self.group().to_owned();
+        let max_attempts = self.max_attempts;
         let main_group = wire::CreateGroupRequest { name, max_attempts, ..Default::default() };
         vec![
             main_group,

@@ -60,7 +60,8 @@ impl Workload for Delay {
     }
 
     fn start(&self, context: &Context) -> JoinSet<()> {
-        let (mut tasks, pending) = (JoinSet::new(), PendingMessages::default());
+        let mut tasks = JoinSet::new();
+        let pending = PendingMessages::default();
         let sending = send_all(self.rate_per_s, context.clone(), pending.clone());
         tasks.spawn(context.sending.track_future(sending));
         for number in 0..MEMBERS as u64 {

@@ -166,7 +166,8 @@ pub(super) async fn process_batch(
         if blocked_groups.contains(&message_group) {
             continue;
         }
-        let (value, attempt) = (&delivery.recorded.value, delivery.recorded.attempt);
+        let value = &delivery.recorded.value;
+        let attempt = delivery.recorded.attempt;
         let consumed = if is_draining {
             member.ack(&delivery).await
         } else if is_poison(value) {

@@ -93,7 +93,8 @@ fn name(number: usize) -> String {
 async fn produce_all(topic_count: Arc<AtomicUsize>, context: Context) {
     let mut producers = JoinSet::new();
     let mut spawn = |number| {
-        let (topic, lite_topic) = (TOPIC.to_owned(), name(number));
+        let topic = TOPIC.to_owned();
+        let lite_topic = name(number);
         let kind = MessageKind::Lite { lite_topic: lite_topic.clone() };
         producers.spawn(produce((topic, lite_topic), kind, RATE_PER_S, context.clone()));
     };

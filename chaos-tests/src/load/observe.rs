@@ -148,7 +148,8 @@ async fn read_topic(
 /// Lists all lite topics of `topic` from the node's local state.
 async fn lite_topics(admin_address: &str, topic: &str) -> anyhow::Result<Vec<wire::LiteTopic>> {
     let mut node = AdminClient::new(channel(admin_address, TIMEOUT)?);
-    let (topic, count) = (topic.to_owned(), LITE_TOPIC_PAGE_SIZE);
+    let topic = topic.to_owned();
+    let count = LITE_TOPIC_PAGE_SIZE;
     let mut request =
         wire::ListLiteTopicsRequest { topic, count, local: true, ..Default::default() };
     let mut all = Vec::new();

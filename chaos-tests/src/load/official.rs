@@ -66,11 +66,13 @@ impl Workload for Official {
     }
 
     fn start(&self, context: &Context) -> JoinSet<()> {
-        let (official, context) = (*self, context.clone());
+        let official = *self;
+        let context = context.clone();
         let mut tasks = JoinSet::new();
         // The test treats the workload as still starting, or still sending, while the respective
         // token exists. Take both before spawning, so that it cannot proceed too early.
-        let (starting, sending) = (context.starting.token(), context.sending.token());
+        let starting = context.starting.token();
+        let sending = context.sending.token();
         tasks.spawn(async move {
             let mut drivers = Drivers::new(official);
             let mut result = drivers.start(&context).await;
@@ -105,7 +107,8 @@ impl Drivers {
 
     async fn start(&mut self, context: &Context) -> anyhow::Result<()> {
         let Official { client, rate_per_s } = self.official;
-        let (topic, directory) = (self.official.topic(), &context.directory);
+        let topic = self.official.topic();
+        let directory = &context.directory;
         let endpoint = match client {
             Client::Java | Client::RemotingJava | Client::RemotingJava4 => {
                 context.endpoints.join(";")
@@ -154,7 +157,9 @@ impl Drivers {
         // Ignore failures before the first success, while the client is still starting.
         let mut failed = sends.iter().skip_while(is_failed).filter(is_failed);
         if let Some(first) = failed.next().filter(|_| !context.sends_may_fail) {
-            let (name, count, error) = (self.official.name(), 1 + failed.count(), &first.error);
+            let name = self.official.name();
+            let count = 1 + failed.count();
+            let error = &first.error;
             context
                 .failures
                 .record(format!("{name}: {count} sends failed, the first with {error:?}"));

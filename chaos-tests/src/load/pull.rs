@@ -61,12 +61,14 @@ impl Workload for Pull {
     }
 
     fn topic_requests(&self) -> Vec<wire::CreateTopicRequest> {
-        let (name, queue_count) = (self.queue.topic.clone(), QUEUES);
+        let name = self.queue.topic.clone();
+        let queue_count = QUEUES;
         vec![wire::CreateTopicRequest { name, queue_count, ..Default::default() }]
     }
 
     fn start(&self, context: &Context) -> JoinSet<()> {
-        let (mut tasks, all_sent) = (JoinSet::new(), CancellationToken::new());
+        let mut tasks = JoinSet::new();
+        let all_sent = CancellationToken::new();
         let sending = send_all(self.queue.clone(), context.clone());
         let sent = all_sent.clone().drop_guard();
         tasks.spawn(context.sending.track_future(async move {
@@ -150,7 +152,8 @@ impl Puller {
             // minimum, so that the checker accepts such an offset although no consumer committed
             // it.
             if min_offset > 0 {
-                let (topic, queue_id) = (self.topic.clone(), self.queue_id);
+                let topic = self.topic.clone();
+                let queue_id = self.queue_id;
                 let trimmed = Action::Trimmed { topic, queue_id, min_offset };
                 self.context.recorder.observe(trimmed, None);
             }

@@ -38,7 +38,8 @@ impl Sender {
     ) -> Option<(Self, mpsc::Receiver<TransactionCheck>)> {
         let (client, checks) = DirectProducer::start(&context.brokers, topic).ok()?;
         let client = Arc::new(client);
-        let (topic, process) = (topic.to_owned(), context.recorder.new_process());
+        let topic = topic.to_owned();
+        let process = context.recorder.new_process();
         Some((Self { client, topic, context: context.clone(), process }, checks))
     }
 
@@ -128,7 +129,8 @@ impl LibrarySender {
                 () = tokio::time::sleep(START_RETRY_DELAY) => (),
             }
         };
-        let (topic, process) = (topic.to_owned(), context.recorder.new_process());
+        let topic = topic.to_owned();
+        let process = context.recorder.new_process();
         Some(Self { producer: Arc::new(producer), topic, context: context.clone(), process })
     }
 

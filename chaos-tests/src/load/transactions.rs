@@ -149,7 +149,8 @@ impl Plan {
 }
 
 async fn send_all(rate_per_s: f64, context: Context) {
-    let (mut producers, mut responders) = (Vec::new(), JoinSet::new());
+    let mut producers = Vec::new();
+    let mut responders = JoinSet::new();
     for _ in 0..PRODUCERS {
         let Some((producer, checks)) = Sender::start(&context, TOPIC) else { return };
         responders.spawn(respond_to_checks(producer.fork(), checks));

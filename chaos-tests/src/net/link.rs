@@ -172,14 +172,16 @@ struct State {
 
 impl LinkChannel {
     fn new(seed: u64) -> Self {
-        let (random, counts) = (ChaCha8Rng::seed_from_u64(seed), Counts::default());
+        let random = ChaCha8Rng::seed_from_u64(seed);
+        let counts = Counts::default();
         let state = Mutex::new(State { random, counts, free_at: Instant::now() });
         Self { quality: watch::Sender::new(Quality::PERFECT), state }
     }
 
     /// Applies the link's faults to a chunk that arrives now, and returns the time to forward it.
     pub fn apply_faults(&self, bytes: &mut [u8]) -> Instant {
-        let (now, quality) = (Instant::now(), *self.quality.borrow());
+        let now = Instant::now();
+        let quality = *self.quality.borrow();
         let State { random, counts, free_at } = &mut *self.state.lock();
         let mut send_at = now;
         if let Some(rate) = quality.rate_bytes_per_s {

@@ -112,7 +112,8 @@ impl HostProxy {
         let public = listener.local_addr()?.port();
         let _guard = self.runtime.enter();
         let listener = TcpListener::from_std(listener)?;
-        let (proxy, target) = (self.clone(), SocketAddr::from((address, port)));
+        let proxy = self.clone();
+        let target = SocketAddr::from((address, port));
         self.runtime.spawn(async move {
             loop {
                 // Keep listening after an error: it affects only one connection, or means that too
@@ -132,7 +133,8 @@ impl HostProxy {
     }
 
     async fn forward(&self, mut stream: TcpStream, target: SocketAddr) -> anyhow::Result<()> {
-        let (peer, local) = (stream.peer_addr()?, stream.local_addr()?);
+        let peer = stream.peer_addr()?;
+        let local = stream.local_addr()?;
         let processes = self.processes.clone();
         let source_host =
             tokio::task::spawn_blocking(move || processes.source_host(peer, local)).await?;

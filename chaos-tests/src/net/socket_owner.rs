@@ -94,7 +94,8 @@ mod tests {
     fn source_host_is_the_owner_of_the_socket() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (source, destination) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
+        let source = stream.local_addr().unwrap();
+        let destination = stream.peer_addr().unwrap();
         let processes = HostProcesses::default();
         assert_eq!(processes.source_host(source, destination), None);
         processes.register("broker-1", std::process::id());

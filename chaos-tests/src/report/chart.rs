@@ -60,8 +60,10 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
     for (node, intervals) in leader_intervals(events) {
         foreground += &label(y + 10.0, node);
         for LeaderInterval { term, from_ns, to_ns } in intervals {
-            let (left, width) = (x(from_ns), x(to_ns) - x(from_ns));
-            let (node, from) = (escape(node), format_seconds(from_ns));
+            let left = x(from_ns);
+            let width = x(to_ns) - x(from_ns);
+            let node = escape(node);
+            let from = format_seconds(from_ns);
             foreground += &format!(
                 "<rect class=\"leader\" x=\"{left:.1}\" y=\"{y}\" width=\"{width:.1}\" height=\"12\">\
                  <title>{node} leads in term {term} from {from}</title></rect>\n"
@@ -72,7 +74,8 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
 
     let mut background = String::new();
     for (number, fault) in (1..).zip(&run.faults) {
-        let (left, width) = (x(fault.begin_ns), x(fault.end_ns) - x(fault.begin_ns));
+        let left = x(fault.begin_ns);
+        let width = x(fault.end_ns) - x(fault.begin_ns);
         let title = format!("{number} {} on {}", fault.name, fault.targets.join(", "));
         background += &format!(
             "<g><title>{} at {}</title><text x=\"{left:.1}\" y=\"12\">{number}</text>\
@@ -84,7 +87,8 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
     }
     for violation in run.findings.iter().flat_map(|finding| &finding.violations) {
         if let Some(first) = cited_events(events, violation).first() {
-            let (at, text) = (x(first.time_ns), escape(&violation.text));
+            let at = x(first.time_ns);
+            let text = escape(&violation.text);
             foreground += &format!(
                 "<path class=\"violation\" d=\"M{at:.1} 0v{y}\"><title>{text}</title></path>\n"
             );
@@ -92,7 +96,8 @@ pub(super) fn chart(run: &Run, events: &[Event]) -> String {
     }
     for tenth in 0..=10 {
         let time_ns = end_ns / 10 * tenth;
-        let (left, time) = (x(time_ns), format_seconds(time_ns));
+        let left = x(time_ns);
+        let time = format_seconds(time_ns);
         foreground += &format!(
             "<text x=\"{left:.1}\" y=\"{}\" text-anchor=\"middle\">{time}</text>\n",
             y + 14.0

@@ -378,7 +378,8 @@ fn free_port() -> u16 {
 /// Allocates the ports of all servers.
 fn ports() -> Ports {
     let allocate = |count: usize| (0..count).map(|_| free_port()).collect::<Vec<u16>>();
-    let (name_servers, controllers) = (allocate(NAME_SERVERS), allocate(NAME_SERVERS));
+    let name_servers = allocate(NAME_SERVERS);
+    let controllers = allocate(NAME_SERVERS);
     let (brokers, replicas) = (0..BROKERS).map(|_| broker_ports()).unzip();
     Ports { name_servers, controllers, brokers, replicas, grpc: free_port(), remoting: free_port() }
 }

@@ -78,7 +78,8 @@ fn say(line: &str) {
 pub async fn run(directory: &Path, duration: Duration, seed: u64) -> anyhow::Result<Verdict> {
     std::fs::create_dir_all(directory)?;
     let directory = &directory.canonicalize()?;
-    let (launched, subject) = (Instant::now(), describe_binary()?);
+    let launched = Instant::now();
+    let subject = describe_binary()?;
     say(&format!("soak test of {subject} in {}", directory.display()));
     tokio::task::spawn_blocking(Traffic::build_drivers).await??;
     let recorder = Recorder::create(&directory.join("history.jsonl"))?;
@@ -92,7 +93,8 @@ pub async fn run(directory: &Path, duration: Duration, seed: u64) -> anyhow::Res
     servers.fill_caches().await;
 
     recorder.mark("faults");
-    let (begin, mut samples) = (Instant::now(), Vec::new());
+    let begin = Instant::now();
+    let mut samples = Vec::new();
     let mut outcome = tokio::select! {
         outcome = Box::pin(run_cycles(&mut servers, &traffic, duration, seed)) => outcome,
         error = monitor(&traffic, &sampler, &mut samples) => Err(error),
@@ -146,7 +148,8 @@ async fn run_cycles(
     duration: Duration,
     seed: u64,
 ) -> anyhow::Result<()> {
-    let (begin, mut random) = (Instant::now(), ChaCha8Rng::seed_from_u64(seed));
+    let begin = Instant::now();
+    let mut random = ChaCha8Rng::seed_from_u64(seed);
     for number in 0.. {
         let steps = cycle(number, &mut random);
         let slot = duration / CYCLES / steps.len() as u32;
@@ -199,7 +202,8 @@ async fn catch_up(servers: &mut Servers, traffic: &Traffic) -> anyhow::Result<()
 
 /// Samples the servers' resource usage and prints the progress. Returns only if a client exits.
 async fn monitor(traffic: &Traffic, sampler: &Sampler, samples: &mut Vec<Sample>) -> anyhow::Error {
-    let (begin, mut ticks) = (Instant::now(), interval(SAMPLE_INTERVAL));
+    let begin = Instant::now();
+    let mut ticks = interval(SAMPLE_INTERVAL);
     let mut next_progress = PROGRESS_INTERVAL;
     loop {
         ticks.tick().await;
@@ -209,7 +213,8 @@ async fn monitor(traffic: &Traffic, sampler: &Sampler, samples: &mut Vec<Sample>
         let latest = sampler.sample(begin.elapsed());
         if begin.elapsed() >= next_progress {
             next_progress += PROGRESS_INTERVAL;
-            let (minute, memory) = (begin.elapsed().as_secs() / 60, usage::progress(&latest));
+            let minute = begin.elapsed().as_secs() / 60;
+            let memory = usage::progress(&latest);
             say(&format!("minute {minute}: {}; {memory}", traffic.progress()));
         }
         samples.extend(latest);

@@ -98,7 +98,8 @@ impl Tally {
         text += "\n| broker group | elections after a leader's failure | offloaded | \
                  read back for lagging consumers |\n|---|---|---|---|\n";
         for (group, name) in BROKER_GROUPS.iter().enumerate() {
-            let (tiered, read) = (self.tiered_bytes[group], self.tier_read_bytes[group]);
+            let tiered = self.tiered_bytes[group];
+            let read = self.tier_read_bytes[group];
             let elections = self.elections[group];
             writeln!(text, "| {name} | {elections} | {} MiB | {} MiB |", tiered / MIB, read / MIB)?;
         }
@@ -248,7 +249,8 @@ impl Servers {
         };
         let cluster = &self.groups[group];
         cluster.wait_for_all_caught_up().await?;
-        let (leader, chosen) = (cluster.wait_for_leader().await?, usize::from(failure.choice));
+        let leader = cluster.wait_for_leader().await?;
+        let chosen = usize::from(failure.choice);
         let node = match victim {
             Victim::Leader(_) if leader == SURVIVOR && failure.is_kill => {
                 cluster.transfer_leadership(chosen).await?;
@@ -297,7 +299,8 @@ impl Servers {
             sleep(how.duration).await;
             self.groups[group].signal(node, "CONT")?;
         }
-        let (cluster, begin) = (&self.groups[group], Instant::now());
+        let cluster = &self.groups[group];
+        let begin = Instant::now();
         let recovered = cluster.wait_for_catch_up(node).await;
         self.tally.recovery_max = self.tally.recovery_max.max(begin.elapsed());
         let is_new_term = cluster.term().await.is_ok_and(|term| term > before.term);
@@ -329,7 +332,8 @@ impl Servers {
         failure: Failure,
     ) -> anyhow::Result<()> {
         self.groups[group].wait_for_all_caught_up().await?;
-        let (node, location) = (usize::from(failure.choice), self.data.join("backups"));
+        let node = usize::from(failure.choice);
+        let location = self.data.join("backups");
         let bytes_before = directory_bytes(&location);
         let mut backup = self.spawn(&format!(
             "backup create backups --bytes-per-second 2MiB --broker-group {} --admin {}",
@@ -411,7 +415,8 @@ impl Servers {
         }
         self.back_up().await?;
         for (group, name) in BROKER_GROUPS.iter().enumerate() {
-            let (directory, host) = (self.data.join("restored"), launch::unique_host().to_string());
+            let directory = self.data.join("restored");
+            let host = launch::unique_host().to_string();
             let restore =
                 format!("backup restore backups --broker-group {name} --data-dir restored");
             self.succeed(&restore).await?;
@@ -455,7 +460,8 @@ async fn record_replica(
             message.body.truncate(padding.unwrap_or(usize::MAX));
             let Delivery { value, message_id, queue_id, offset, .. } = Delivery::from(&message);
             let queue_id = group as u32 * QUEUE_ID_STRIDE + queue_id.unwrap_or(0);
-            let (topic, offset) = (topic.to_owned(), offset.unwrap_or(0));
+            let topic = topic.to_owned();
+            let offset = offset.unwrap_or(0);
             let stored = Action::Stored { topic, queue_id, offset, value, message_id };
             recorder.observe(stored, Some(replica.to_owned()));
         };

@@ -120,8 +120,8 @@ impl Shared {
     }
 
     async fn keep_sending(self: Arc<Self>, topic: &Topic, sender: usize, stop: CancellationToken) {
-        let (driver, key) =
-            (&self.drivers[usize::from(topic.is_remoting)], format!("key-{sender}"));
+        let driver = &self.drivers[usize::from(topic.is_remoting)];
+        let key = format!("key-{sender}");
         let mut ticks = interval(SEND_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() && !stop.is_cancelled() {
@@ -180,7 +180,8 @@ impl Traffic {
             eventually("a producer to start", START_TIMEOUT, start).await?;
         }
         try_join_all(TOPICS.iter().map(|topic| shared.consume(topic, false))).await?;
-        let (senders, stop) = (TaskTracker::new(), CancellationToken::new());
+        let senders = TaskTracker::new();
+        let stop = CancellationToken::new();
         for topic in &TOPICS {
             for sender in 0..SENDERS {
                 senders.spawn(shared.clone().keep_sending(topic, sender, stop.clone()));
@@ -192,7 +193,8 @@ impl Traffic {
 
     /// Sends a burst of large messages, which close segments and displace the brokers' caches.
     pub(super) async fn send_burst(&self) {
-        let (shared, begin) = (&self.shared, Instant::now());
+        let shared = &self.shared;
+        let begin = Instant::now();
         let numbers = (0..BURST_COUNT).take_while(|_| begin.elapsed() < BURST_TIMEOUT);
         let sends = stream::iter(numbers).for_each_concurrent(8, |_| async move {
             let value = format!("m{}", shared.next_number());
@@ -204,7 +206,8 @@ impl Traffic {
     /// Runs the lagging consumers until every group has received the messages that were sent before
     /// the call. Returns the number of deliveries that are still missing after `timeout`.
     pub(super) async fn catch_up(&self, timeout: Duration) -> anyhow::Result<usize> {
-        let (begin, begin_ns) = (Instant::now(), monotonic_ns());
+        let begin = Instant::now();
+        let begin_ns = monotonic_ns();
         let consumers = join_all(TOPICS.iter().map(|topic| self.shared.consume(topic, true))).await;
         let missing = loop {
             sleep(POLL_INTERVAL).await;

@@ -242,7 +242,8 @@ pub(super) fn plot(samples: &[Sample]) -> anyhow::Result<String> {
             for life in series.chunk_by(|one, next| one.pid == next.pid) {
                 svg += "M";
                 for sample in life {
-                    let (x, y) = (x(sample.seconds / 60.0), y(sample.values[resource]));
+                    let x = x(sample.seconds / 60.0);
+                    let y = y(sample.values[resource]);
                     write!(svg, "{x:.0} {y:.0} ")?;
                 }
             }

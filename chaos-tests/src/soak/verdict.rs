@@ -55,7 +55,8 @@ fn stored_twice(events: &[Event]) -> HashSet<&str> {
 /// in which they were sent. A send that timed out may be stored at any later time.
 fn check_fifo_delivery(events: &[Event]) -> Finding {
     // The topic, message group and position within that message group, keyed by value.
-    let (mut sent, mut lengths) = (HashMap::new(), HashMap::<_, usize>::new());
+    let mut sent = HashMap::new();
+    let mut lengths = HashMap::<_, usize>::new();
     for event in events.iter().filter(|event| event.phase == Phase::Ok) {
         if let Action::Send { topic, value, kind: MessageKind::Fifo { message_group }, .. } =
             &event.action
@@ -65,7 +66,9 @@ fn check_fifo_delivery(events: &[Event]) -> Finding {
             *length += 1;
         }
     }
-    let (mut next, mut violations, mut count) = (HashMap::<_, usize>::new(), Vec::new(), 0);
+    let mut next = HashMap::<_, usize>::new();
+    let mut violations = Vec::new();
+    let mut count = 0;
     for event in events {
         let Action::Receive { group, deliveries, .. } = &event.action else { continue };
         for value in deliveries.iter().map(|delivery| &delivery.value) {
@@ -141,7 +144,8 @@ fn count(events: &[Event]) -> BTreeMap<&str, Counts<'_>> {
 
 /// Checks that no broker crashed, and that the run was not vacuous.
 pub(super) fn check_run(events: &[Event], tally: &Tally) -> [Finding; 2] {
-    let (mut topics, mut missing) = (count(events), Vec::new());
+    let mut topics = count(events);
+    let mut missing = Vec::new();
     let mut require = |holds: bool, text: String| missing.extend((!holds).then_some(text));
     for topic in &TOPICS {
         let counts = topics.remove(topic.name).unwrap_or_default();
@@ -208,7 +212,8 @@ mod tests {
         let name = format!("soak-{delivered}-{stored}-{restored}");
         let path = crate::paths::scratch(&name).unwrap().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
-        let (mut operations, mut time_ns) = (Vec::new(), monotonic_ns());
+        let mut operations = Vec::new();
+        let mut time_ns = monotonic_ns();
         for value in ["a", "b", "c"] {
             let kind = MessageKind::Fifo { message_group: "key".to_owned() };
             let send = Action::send("t", value, None, None, kind);
@@ -231,7 +236,8 @@ mod tests {
         recorder.mark("drained");
         for (replica, values) in REPLICAS.iter().zip([stored, stored, stored, restored]) {
             for (offset, value) in (0..).zip(values.chars().map(String::from)) {
-                let (topic, message_id) = ("t".to_owned(), value.clone());
+                let topic = "t".to_owned();
+                let message_id = value.clone();
                 let stored = Action::Stored { topic, queue_id: 0, offset, value, message_id };
                 recorder.observe(stored, Some((*replica).to_owned()));
             }

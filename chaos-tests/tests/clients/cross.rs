@@ -29,8 +29,11 @@ async fn raftmq_message(
 
 /// Sends messages from a remoting client to a gRPC client and back, including compressed ones.
 pub async fn messages_cross_protocols(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(3).await?;
+    let group = ctx.name("group");
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     driver.producer(&producer, &topic, json!({})).await?;
     let big = "big ".repeat(10_000);
     let options = json!({ "tag": "red", "keys": "k1 k2", "properties": { "size": "7" } });
@@ -112,7 +115,9 @@ pub async fn messages_cross_protocols(ctx: &TestContext<'_>) -> anyhow::Result<(
 pub async fn group_rejects_members_of_a_second_protocol(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(3).await?;
+    let group = ctx.name("group");
     driver.consumer(&ctx.name("consumer"), &group, &topic, json!({})).await?;
     let receive = [topic.as_str(), "--group", &group, "--wait", "1s"];
     let rejection = eventually("a rejection", EVENT_TIMEOUT, async || {

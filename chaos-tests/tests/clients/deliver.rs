@@ -21,7 +21,9 @@ const SHORT_INVISIBLE_DURATION: Duration = Duration::from_secs(10);
 /// Checks that tag filters and SQL filters select the right messages.
 pub async fn tag_and_sql_filters_select_messages(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     // With one queue, a wrongly delivered message would arrive before the expected ones.
-    let (driver, topic, producer) = (ctx.driver, ctx.topic(1).await?, ctx.name("producer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(1).await?;
+    let producer = ctx.name("producer");
     driver.producer(&producer, &topic, json!({})).await?;
     let messages = [
         ("no a", "blue", json!({ "b": "x" })),
@@ -60,8 +62,11 @@ pub async fn tag_and_sql_filters_select_messages(ctx: &TestContext<'_>) -> anyho
 pub async fn failed_messages_are_retried_then_dead_lettered(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(3).await?;
+    let group = ctx.name("group");
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     // Remoting consumers take their retry count from the client option `retries_max` below, not
     // from the group's settings.
     let mut backoff_ms = vec![0];
@@ -103,7 +108,9 @@ pub async fn unacked_messages_are_redelivered_then_dead_lettered(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     const COUNT: usize = 20;
-    let (driver, topic, consumer) = (ctx.driver, ctx.topic(8).await?, ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let consumer = ctx.name("consumer");
     let settings = CreateGroupRequest { max_attempts: 2, ..Default::default() };
     let group = ctx.group("group", settings).await?;
     driver.consumer(&consumer, &group, &topic, json!({ "kind": "simple" })).await?;
@@ -133,7 +140,9 @@ pub async fn unacked_messages_are_redelivered_then_dead_lettered(
 }
 
 pub async fn the_invisible_time_can_be_changed(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic, consumer) = (ctx.driver, ctx.topic(8).await?, ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let consumer = ctx.name("consumer");
     driver.consumer(&consumer, &ctx.name("group"), &topic, json!({ "kind": "simple" })).await?;
     ctx.send_each(&topic, &["a"]).await?;
     let first = receive(driver, &consumer, 1, EVENT_TIMEOUT).await?;
@@ -169,8 +178,11 @@ pub async fn each_group_gets_all_messages_and_members_split_them(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     const COUNT: usize = 60;
-    let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
-    let (one, two) = (ctx.name("one"), ctx.name("two"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let group = ctx.name("group");
+    let one = ctx.name("one");
+    let two = ctx.name("two");
     for consumer in [&one, &two] {
         driver.consumer(consumer, &group, &topic, json!({ "kind": "simple" })).await?;
     }
@@ -186,7 +198,8 @@ pub async fn each_group_gets_all_messages_and_members_split_them(
     let shares = tokio::try_join!(member(&one), member(&two))?;
     ensure!(sorted_bodies(&merged_events(driver, &[&one, &two])) == sent, "{shares:?}");
     ensure!(shares.0 > 0 && shares.1 > 0, "one member received everything: {shares:?}");
-    let (other, group) = (ctx.name("other"), ctx.name("other-group"));
+    let other = ctx.name("other");
+    let group = ctx.name("other-group");
     driver.consumer(&other, &group, &topic, json!({})).await?;
     let events = driver.wait_for_events(&other, COUNT).await?;
     ensure!(sorted_bodies(&events) == sent, "{events:?}");
@@ -201,8 +214,11 @@ pub async fn bulk_messages_are_delivered_exactly_once(ctx: &TestContext<'_>) -> 
     /// clients' timeouts.
     static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
     let _guard = EXCLUSIVE.lock().await;
-    let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let group = ctx.name("group");
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     driver.consumer(&consumer, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({ "timeout_ms": 10_000 })).await?;
     // Send the first message alone: the Go remoting client can fail sends that start while it
@@ -236,8 +252,10 @@ pub async fn bulk_messages_are_delivered_exactly_once(ctx: &TestContext<'_>) -> 
 pub async fn higher_priorities_are_delivered_first(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 12;
     let types = [MessageType::Priority];
-    let (driver, topic) = (ctx.driver, ctx.topic_with_types("topic", &types).await?);
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic_with_types("topic", &types).await?;
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     driver.producer(&producer, &topic, json!({})).await?;
     for number in 0..COUNT {
         // Avoid priority 0, which the Node.js client treats as unset.
@@ -269,7 +287,9 @@ pub async fn higher_priorities_are_delivered_first(ctx: &TestContext<'_>) -> any
 /// names.
 pub async fn namespaces_are_isolated(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const NAMESPACES: [&str; 2] = ["prod", "staging"];
-    let (driver, topic, group) = (ctx.driver, ctx.name("topic"), ctx.name("group"));
+    let driver = ctx.driver;
+    let topic = ctx.name("topic");
+    let group = ctx.name("group");
     ctx.cluster
         .create_topics_and_groups(&NAMESPACES.map(|namespace| format!("{namespace}%{topic}")), &[])
         .await?;

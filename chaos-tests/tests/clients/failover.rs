@@ -60,8 +60,10 @@ async fn start_producer(driver: &Driver, topic: &str) -> anyhow::Result<()> {
 /// Kills the leader repeatedly, and checks that no send fails and that clustering, broadcast and
 /// orderly consumers receive every message.
 pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (topic, group) = (ctx.name("topic"), ctx.name("group"));
-    let (broadcast_group, orderly_group) = (ctx.name("everybody"), ctx.name("in-order"));
+    let topic = ctx.name("topic");
+    let group = ctx.name("group");
+    let broadcast_group = ctx.name("everybody");
+    let orderly_group = ctx.name("in-order");
     let (mut cluster, driver) = start(ctx).await?;
     let groups = [group.clone(), broadcast_group.clone(), orderly_group.clone()];
     cluster.create_topics_and_groups(std::slice::from_ref(&topic), &groups).await?;
@@ -72,10 +74,12 @@ pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> 
     }
     start_producer(&driver, &topic).await?;
     let mut sent = BTreeSet::new();
-    let (mut longest, sent_count) = (Duration::ZERO, Cell::new(0));
+    let mut longest = Duration::ZERO;
+    let sent_count = Cell::new(0);
     let sending = async {
         for number in 0.. {
-            let (body, begin) = (number.to_string(), Instant::now());
+            let body = number.to_string();
+            let begin = Instant::now();
             driver.send("producer", &topic, &[&body], json!({})).await?;
             longest = longest.max(begin.elapsed());
             sent.insert(body);
@@ -125,8 +129,8 @@ pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> 
     })
     .await?;
     let broadcast = driver.events("broadcast");
-    let (total, distinct) =
-        (broadcast.len(), sorted_bodies(&broadcast).into_iter().collect::<BTreeSet<_>>());
+    let total = broadcast.len();
+    let distinct = sorted_bodies(&broadcast).into_iter().collect::<BTreeSet<_>>();
     ensure!(
         total == distinct.len(),
         "received {total} broadcast messages, but only {} distinct ones",
@@ -168,10 +172,11 @@ async fn fifo_sends_survive_a_kill(ctx: &TestContext<'_>, distance: usize) -> an
     })
     .await?;
     driver.producer("producer", &topic.name, json!({})).await?;
-    let (driver, topic) = (&driver, topic.name.as_str());
+    let driver = &driver;
+    let topic = topic.name.as_str();
     let send = move |group: usize| async move {
-        let (options, begin) =
-            (json!({ "message_group": format!("group-{group}") }), Instant::now());
+        let options = json!({ "message_group": format!("group-{group}") });
+        let begin = Instant::now();
         driver.send("producer", topic, &["body"], options).await?;
         anyhow::Ok(begin.elapsed())
     };
@@ -239,7 +244,8 @@ async fn send_to_all_names(
 pub async fn dead_followers_queues_recover_after_a_route_refresh(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (topic, group) = (ctx.name("topic"), ctx.name("group"));
+    let topic = ctx.name("topic");
+    let group = ctx.name("group");
     let (mut cluster, driver) = start(ctx).await?;
     cluster
         .create_topics_and_groups(std::slice::from_ref(&topic), std::slice::from_ref(&group))

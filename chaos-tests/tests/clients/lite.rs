@@ -32,7 +32,8 @@ impl TestContext<'_> {
         group: &str,
         topic: &str,
     ) -> anyhow::Result<String> {
-        let (id, kind) = (self.name(suffix), json!({ "kind": "lite_push" }));
+        let id = self.name(suffix);
+        let kind = json!({ "kind": "lite_push" });
         self.driver.consumer(&id, group, topic, kind).await?;
         Ok(id)
     }
@@ -128,7 +129,8 @@ pub async fn dead_lettering_unblocks_a_lite_topic(ctx: &TestContext<'_>) -> anyh
 pub async fn suspended_lite_topic_does_not_block_others(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (driver, consumer) = (ctx.driver, ctx.name("consumer"));
+    let driver = ctx.driver;
+    let consumer = ctx.name("consumer");
     let (topic, group) = SCOPE.prepare(ctx, CreateGroupRequest::default()).await?;
     SCOPE.send(ctx, &topic, &["red-0", "red-1"]).await?;
     let suspending = json!({ "kind": "lite_push", "suspend_ms": { "red-0": SUSPENDED_MS } });
@@ -155,7 +157,8 @@ pub async fn lite_topics_have_quotas(ctx: &TestContext<'_>) -> anyhow::Result<()
     // Use one-character names, because the Python client subscribes to each character of a name
     // separately.
     let settings = CreateGroupRequest { lite_subscriptions_max: 2, ..Default::default() };
-    let (driver, (topic, group)) = (ctx.driver, SCOPE.prepare(ctx, settings).await?);
+    let driver = ctx.driver;
+    let (topic, group) = SCOPE.prepare(ctx, settings).await?;
     let consumer = ctx.lite_consumer("consumer", &group, &topic).await?;
     for lite_topic in ["r", "g", "g"] {
         subscribe(ctx, &consumer, lite_topic).await?;
@@ -180,7 +183,8 @@ pub async fn latest_subscriber_owns_an_exclusive_lite_topic(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let exclusive = CreateGroupRequest { lite_exclusive: true, ..Default::default() };
-    let (driver, (topic, group)) = (ctx.driver, SCOPE.prepare(ctx, exclusive).await?);
+    let driver = ctx.driver;
+    let (topic, group) = SCOPE.prepare(ctx, exclusive).await?;
     let one = ctx.lite_consumer("one", &group, &topic).await?;
     let two = ctx.lite_consumer("two", &group, &topic).await?;
     // Use one-character names, because the Python client subscribes to each character of a name
@@ -196,8 +200,8 @@ pub async fn latest_subscriber_owns_an_exclusive_lite_topic(
     // A former owner that was not notified would resubscribe with its next sync.
     tokio::time::sleep(SYNC_WAIT).await;
     SCOPE.send(ctx, &topic, &["r-2", "g-0"]).await?;
-    let (first_events, second_events) =
-        (driver.wait_for_events(&one, 2).await?, driver.wait_for_events(&two, 2).await?);
+    let first_events = driver.wait_for_events(&one, 2).await?;
+    let second_events = driver.wait_for_events(&two, 2).await?;
     ensure!(bodies_in_order(&first_events) == ["r-0", "g-0"], "{first_events:?}");
     ensure!(bodies_in_order(&second_events) == ["r-1", "r-2"], "{second_events:?}");
     // Only the Java client exposes its subscriptions.
@@ -243,7 +247,8 @@ pub async fn lite_topics_of_a_dead_consumer_are_taken_over(
 ) -> anyhow::Result<()> {
     let driver = ctx.driver;
     let (topic, group) = SCOPE.prepare(ctx, CreateGroupRequest::default()).await?;
-    let (another, victim) = (ctx.another_driver("another").await?, ctx.name("victim"));
+    let another = ctx.another_driver("another").await?;
+    let victim = ctx.name("victim");
     // The victim's listener never returns.
     let stuck = json!({ "kind": "lite_push", "stuck": true });
     another.consumer(&victim, &group, &topic, stuck).await?;

@@ -155,7 +155,8 @@ macro_rules! scenarios {
 fn main() -> anyhow::Result<()> {
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(CONCURRENT_SCENARIOS);
-    let (grpc, remoting) = (Client::GRPC, Client::REMOTING);
+    let grpc = Client::GRPC;
+    let remoting = Client::REMOTING;
     let all = [grpc.as_slice(), &remoting].concat();
     let fixture = Arc::new(Fixture {
         runtime: Runtime::new()?,
@@ -290,7 +291,8 @@ impl Fixture {
                 warm_up(cluster, &driver, format!("first-{}", client.name())).await?;
                 anyhow::Ok(driver)
             });
-            let (shared, directory) = (driver.await?, self.directory.as_path());
+            let shared = driver.await?;
+            let directory = self.directory.as_path();
             // In `rocketmq-client-go` 2.1.2, `Shutdown` closes a channel that `putMessage` may be
             // about to send on, and the panic ends the process. Each of its scenarios therefore
             // has its own process, which is killed instead of shut down.
@@ -435,7 +437,8 @@ impl TestContext<'_> {
         topic: &str,
         body: &str,
     ) -> anyhow::Result<()> {
-        let (reader, dead_letter_topic) = (self.name("dead"), names::dead_letter_topic(group));
+        let reader = self.name("dead");
+        let dead_letter_topic = names::dead_letter_topic(group);
         eventually("the dead-letter topic", EVENT_TIMEOUT, async || {
             for server in self.cluster.routes().await? {
                 let mut topics = server.iter().flat_map(|route| &route.topics);

@@ -37,8 +37,11 @@ async fn ms_until_first_message(
 /// Measures the rebalance time when a member joins, stops and is killed. It reports the times, and
 /// fails only if one reaches `REBALANCE_TIMEOUT_MS`.
 pub async fn queues_are_rebalanced_within_a_second(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
-    let (producer, survivor) = (ctx.name("producer"), ctx.name("stays"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let group = ctx.name("group");
+    let producer = ctx.name("producer");
+    let survivor = ctx.name("stays");
     driver.consumer(&survivor, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     let another = ctx.another_driver("another").await?;
@@ -69,7 +72,8 @@ pub async fn queues_are_rebalanced_within_a_second(ctx: &TestContext<'_>) -> any
     };
     let moving = async {
         another.wait_for_events(&warm, 1).await?;
-        let (stopped, killed) = (ctx.name("ends"), ctx.name("dies"));
+        let stopped = ctx.name("ends");
+        let killed = ctx.name("dies");
         let (joined_ms, received) = join(&another, &stopped).await?;
         let since_ms = now_ms();
         another.request("stop", &stopped, json!({})).await?;

@@ -75,7 +75,8 @@ impl OrderingScope {
         names: &[&str],
         base_options: Value,
     ) -> anyhow::Result<String> {
-        let (id, mut options) = (ctx.name("consumer"), base_options);
+        let id = ctx.name("consumer");
+        let mut options = base_options;
         if self == Self::MessageGroup {
             ctx.driver.consumer(&id, group, topic, options).await?;
             return Ok(id);
@@ -128,10 +129,12 @@ pub fn ensure_order(events: &[Value], names: &[&str]) -> anyhow::Result<()> {
 }
 
 pub async fn message_groups_keep_their_order(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, scope) = (ctx.driver, OrderingScope::MessageGroup);
+    let driver = ctx.driver;
+    let scope = OrderingScope::MessageGroup;
     let (topic, group) = scope.prepare(ctx, CreateGroupRequest::default()).await?;
     scope.send(ctx, &topic, &interleaved_bodies(&COLOURS)).await?;
-    let (one, two) = (ctx.name("one"), ctx.name("two"));
+    let one = ctx.name("one");
+    let two = ctx.name("two");
     for consumer in [&one, &two] {
         driver.consumer(consumer, &group, &topic, json!({ "kind": "simple" })).await?;
     }
@@ -145,7 +148,8 @@ pub async fn message_groups_keep_their_order(ctx: &TestContext<'_>) -> anyhow::R
     ensure_order(&merged_events(driver, &[&one, &two]), &COLOURS)?;
 
     let fifo = CreateGroupRequest { fifo: true, ..Default::default() };
-    let (other, group) = (ctx.name("other"), ctx.group("other-group", fifo).await?);
+    let other = ctx.name("other");
+    let group = ctx.group("other-group", fifo).await?;
     driver.consumer(&other, &group, &topic, json!({})).await?;
     ensure_order(
         &driver.wait_for_events(&other, COLOURS.len() * MESSAGES_PER_NAME).await?,
@@ -241,7 +245,9 @@ pub async fn check_dead_lettering_unblocks_the_scope(
 
 pub async fn orderly_consumers_keep_queue_order(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 90;
-    let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let group = ctx.name("group");
     let producer = ctx.name("producer");
     let consumers = [ctx.name("one"), ctx.name("other")];
     for consumer in &consumers {
@@ -292,7 +298,9 @@ pub fn ensure_order_of_queues(events: &[Value]) -> anyhow::Result<()> {
 pub async fn failing_ordered_messages_are_dead_lettered(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (driver, topic, group) = (ctx.driver, ctx.topic(1).await?, ctx.name("group"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(1).await?;
+    let group = ctx.name("group");
     let consumer = ctx.name("consumer");
     let failing = json!({ "kind": "orderly", "failures": { "bad": 99 }, "retries_max": 1 });
     driver.consumer(&consumer, &group, &topic, failing).await?;

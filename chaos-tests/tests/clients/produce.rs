@@ -18,8 +18,11 @@ const CONCURRENT_SENDS: usize = 20;
 
 /// Checks that every send mode of the client stores each message exactly once.
 pub async fn every_send_mode_stores_exactly_once(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic(8).await?);
-    let (producer, vip, consumer) = (ctx.name("producer"), ctx.name("vip"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let producer = ctx.name("producer");
+    let vip = ctx.name("vip");
+    let consumer = ctx.name("consumer");
     driver.producer(&producer, &topic, json!({})).await?;
     let metadata = json!({ "tag": "red", "keys": "k1", "properties": { "size": "7" } });
     let sent = driver.send(&producer, &topic, &["sync"], metadata).await?;
@@ -78,8 +81,10 @@ pub async fn every_send_mode_stores_exactly_once(ctx: &TestContext<'_>) -> anyho
 
 /// Checks that the body, tag, keys and properties of a message arrive unchanged.
 pub async fn message_fields_arrive_unchanged(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic(8).await?);
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     // The body contains every code point from 0 to 255.
     let body: String = (0..=u8::MAX).map(char::from).collect();
     let sent = json!({
@@ -126,8 +131,10 @@ fn delay_options(ctx: &TestContext<'_>, seconds: u64) -> (u64, Value) {
 }
 
 pub async fn delayed_messages_are_delivered_when_due(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic_with_types("topic", &[MessageType::Delay]).await?);
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic_with_types("topic", &[MessageType::Delay]).await?;
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     driver.consumer(&consumer, &ctx.name("group"), &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     let mut due_ms = BTreeMap::new();
@@ -159,8 +166,10 @@ pub async fn delayed_messages_are_delivered_when_due(ctx: &TestContext<'_>) -> a
 }
 
 pub async fn delayed_messages_can_be_recalled(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic_with_types("topic", &[MessageType::Delay]).await?);
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic_with_types("topic", &[MessageType::Delay]).await?;
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     driver.producer(&producer, &topic, json!({})).await?;
     let recalled = driver.send(&producer, &topic, &["recalled"], delay_options(ctx, 8).1).await?;
     let kept = driver.send(&producer, &topic, &["kept"], delay_options(ctx, 10).1).await?;
@@ -190,8 +199,10 @@ pub async fn transactions_commit_or_roll_back_as_requested(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let types = [MessageType::Transaction];
-    let (driver, topic) = (ctx.driver, ctx.topic_with_types("topic", &types).await?);
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic_with_types("topic", &types).await?;
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     driver.consumer(&consumer, &ctx.name("group"), &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({ "transactions": true })).await?;
     // Each list has the producer's initial decision, followed by its response to each transaction
@@ -226,14 +237,17 @@ pub async fn transactions_commit_or_roll_back_as_requested(
 
 /// Checks request-reply messaging: the consumer's reply reaches the producer.
 pub async fn request_reply_reaches_the_producer(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(3).await?;
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     let replies = json!({ "replies": true });
     driver.consumer(&consumer, &ctx.name("group"), &topic, replies).await?;
     // A new producer is connected only to the broker that stores its request, and the consumer
     // sends each reply to the next broker name.
     for number in 0..2 * ctx.cluster.broker_group_count() {
-        let (producer, request) = (format!("{producer}-{number}"), json!({ "how": "request" }));
+        let producer = format!("{producer}-{number}");
+        let request = json!({ "how": "request" });
         driver.producer(&producer, &topic, json!({})).await?;
         let response = driver.send(&producer, &topic, &["question"], request).await;
         let response = response.with_context(|| format!("{:?}", driver.events(&consumer)))?;
@@ -245,7 +259,8 @@ pub async fn request_reply_reaches_the_producer(ctx: &TestContext<'_>) -> anyhow
 /// One scenario covers both kinds of trace. The trace producers of a Java process share a client
 /// instance, so one that starts while another shuts down can be left with a stopped instance.
 pub async fn producers_and_consumers_write_traces(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (topic, consumer) = (ctx.topic(3).await?, ctx.name("consumer"));
+    let topic = ctx.topic(3).await?;
+    let consumer = ctx.name("consumer");
     wait_for_trace(ctx, "traced", &topic, json!({ "trace": true })).await?;
     ctx.driver.consumer(&consumer, &ctx.name("group"), &topic, json!({ "trace": true })).await?;
     wait_for_trace(ctx, "untraced", &topic, json!({})).await
@@ -258,7 +273,8 @@ async fn wait_for_trace(
     topic: &str,
     options: serde_json::Value,
 ) -> anyhow::Result<()> {
-    let (driver, producer) = (ctx.driver, ctx.name(producer));
+    let driver = ctx.driver;
+    let producer = ctx.name(producer);
     driver.producer(&producer, topic, options).await?;
     let mut sent = Vec::new();
     eventually("a trace", EVENT_TIMEOUT, async || {
@@ -280,8 +296,10 @@ async fn wait_for_trace(
 }
 
 pub async fn messages_are_sent_and_received_over_tls(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(3).await?;
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     // The Java client loads many classes during its first handshake, which counts against the
     // request timeout.
     let tls = json!({ "tls": true, "timeout_ms": 30_000 });

@@ -13,7 +13,9 @@ use crate::TestContext;
 const CLOCK_SKEW_MAX_MS: u64 = 500;
 
 pub async fn broadcasting_reaches_every_member(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(3).await?;
+    let group = ctx.name("group");
     let consumers = [ctx.name("one"), ctx.name("other")];
     for consumer in &consumers {
         driver.consumer(consumer, &group, &topic, json!({ "kind": "broadcast" })).await?;
@@ -29,8 +31,11 @@ pub async fn broadcasting_reaches_every_member(ctx: &TestContext<'_>) -> anyhow:
 
 /// Checks that a lite pull consumer polls messages and commits its offsets.
 pub async fn lite_pull_consumer_polls_and_commits(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
-    let (producer, consumers) = (ctx.name("producer"), [ctx.name("one"), ctx.name("other")]);
+    let driver = ctx.driver;
+    let topic = ctx.topic(3).await?;
+    let group = ctx.name("group");
+    let producer = ctx.name("producer");
+    let consumers = [ctx.name("one"), ctx.name("other")];
     driver.producer(&producer, &topic, json!({})).await?;
     for (consumer, body) in consumers.iter().zip(["before", "after"]) {
         driver.send(&producer, &topic, &[body], json!({})).await?;
@@ -51,7 +56,8 @@ pub async fn lite_pull_consumer_polls_and_commits(ctx: &TestContext<'_>) -> anyh
 /// Checks that consumers can read manually assigned queues, and that an `assign` consumer can seek
 /// back in them.
 pub async fn consumers_read_manually_assigned_queues(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic(4).await?);
+    let driver = ctx.driver;
+    let topic = ctx.topic(4).await?;
     let sent = ["a", "b", "c", "d", "e"];
     ctx.send_each(&topic, &sent).await?;
     for kind in ["assign", "pull"] {
@@ -88,7 +94,9 @@ async fn poll_until(
 /// Checks that pop consumers (POP mode in RocketMQ) share a single queue.
 pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 60;
-    let (driver, topic, group) = (ctx.driver, ctx.topic(1).await?, ctx.name("group"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(1).await?;
+    let group = ctx.name("group");
     let consumers = [ctx.name("one"), ctx.name("other")];
     for consumer in &consumers {
         let pop = json!({ "kind": "pop", "failures": { "07": 1 } });
@@ -129,8 +137,11 @@ pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Res
 pub async fn new_group_starts_at_the_requested_position(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
-    let (producer, first, last) = (ctx.name("producer"), ctx.name("first"), ctx.name("last"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(3).await?;
+    let producer = ctx.name("producer");
+    let first = ctx.name("first");
+    let last = ctx.name("last");
     let timed = ctx.name("timed");
     let groups = [&first, &last, &timed].map(|consumer| format!("{consumer}-group"));
     ctx.cluster.create_topics_and_groups(&[], &groups).await?;

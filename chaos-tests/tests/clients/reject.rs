@@ -36,8 +36,10 @@ pub fn ensure_rejected<T>(
 
 /// Checks that an oversized body, a malformed filter and an unknown topic are rejected.
 pub async fn invalid_requests_are_rejected(ctx: &TestContext<'_>) -> anyhow::Result<()> {
-    let (driver, topic) = (ctx.driver, ctx.topic(8).await?);
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.topic(8).await?;
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     driver.producer(&producer, &topic, json!({})).await?;
     let body = "x".repeat(BODY_MAX + 1);
     let (large, options) = match ctx.client {
@@ -89,8 +91,8 @@ fn send_options(name: &str) -> Value {
 pub async fn topics_accept_only_their_message_types(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let driver = ctx.driver;
     for (name, message_type) in TYPES {
-        let (topic, producer) =
-            (ctx.topic_with_types(name, &[message_type]).await?, ctx.name(name));
+        let topic = ctx.topic_with_types(name, &[message_type]).await?;
+        let producer = ctx.name(name);
         driver.producer(&producer, &topic, json!({ "transactions": true })).await?;
         driver.send(&producer, &topic, &[name], send_options(name)).await?;
         for (other, _) in TYPES.into_iter().filter(|(other, _)| *other != name) {
@@ -100,7 +102,8 @@ pub async fn topics_accept_only_their_message_types(ctx: &TestContext<'_>) -> an
         }
     }
     let topic = ctx.topic_with_types("mixed", &TYPES.map(|(_, message_type)| message_type)).await?;
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     driver.producer(&producer, &topic, json!({ "transactions": true })).await?;
     for (name, _) in TYPES {
         driver.send(&producer, &topic, &[name], send_options(name)).await?;

@@ -30,8 +30,11 @@ fn sum(printed: &str, column: usize) -> u64 {
 /// Creates, inspects, updates and deletes a topic and a group with `mqadmin`.
 pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const SENT: usize = 9;
-    let (driver, topic, group) = (ctx.driver, ctx.name("topic"), ctx.name("group"));
-    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let driver = ctx.driver;
+    let topic = ctx.name("topic");
+    let group = ctx.name("group");
+    let producer = ctx.name("producer");
+    let consumer = ctx.name("consumer");
     let cluster = ctx.mqadmin(&["clusterList"]).await?;
     let names = ["broker-a.0", "broker-a.1", "broker-a.2"];
     ensure!(names.iter().all(|name| cluster.contains(name)), "{cluster}");
@@ -216,7 +219,8 @@ async fn mqadmin_restricts_and_clones(
     topic: &str,
     group: &str,
 ) -> anyhow::Result<()> {
-    let (cluster, clone) = (["-c", "DefaultCluster"], ctx.name("clone"));
+    let cluster = ["-c", "DefaultCluster"];
+    let clone = ctx.name("clone");
     ctx.mqadmin(&[&["updateTopicPerm", "-t", topic, "-p", "4"], &cluster[..]].concat()).await?;
     // Name servers learn of the change from the leader's next registration.
     eventually("the route to be read-only", EVENT_TIMEOUT, async || {

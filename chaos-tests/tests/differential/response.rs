@@ -65,7 +65,8 @@ pub fn with_derived_values(mut decoded: Value) -> Value {
     let message = &decoded["messages"][0];
     let receipt =
         message["properties"]["POP_CK"].as_str().map(str::to_owned).unwrap_or_else(|| {
-            let (offset, queue_id) = (&message["queueOffset"], &message["queueId"]);
+            let offset = &message["queueOffset"];
+            let queue_id = &message["queueId"];
             let pop = ["popTime", "invisibleTime", "reviveQid"].map(field).join(" ");
             format!("{offset} {pop} 0 {BROKER_NAME} {queue_id} {offset}")
         });
@@ -241,7 +242,8 @@ fn compare(path: &str, expected: &Value, actual: &Value, lines: &mut Vec<String>
             }
         }
         (Value::Array(left), Value::Array(right)) => {
-            let (left, right) = (by_name(left), by_name(right));
+            let left = by_name(left);
+            let right = by_name(right);
             for name in left.keys().chain(right.keys()).collect::<BTreeSet<_>>() {
                 let [left, right] =
                     [&left, &right].map(|items| items.get(name).copied().unwrap_or(&Value::Null));

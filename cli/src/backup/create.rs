@@ -96,7 +96,8 @@ async fn begin(
         return Err(Failure::new(Exit::Unavailable, "no running node of it was found")
             .hint("list the broker groups with `raftmq cluster status`"));
     }
-    let (mut causes, mut has_responded) = (Vec::new(), false);
+    let mut causes = Vec::new();
+    let mut has_responded = false;
     for at_leader in [false, true] {
         causes.clear();
         for node in &nodes {
@@ -135,7 +136,8 @@ impl Transfer<'_> {
                 name: file.name.clone(),
             };
             let read = self.node.call(request, AdminClient::read_backup_file);
-            let (mut chunks, mut bytes) = (read.await?, Vec::new());
+            let mut chunks = read.await?;
+            let mut bytes = Vec::new();
             while let Some(chunk) = chunks.message().await.map_err(stream_error)? {
                 if chunk.crc32c != crc32c::crc32c(&chunk.data) {
                     return Err(interrupted("checksum mismatch in a snapshot chunk"));
@@ -181,7 +183,8 @@ impl Transfer<'_> {
         let request =
             ReadLogRequest { first_index: next, next_index: u64::MAX, ..Default::default() };
         let read = self.node.call(request, AdminClient::read_backup_log);
-        let (mut chunks, mut is_behind) = (read.await?, previous.is_some());
+        let mut chunks = read.await?;
+        let mut is_behind = previous.is_some();
         let mut builder =
             LogPartBuilder { frames: Vec::new(), part: previous.clone().unwrap_or_default() };
         while let Some(chunk) = chunks.message().await.map_err(stream_error)? {

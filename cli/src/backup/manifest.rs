@@ -71,7 +71,8 @@ impl Manifest {
 
     /// Returns the backup's name, for example `broker-a-20261122T101500.123Z`.
     pub fn name(&self) -> String {
-        let (seconds, ms) = (self.begun_ms / 1000, self.begun_ms % 1000);
+        let seconds = self.begun_ms / 1000;
+        let ms = self.begun_ms % 1000;
         let time = output::time_in(
             std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds),
             &jiff::tz::TimeZone::UTC,
@@ -101,7 +102,8 @@ impl Manifest {
     /// Describes the entries missing between the snapshot and the log, if any. The source node may
     /// delete those entries if the backup stalls for too long before it reads them.
     pub fn gap(&self) -> Option<String> {
-        let (needed, first) = (self.snapshot_index()? + 1, self.log.first()?.first_index);
+        let needed = self.snapshot_index()? + 1;
+        let first = self.log.first()?.first_index;
         (first > needed).then(|| {
             format!("entries {needed} to {} are neither in the snapshot nor in the log", first - 1)
         })
@@ -260,7 +262,8 @@ mod tests {
     use super::*;
 
     fn manifest(broker_group_id: &str, begun_ms: u64) -> Manifest {
-        let (broker_group, broker_group_id) = ("broker-a".to_owned(), broker_group_id.to_owned());
+        let broker_group = "broker-a".to_owned();
+        let broker_group_id = broker_group_id.to_owned();
         Manifest { broker_group, broker_group_id, begun_ms, ..Manifest::new() }
     }
 

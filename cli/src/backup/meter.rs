@@ -29,7 +29,8 @@ pub struct TransferMeter {
 
 impl TransferMeter {
     pub fn new(output: OutputArgs, bytes_per_second: u64) -> Self {
-        let (progress, due) = (Progress::new(output, 1), Instant::now());
+        let progress = Progress::new(output, 1);
+        let due = Instant::now();
         Self { output, progress, total_bytes: 0, bytes: 0, rate: 0, bytes_per_second, due }
     }
 
@@ -58,7 +59,8 @@ impl TransferMeter {
         store: &BackupStore,
         transfer: impl Future<Output = T>,
     ) -> T {
-        let (started_at, before) = (Instant::now(), store.moved_bytes());
+        let started_at = Instant::now();
+        let before = store.moved_bytes();
         let mut transfer = pin!(transfer);
         loop {
             let done = tokio::time::timeout(RATE_INTERVAL, &mut transfer).await;

@@ -32,8 +32,8 @@ pub async fn run(
     output: OutputArgs,
     total_bytes: u64,
 ) -> Result<Report, Failure> {
-    let (bytes_read, mut progress) =
-        (recovery.bytes_read.clone(), Progress::new(output, total_bytes));
+    let bytes_read = recovery.bytes_read.clone();
+    let mut progress = Progress::new(output, total_bytes);
     let mut running = Box::pin(recovery.run(target, Applier::for_recovery()));
     loop {
         tokio::select! {
@@ -197,7 +197,8 @@ impl MissingView {
 
 /// Returns the steps that start the broker group `name` from the recovered data in `directory`.
 pub fn next_steps(name: &str, directory: &str) -> String {
-    let (name, directory) = (shell_quote(name), shell_quote(directory));
+    let name = shell_quote(name);
+    let directory = shell_quote(directory);
     format!(
         "Start one node on this directory, with the configuration file of a node of this broker \
          group:\n  \

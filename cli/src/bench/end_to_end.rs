@@ -90,16 +90,19 @@ pub async fn run(
     let measure_from = Instant::now() + Duration::from_secs_f64(load.warmup_seconds);
     let run = Arc::new(Run::new(random_body(load.body_bytes), measure_from));
     let receive = |receiver: usize| {
-        let (run, consumers) = (Arc::clone(&run), Arc::clone(&consumers));
+        let run = Arc::clone(&run);
+        let consumers = Arc::clone(&consumers);
         tokio::spawn(async move { run.receive(&consumers[receiver % consumers.len()]).await })
     };
     let receivers: Vec<_> = (0..args.receivers as usize).map(receive).collect();
 
     let count = load.messages_per_request;
-    let (shared, sending) = (Arc::clone(&producers), Arc::clone(&run));
+    let shared = Arc::clone(&producers);
+    let sending = Arc::clone(&run);
     let measured = plan
         .run(move |slot| {
-            let (producers, run) = (Arc::clone(&shared), Arc::clone(&sending));
+            let producers = Arc::clone(&shared);
+            let run = Arc::clone(&sending);
             async move {
                 let producer = &producers[slot.worker % producers.len()];
                 let (numbers, messages): (Vec<_>, Vec<_>) =

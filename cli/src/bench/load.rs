@@ -112,7 +112,8 @@ impl LoadPlan {
         let pacer = Arc::new(Pacer::start(self.requests_per_s, start, end));
         let recorder = Arc::new(Recorder { measure_from, shards: Default::default() });
         let spawn_worker = |worker| {
-            let (pacer, recorder) = (Arc::clone(&pacer), Arc::clone(&recorder));
+            let pacer = Arc::clone(&pacer);
+            let recorder = Arc::clone(&recorder);
             let operation = operation.clone();
             tokio::spawn(async move {
                 while let Some(intended) = pacer.next().await {

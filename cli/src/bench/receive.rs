@@ -98,7 +98,8 @@ pub async fn run(
     });
     let cpu_before = cpu_time();
     let spawn_worker = |worker: usize| {
-        let (drain, consumers) = (Arc::clone(&drain), Arc::clone(&consumers));
+        let drain = Arc::clone(&drain);
+        let consumers = Arc::clone(&consumers);
         tokio::spawn(async move { drain.run(&consumers[worker % consumers.len()]).await })
     };
     join_all((0..args.concurrency as usize).map(spawn_worker)).await;

@@ -315,10 +315,14 @@ impl Scale {
             BackgroundLoad::Backlog => set_up.await?,
             _ => self.in_background(set_up).await?,
         };
-        let (mut baseline, mut sends, mut slow_applies) = (Vec::new(), Vec::new(), 0);
-        let (mut idle, mut idle_cpu) = (Duration::ZERO, Some(Duration::ZERO));
+        let mut baseline = Vec::new();
+        let mut sends = Vec::new();
+        let mut slow_applies = 0;
+        let mut idle = Duration::ZERO;
+        let mut idle_cpu = Some(Duration::ZERO);
         for _ in 0..self.args.rounds {
-            let (begin, before) = (Instant::now(), self.cpu_time());
+            let begin = Instant::now();
+            let before = self.cpu_time();
             baseline.push(self.send(&self.baseline).await?);
             idle += begin.elapsed();
             let now = self.cpu_time();
@@ -362,7 +366,8 @@ impl Scale {
             seconds: self.args.seconds,
             warmup_seconds: WARMUP_SECONDS,
         };
-        let (begin, done) = (Instant::now(), self.background_ops.load(Ordering::Relaxed));
+        let begin = Instant::now();
+        let done = self.background_ops.load(Ordering::Relaxed);
         let fast = send::load(&load(0.0), endpoint, None, None).await?;
         let done = self.background_ops.load(Ordering::Relaxed) - done;
         let meanwhile_per_s = done as f64 / begin.elapsed().as_secs_f64();
@@ -574,7 +579,8 @@ impl Scale {
     /// Starts `count` long-polling consumers, spread round-robin over the topics and groups.
     async fn start_long_polling(&self, count: usize) -> Result<Vec<AbortHandle>, Failure> {
         let consumer = |number: usize| {
-            let (topic, group) = (numbered_name(number % TOPICS), numbered_name(number % GROUPS));
+            let topic = numbered_name(number % TOPICS);
+            let group = numbered_name(number % GROUPS);
             ConsumerOptions::new(self.endpoint.endpoints(), topic, group)
         };
         Ok(connect((0..count).map(consumer)).await?.into_iter().map(spawn_long_poll).collect())
@@ -615,7 +621,8 @@ impl Scale {
         count: usize,
         body_bytes: u32,
     ) -> Result<(), Failure> {
-        let (name, fifo) = (topic.name.clone(), !topic.message_types.is_empty());
+        let name = topic.name.clone();
+        let fifo = !topic.message_types.is_empty();
         create_topic(&self.admin, topic).await?;
         let group = CreateGroupRequest { name: name.clone(), fifo, ..Default::default() };
         create_group(&self.admin, group).await?;

@@ -75,7 +75,9 @@ pub async fn run(
     let due = due_in
         .transpose()?
         .map(|due_in| DeliveryWindow { from: SystemTime::now() + due_in, spread });
-    let (is_remoting, message_groups, args) = (args.remoting, args.message_groups, args.load);
+    let is_remoting = args.remoting;
+    let message_groups = args.message_groups;
+    let args = args.load;
     let measured = if is_remoting {
         remoting_load(&args, endpoint).await?
     } else {
@@ -106,7 +108,8 @@ pub async fn load(
     let shared = Arc::clone(&producers);
     let measured = plan
         .run(move |slot| {
-            let (producers, body) = (Arc::clone(&shared), body.clone());
+            let producers = Arc::clone(&shared);
+            let body = body.clone();
             async move {
                 let producer = &producers[slot.worker % producers.len()];
                 let message_group = message_groups.map(|count| rand::random_range(0..count));
@@ -137,11 +140,14 @@ async fn remoting_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<LoadS
     let queues: Arc<[Queue]> = queues
         .ok_or_else(|| Failure::usage(format!("topic {} does not exist", args.topic)))?
         .into();
-    let (topic, body): (Arc<str>, _) = (args.topic.as_str().into(), random_body(args.body_bytes));
+    let topic: Arc<str> = args.topic.as_str().into();
+    let body = random_body(args.body_bytes);
     let count = args.messages_per_request;
     let send = move |slot: super::load::RequestSlot| {
-        let (clients, queues) = (clients.clone(), queues.clone());
-        let (topic, body) = (topic.clone(), body.clone());
+        let clients = clients.clone();
+        let queues = queues.clone();
+        let topic = topic.clone();
+        let body = body.clone();
         async move {
             let queue = &queues[rand::random_range(0..queues.len())];
             let message = || BatchMessage {

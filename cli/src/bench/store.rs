@@ -146,9 +146,11 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report<'_>, Fai
     }
 
     let entry = random_body(args.body_bytes * args.messages_per_entry);
-    let (handle, count) = (raft.handle(), u64::from(args.messages_per_entry));
+    let handle = raft.handle();
+    let count = u64::from(args.messages_per_entry);
     let measuring = plan.run(move |_| {
-        let (handle, entry) = (handle.clone(), entry.clone());
+        let handle = handle.clone();
+        let entry = entry.clone();
         async move {
             let applied = handle.submit(entry).await.map_err(|_| "propose")?;
             applied.await.map(|_| count).map_err(|_| "propose")

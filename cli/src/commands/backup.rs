@@ -141,8 +141,8 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
         BackupCommand::Verify { location, selection, scratch, tiered_storage_url } => {
             let store = BackupStore::open(&location.place)?;
             let tier = tiered_storage_url.as_deref().map(BackupStore::open).transpose()?;
-            let (name, all) =
-                (selection.backup.as_deref(), manifest::all_of(&store, broker_group).await?);
+            let name = selection.backup.as_deref();
+            let all = manifest::all_of(&store, broker_group).await?;
             let mut scopes: BTreeSet<_> =
                 all.iter().map(|backup| Some(&*backup.broker_group_id)).collect();
             if name.is_some() || scopes.is_empty() {

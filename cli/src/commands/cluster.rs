@@ -140,7 +140,8 @@ pub enum ClusterCommand {
 }
 
 pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
-    let (mut admin, output) = (args.admin.admin(), args.output);
+    let mut admin = args.admin.admin();
+    let output = args.output;
     if !matches!(
         args.command,
         ClusterCommand::Status

@@ -54,7 +54,8 @@ pub enum ConfigCommand {
 }
 
 pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin().for_one_broker_group().await?, args.output);
+    let admin = args.admin.admin().for_one_broker_group().await?;
+    let output = args.output;
     match args.command {
         ConfigCommand::Show { node } => {
             let members = members(&admin, node).await?;
@@ -76,10 +77,12 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
                         )
                     });
                 }
-                let (key, value) = (key.clone(), value.clone());
+                let key = key.clone();
+                let value = value.clone();
                 let request = ChangeSettingRequest { node_id, key, value };
                 let changed = admin.call(request, AdminClient::change_setting).await?;
-                let (broker_group, settings) = (broker_group(&admin), vec![changed.into()]);
+                let broker_group = broker_group(&admin);
+                let settings = vec![changed.into()];
                 nodes.push(NodeView { broker_group, node_id, settings, problem: None });
             }
             output.print(&nodes[..], titled_text)

@@ -138,7 +138,8 @@ impl Bundle {
             let admin = admin.for_broker_group(broker_group.broker_group.as_str());
             for member in &broker_group.members {
                 if let Err(reason) = self.add_node(&admin, member).await {
-                    let (node_id, name) = (member.node_id, &broker_group.broker_group);
+                    let node_id = member.node_id;
+                    let name = &broker_group.broker_group;
                     self.missing.push(format!("node {node_id} of broker group {name}: {reason}"));
                 }
             }
@@ -151,8 +152,8 @@ impl Bundle {
         if !member.unreachable.is_empty() {
             return Err(member.unreachable.clone());
         }
-        let (node_id, directory) =
-            (member.node_id, format!("nodes/{}", file_name(&member.broker_name)));
+        let node_id = member.node_id;
+        let directory = format!("nodes/{}", file_name(&member.broker_name));
         let listed = admin.call(ListSettingsRequest { node_id }, AdminClient::list_settings).await;
         let settings = listed.map_err(|error| error.to_string())?.settings;
         let settings = settings.iter().map(|setting| {
@@ -240,7 +241,8 @@ fn file_name(name: &str) -> String {
 
 /// Removes the user information and the query, which may hold a token, from every URL in `text`.
 fn redact_urls(text: &str) -> String {
-    let (mut redacted, mut rest) = (String::new(), text);
+    let mut redacted = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
         let end = after.find(|character: char| character.is_whitespace() || character == '"');
         let (url, remainder) = after.split_at(end.unwrap_or(after.len()));

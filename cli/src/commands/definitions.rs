@@ -79,7 +79,9 @@ pub async fn export(args: ExportArgs) -> Result<(), Failure> {
     fs::write(&path, text)
         .map_err(|error| Failure::failed(format!("failed to write {file}: {error}")))?;
     let Definitions { topics, groups, users } = definitions;
-    let (topics, groups, users) = (topics.len(), groups.len(), users.len());
+    let topics = topics.len();
+    let groups = groups.len();
+    let users = users.len();
     let summary =
         json!({ "file": file, "topic_count": topics, "group_count": groups, "user_count": users });
     args.output.print(&summary, |_| {
@@ -89,7 +91,8 @@ pub async fn export(args: ExportArgs) -> Result<(), Failure> {
 
 pub async fn apply(args: ApplyArgs) -> Result<(), Failure> {
     let file = read(&args.file)?;
-    let (admin, output) = (args.admin.admin(), args.output);
+    let admin = args.admin.admin();
+    let output = args.output;
     let changes = definitions::plan(&admin, &file).await?;
     let result = |applied: bool| json!({ "changes": changes, "applied": applied });
     let diff: String = changes.iter().map(Change::text).collect();

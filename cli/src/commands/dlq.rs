@@ -41,7 +41,8 @@ pub enum DlqCommand {
 }
 
 pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin(), args.output);
+    let admin = args.admin.admin();
+    let output = args.output;
     match args.command {
         DlqCommand::List => {
             let request = ListDeadLettersRequest {};

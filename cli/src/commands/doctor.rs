@@ -132,8 +132,11 @@ mod tests {
 
     #[test]
     fn healthy_cluster_is_reported_as_such() {
-        let (endpoint_count, address_count, node_count) = (1, 4, 1);
-        let (findings, unchecked) = (Vec::new(), Vec::new());
+        let endpoint_count = 1;
+        let address_count = 4;
+        let node_count = 1;
+        let findings = Vec::new();
+        let unchecked = Vec::new();
         let restrictions = ["consumer group g is paused".to_owned()].into();
         let report =
             Report { findings, endpoint_count, address_count, node_count, restrictions, unchecked };

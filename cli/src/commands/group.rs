@@ -100,7 +100,8 @@ pub enum GroupCommand {
 }
 
 pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin(), args.output);
+    let admin = args.admin.admin();
+    let output = args.output;
     match args.command {
         GroupCommand::Create(create) => create::run(create, &admin, output).await,
         GroupCommand::Update {
@@ -125,7 +126,8 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             };
             let group = admin.call(request, AdminClient::update_group).await?;
             output.print(&GroupView::from(group), |group| {
-                let (name, attempts) = (&group.name, group.max_attempts);
+                let name = &group.name;
+                let attempts = group.max_attempts;
                 let state = if group.paused { "is paused; once resumed, it" } else { "now" };
                 format!(
                     "consumer group {name} {state} receives {}, with at most {} \

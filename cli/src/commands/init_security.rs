@@ -111,7 +111,8 @@ pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
 
 /// Loads the CA from an earlier run, or creates one. Reissues the CA certificate if it is missing.
 fn load_or_create_ca(directory: &Path) -> Result<Authority, Failure> {
-    let (certificate, key) = (directory.join("ca.crt"), directory.join("ca.key"));
+    let certificate = directory.join("ca.crt");
+    let key = directory.join("ca.key");
     let unusable = |reason: &dyn Display| {
         let text = format!("failed to use the CA key {}: {reason}", key.display());
         Failure::failed(text).hint("restore the key, or choose another --directory for a new CA")
@@ -221,7 +222,8 @@ mod tests {
 
     #[test]
     fn printed_paths_are_shell_quoted() {
-        let (brokers, name_servers) = (vec!["broker-1".to_owned()], Vec::new());
+        let brokers = vec!["broker-1".to_owned()];
+        let name_servers = Vec::new();
         let directory = "my files".into();
         let written = text(&GeneratedFiles { directory, kept_ca: false, brokers, name_servers });
         assert!(written.contains("--tls-ca 'my files/ca.crt' "), "{written}");

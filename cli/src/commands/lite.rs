@@ -37,7 +37,8 @@ pub enum LiteCommand {
 }
 
 pub async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin(), args.output);
+    let admin = args.admin.admin();
+    let output = args.output;
     let LiteCommand::List { topic, from, limit, read } = args.command;
     let request = ListLiteTopicsRequest {
         topic: topic.clone(),

@@ -105,7 +105,9 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
     match args.command {
         LogCommand::Inspect { data_dir } => {
             let format = args.output.output;
-            let (mut is_empty, mut text, mut printed) = (true, String::new(), Ok(()));
+            let mut is_empty = true;
+            let mut text = String::new();
+            let mut printed = Ok(());
             let corruptions = read(&data_dir, |entry| {
                 if printed.is_err() {
                     return;

@@ -65,7 +65,8 @@ pub async fn run(args: MigrateArgs) -> Result<(), Failure> {
 
 /// Prints the progress periodically. With `once`, returns when the copy is complete or stuck.
 async fn report(mut migration: Migration, once: bool, output: OutputArgs) -> Result<(), Failure> {
-    let (mut copied_before, mut stuck_count) = (0, 0);
+    let mut copied_before = 0;
+    let mut stuck_count = 0;
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
         let discovered = migration.discover().await;
@@ -73,7 +74,8 @@ async fn report(mut migration: Migration, once: bool, output: OutputArgs) -> Res
             tracing::warn!(%error, "failed to copy new topics and groups");
         }
         let mut is_done = discovered.is_ok();
-        let (mut copied, mut error_text) = (0, discovered.err().map(|error| error.to_string()));
+        let mut copied = 0;
+        let mut error_text = discovered.err().map(|error| error.to_string());
         for topic in migration.topics() {
             let report = migration.sync(topic).await;
             is_done &= !topic.is_started() || report.left == Some(0) && report.warnings.is_none();

@@ -82,7 +82,8 @@ struct PolicyView {
 }
 
 pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin(), args.output);
+    let admin = args.admin.admin();
+    let output = args.output;
     let request = match args.command {
         PolicyCommand::List { user, read } => {
             let request = ListUsersRequest { local: read.local };

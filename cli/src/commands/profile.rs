@@ -148,7 +148,8 @@ pub fn addresses() -> &'static Addresses {
 /// Selects the addresses, TLS files and credentials of this process, in the order that `AFTER_HELP`
 /// describes. `flag` is the value of `--profile`.
 pub fn activate(flag: Option<String>) -> Result<(), Failure> {
-    let (mut addresses, mut security) = (Addresses::default(), Security::default());
+    let mut addresses = Addresses::default();
+    let mut security = Security::default();
     if flag.is_none() {
         addresses.endpoint = variable("RAFTMQ_ENDPOINT");
         addresses.admin = variable("RAFTMQ_ADMIN");
@@ -181,7 +182,8 @@ pub fn activate(flag: Option<String>) -> Result<(), Failure> {
 }
 
 pub fn run(args: ProfileArgs) -> Result<(), Failure> {
-    let (mut profiles, output) = (Profiles::read()?, args.output);
+    let mut profiles = Profiles::read()?;
+    let output = args.output;
     let (name, text) = match args.command {
         ProfileCommand::List => {
             let views = profiles.profiles.keys().map(|name| profiles.view(name));

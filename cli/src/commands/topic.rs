@@ -183,7 +183,8 @@ impl TopicType {
 }
 
 pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin(), args.output);
+    let admin = args.admin.admin();
+    let output = args.output;
     let ms = |duration: Duration| duration.as_millis() as u64;
     match args.command {
         TopicCommand::Create(create) => {
@@ -279,7 +280,8 @@ async fn confirm_update(
         return Ok(());
     }
     let view = ImpactView::new(preview.impact, &preview.missing_broker_groups);
-    let (name, count) = (&request.name, view.message_count);
+    let name = &request.name;
+    let count = view.message_count;
     let summary = format!("messages of topic {name} that would expire immediately: {count}");
     let question = format!("Keep the messages of topic {name} for a shorter time?");
     confirm.confirm(output, &view, |view| view.text(&summary), &question)
@@ -397,7 +399,8 @@ impl From<DescribeTopicResponse> for DescriptionView {
 }
 
 fn created_text(topic: &TopicView) -> String {
-    let (name, quoted_name) = (&topic.name, names::shell_quote(&topic.name));
+    let name = &topic.name;
+    let quoted_name = names::shell_quote(&topic.name);
     if topic.lite.is_some() {
         return format!(
             "topic {name} is ready for lite topics\n  \
@@ -445,7 +448,8 @@ fn updated_text(topic: &TopicView) -> String {
 
 fn list_text(topics: &[TopicView]) -> String {
     let broker_group_count = |topic: &TopicView| {
-        let (total, each) = (topic.queue_count, topic.queues_per_broker_group);
+        let total = topic.queue_count;
+        let each = topic.queues_per_broker_group;
         total.checked_div(each).filter(|count| *count > 1 && count * each == total)
     };
     let queues = |topic: &TopicView| match broker_group_count(topic) {

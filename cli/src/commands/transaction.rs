@@ -50,7 +50,8 @@ pub struct ResolveArgs {
 }
 
 pub async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin(), args.output);
+    let admin = args.admin.admin();
+    let output = args.output;
     match args.command {
         TransactionCommand::List { topic, count } => {
             let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };

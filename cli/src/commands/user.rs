@@ -90,7 +90,8 @@ impl From<User> for UserView {
 }
 
 pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
-    let (admin, output) = (args.admin.admin(), args.output);
+    let admin = args.admin.admin();
+    let output = args.output;
     match args.command {
         UserCommand::Create { name, secret_key, is_super } => {
             names::validate_user(&name).map_err(Failure::usage)?;

@@ -389,7 +389,8 @@ mod tests {
 
     #[test]
     fn remoting_advertise_port_requires_listener_and_valid_range() {
-        let (listen, advertise) = ("--remoting-listen=0.0.0.0:10911", "--remoting-advertise-port");
+        let listen = "--remoting-listen=0.0.0.0:10911";
+        let advertise = "--remoting-advertise-port";
         let forwarded = config(&[listen, &format!("{advertise}=30111")]).unwrap();
         assert_eq!(forwarded.remoting_advertise_port, Some(30_111));
         assert!(config(&[listen, &format!("{advertise}=65535")]).is_err());

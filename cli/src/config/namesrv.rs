@@ -125,7 +125,8 @@ mod tests {
             };
             settings.into_config().unwrap().is_open()
         };
-        let (everywhere, ca) = ("0.0.0.0:8081", Some("ca.pem"));
+        let everywhere = "0.0.0.0:8081";
+        let ca = Some("ca.pem");
         assert!(is_open(everywhere, None, None) && !is_open("127.0.0.1:8081", None, None));
         assert!(!is_open(everywhere, ca, None));
         assert!(is_open(everywhere, ca, Some(PlaintextMode::All)));

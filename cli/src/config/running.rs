@@ -80,7 +80,8 @@ impl RuntimeSettings {
         config: &Config,
     ) -> Self {
         let in_file = BrokerSettings::default().with_file(&config_args).unwrap_or_default();
-        let (set, in_file) = (fields(&overrides), fields(&in_file));
+        let set = fields(&overrides);
+        let in_file = fields(&in_file);
         let has =
             |fields: &Fields, key: &str| fields.get(key).is_some_and(|value| !value.is_null());
         let source = |key: &str| match (has(&set, key), has(&in_file, key)) {

@@ -230,7 +230,8 @@ pub async fn create_mirror_topic(
     }
     // The queues are spread over all broker groups of `to`, and can never be removed again.
     if settings.attributes.get("message.type").is_none_or(|kind| kind != "FIFO") {
-        let (sources, targets) = (sources.iter().map(|queue| &*queue.broker), to.brokers().await?);
+        let sources = sources.iter().map(|queue| &*queue.broker);
+        let targets = to.brokers().await?;
         let brokers = [sources.collect(), targets.iter().map(String::as_str).collect()];
         check_broker_group_counts(topic, brokers)?;
     }
@@ -486,7 +487,8 @@ mod tests {
         // An earlier attempt reached only broker `a`, where an operator then changed the group.
         let changed = json!({ "groupName": "usual", "retryMaxTimes": 3 });
         let created = Arc::new(Mutex::new(Vec::new()));
-        let (known, recorder) = (changed.clone(), created.clone());
+        let known = changed.clone();
+        let recorder = created.clone();
         let to = cluster(move |request| {
             let broker = request.field("bname");
             if request.code == codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG {

@@ -63,7 +63,8 @@ impl Migration {
     ) -> Result<Self, Failure> {
         check_distinct(&from, &to).await?;
         try_join_all([&from, &to].map(metadata::create_tools_group)).await?;
-        let (from, to) = (Arc::new(from), Arc::new(to));
+        let from = Arc::new(from);
+        let to = Arc::new(to);
         let mut migration =
             Self { from, to, selected_topics, topics: Vec::new(), tasks: JoinSet::new() };
         migration.discover().await?;
@@ -77,7 +78,8 @@ impl Migration {
     /// that failed earlier.
     pub async fn discover(&mut self) -> Result<(), RemotingError> {
         self.topics.retain(|topic| topic.queues.is_ok() || Instant::now() < topic.retry_at);
-        let (from, to) = (&self.from, &self.to);
+        let from = &self.from;
+        let to = &self.to;
         let mut names = if self.selected_topics.is_empty() {
             metadata::topics(from).await?
         } else {
@@ -170,8 +172,8 @@ async fn prepare(
 ) -> Result<Vec<Arc<MigratedQueue>>, RemotingError> {
     let pairs = metadata::copy_topic(from, to, topic).await?;
     let copy = |(source, target)| {
-        let (source, target) =
-            (RemoteQueue::new(from, topic, source), RemoteQueue::new(to, topic, target));
+        let source = RemoteQueue::new(from, topic, source);
+        let target = RemoteQueue::new(to, topic, target);
         Arc::new(MigratedQueue::new(QueueCopier::new(source, target)))
     };
     let queues: Vec<_> = pairs.into_iter().map(copy).collect();

@@ -183,7 +183,8 @@ impl MirroredTopic {
         if let ([one], [other]) = (&first[..], &second[..]) {
             return Ok(vec![[one, other]]);
         }
-        let (mut partners, mut unpaired) = (Vec::new(), Vec::new());
+        let mut partners = Vec::new();
+        let mut unpaired = Vec::new();
         'first: for one in first {
             for (position, other) in second.iter().enumerate() {
                 let queues = [one[0].clone(), other[0].clone()];

@@ -176,7 +176,9 @@ impl QueueCopier {
     /// and one retry count for all its messages. So are large messages, which the batch overhead
     /// could push over the broker's limit.
     async fn send(&self, records: &[Record]) -> Result<Vec<i64>, RemotingError> {
-        let (mut batch, mut bytes, mut offsets) = (Vec::new(), 0, Vec::new());
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut offsets = Vec::new();
         for record in records {
             let copy = self.copy_of(record);
             let size = copy.body.len() + copy.properties.len();
@@ -253,7 +255,8 @@ impl QueueCopier {
                     && record.system_flag & COMPRESSION_MASK != 0 =>
             {
                 let stored = self.store(request.with("f", 0)).await?;
-                let (topic, offset) = (&self.source.topic, record.queue_offset);
+                let topic = &self.source.topic;
+                let offset = record.queue_offset;
                 tracing::warn!(%error, topic, offset, "copied a message without decompressing it");
                 Ok(stored)
             }

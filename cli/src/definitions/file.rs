@@ -153,7 +153,8 @@ pub fn settings(resource: &impl Serialize) -> Table {
 /// Describes a TOML error by its line number. The line itself may contain a secret key.
 fn syntax_failure(error: &toml::de::Error, text: &str, source: &str) -> Failure {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-    let (line, message) = (before.matches('\n').count() + 1, error.message());
+    let line = before.matches('\n').count() + 1;
+    let message = error.message();
     let failure = Failure::usage(format!("{source}, line {line}: {message}"));
     // The message quotes an unknown name, and then the known names.
     let mut quoted = message.split('`').skip(1).step_by(2);
@@ -365,7 +366,8 @@ impl PolicyDefinition {
     pub fn summary(&self) -> String {
         let decision = if self.decision == Decision::Deny { "deny" } else { "allow" };
         let from = if self.source_ips.is_empty() { "" } else { " from " };
-        let (actions, source_ips) = (self.actions.join(","), self.source_ips.join(","));
+        let actions = self.actions.join(",");
+        let source_ips = self.source_ips.join(",");
         format!("{decision} {actions} on {}{from}{source_ips}", self.resource)
     }
 }

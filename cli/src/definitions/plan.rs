@@ -129,7 +129,8 @@ async fn plan_topic(
     };
     let is_lite = from.types.0.message_types == [MessageType::Lite];
     if to.queues < from.queues || is_lite && to.queues != from.queues {
-        let (from, to) = (from.queues, to.queues);
+        let from = from.queues;
+        let to = to.queues;
         change
             .errors
             .push(format!("queues cannot change from {from} to {to}; set queues = {from}"));
@@ -219,7 +220,8 @@ async fn plan_user(
         user.policies.clear();
         user
     };
-    let (bare_from, bare_to) = (from.map(without_policies), without_policies(to));
+    let bare_from = from.map(without_policies);
+    let bare_to = without_policies(to);
     let mut change = Change::new("user", name, bare_from.as_ref(), &bare_to);
     let Some(from) = from else {
         if to.secret.is_none() {
@@ -250,7 +252,8 @@ async fn plan_user(
         };
         if admin.call(compare, AdminClient::update_user).await?.secret_changed {
             request.secret = to.secret.clone();
-            let (from, to) = (Some("(old key)".into()), Some("(new key)".into()));
+            let from = Some("(old key)".into());
+            let to = Some("(new key)".into());
             change.differences.push(Difference { key: "secret_key".to_owned(), from, to });
         }
     }
@@ -269,7 +272,8 @@ impl Change {
         to: &T,
     ) -> Self {
         let mut previous = settings(from.unwrap_or(&T::default()));
-        let (mut differences, mut errors) = (Vec::new(), Vec::new());
+        let mut differences = Vec::new();
+        let mut errors = Vec::new();
         for (key, value) in settings(to) {
             let Some(previous) = previous.remove(&key).filter(|previous| *previous != value) else {
                 continue;
@@ -282,7 +286,8 @@ impl Change {
             differences.push(Difference { key, from: from.map(|_| previous), to: Some(value) });
         }
         let action = if from.is_some() { Action::Update } else { Action::Create };
-        let (name, requests) = (name.to_owned(), Vec::new());
+        let name = name.to_owned();
+        let requests = Vec::new();
         Self { kind, name, broker_group: None, action, differences, loss: None, requests, errors }
     }
 

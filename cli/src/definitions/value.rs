@@ -74,7 +74,8 @@ impl Spelling for Backoff {
         if *self == Backoff::default() {
             "default".to_owned()
         } else if self.delays_ms.is_empty() {
-            let (initial, max) = (duration(&self.initial_ms), duration(&self.max_ms));
+            let initial = duration(&self.initial_ms);
+            let max = duration(&self.max_ms);
             format!("exponential:initial={initial},max={max},multiplier={}", self.multiplier)
         } else {
             self.delays_ms.iter().map(duration).collect::<Vec<_>>().join(",")

@@ -55,7 +55,8 @@ impl Collector {
         let ((nodes, mut responded_ms), endpoints) = join(nodes, self.probe_endpoints()).await;
         // A failure is expected here: clients need not reach admin ports, and not every user may
         // read node status.
-        let (mut status_error, mut unchecked) = (None, Vec::new());
+        let mut status_error = None;
+        let mut unchecked = Vec::new();
         let Overview { broker_groups, missing, .. } = nodes.unwrap_or_else(|error| {
             if is_declined_by_a_broker(&error, &endpoints) {
                 status_error = Some(error.to_string());
@@ -108,7 +109,8 @@ impl Collector {
     /// and a permission, so the result is empty if a broker group in `topology` has no leader, and
     /// failures are ignored.
     pub async fn restrictions(&self, topology: &Topology) -> BTreeSet<String> {
-        let (admin, broker_groups) = (&self.admin, &topology.broker_groups);
+        let admin = &self.admin;
+        let broker_groups = &topology.broker_groups;
         let mut found = BTreeSet::new();
         if broker_groups.is_empty()
             || broker_groups.iter().any(|group| status::leader(group).is_none())
@@ -161,7 +163,8 @@ impl Collector {
         let most_lagging = lags.into_iter().max_by_key(|(_, lag_count)| *lag_count);
         let admin = scoped(admin, &most_lagging.unwrap_or_default().0);
         let describe = async || admin.call(request.clone(), AdminClient::describe_group).await;
-        let (before, started_at) = (describe().await?, Instant::now());
+        let before = describe().await?;
+        let started_at = Instant::now();
         let interval = if lag::has_offset_consumer(&before) {
             REMOTING_SAMPLE_INTERVAL
         } else {
@@ -194,7 +197,8 @@ impl Collector {
             ) => return Err(error.into()),
             Err(error) => (String::new(), Err(error)),
         };
-        let (before, started_at) = (TopicSample::from(before), Instant::now());
+        let before = TopicSample::from(before);
+        let started_at = Instant::now();
         let worst = worst_broker_group(admin).await?;
         let admin = scoped(admin, &part_name);
         // A leaderless broker group could not respond, so assume that it has the topic too, unless
@@ -384,7 +388,8 @@ async fn missing_resources(
         let listed = admin.call(request, AdminClient::list_missing_topics).await;
         (member.broker_name.clone(), listed.unwrap_or_default())
     });
-    let (mut topics, mut groups) = (Vec::new(), Vec::new());
+    let mut topics = Vec::new();
+    let mut groups = Vec::new();
     for (broker, listed) in join_all(lists).await {
         topics.extend(listed.topics.into_iter().map(|topic| (broker.clone(), topic)));
         groups.extend(listed.consumer_groups.into_iter().map(|group| (broker.clone(), group)));
@@ -432,7 +437,8 @@ async fn member_conflicts(
         listed.map(|listed| (listed.filter_conflicts, listed.shared_client_ids)).unwrap_or_default()
     });
     let (conflicts, shared): (Vec<_>, Vec<_>) = join_all(listed).await.into_iter().unzip();
-    let (mut conflicts, mut shared) = (conflicts.concat(), shared.concat());
+    let mut conflicts = conflicts.concat();
+    let mut shared = shared.concat();
     let mut seen = BTreeSet::new();
     conflicts.retain(|conflict| seen.insert((conflict.group.clone(), conflict.topic.clone())));
     seen.clear();

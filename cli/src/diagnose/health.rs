@@ -143,10 +143,12 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         return findings;
     }
     for member in &broker_group.members {
-        let (node_id, name) = (member.node_id, &member.broker_name);
+        let node_id = member.node_id;
+        let name = &member.broker_name;
         let problem = member.status.as_ref().map_or("", |status| &status.warnings);
         if !member.unreachable.is_empty() {
-            let (peer, cause) = (&member.peer_address, &member.unreachable);
+            let peer = &member.peer_address;
+            let cause = &member.unreachable;
             // Without a quorum, a node can neither rejoin with an empty disk nor be replaced.
             let fix = if status::has_quorum(broker_group) {
                 format!(
@@ -319,7 +321,8 @@ fn clock_readings(observations: &Observations) -> Vec<(String, u64)> {
 
 /// Reports clock skew. Each server read its clock between `requested_ms` and `responded_ms`.
 fn check_clocks(observations: &Observations) -> Vec<Finding> {
-    let (requested_ms, responded_ms) = (observations.requested_ms, observations.responded_ms);
+    let requested_ms = observations.requested_ms;
+    let responded_ms = observations.responded_ms;
     let clocks = clock_readings(observations);
     let ahead_ms = |clock_ms: u64| clock_ms.saturating_sub(responded_ms);
     let behind_ms = |clock_ms: u64| requested_ms.saturating_sub(clock_ms);
@@ -358,7 +361,8 @@ fn check_clocks(observations: &Observations) -> Vec<Finding> {
 
 fn check_disks(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let check_member = |member: &MemberStatus| {
-        let (status, reserve) = (member.status.as_ref()?, member.disk_reserve_bytes);
+        let status = member.status.as_ref()?;
+        let reserve = member.disk_reserve_bytes;
         // The broker accepts sends again only once free space exceeds the reserve by 25%.
         (status.disk_free_bytes < reserve + reserve / 4).then(|| {
             Finding::new(

@@ -43,7 +43,8 @@ impl Rates {
         let matching = |described: &DescribeGroupResponse| -> Vec<QueueProgress> {
             described.progress.iter().filter(|queue| predicate(queue)).cloned().collect()
         };
-        let (before, after) = (matching(&observations.before), matching(&observations.after));
+        let before = matching(&observations.before);
+        let after = matching(&observations.after);
         let end = |queue: &QueueProgress| ((queue.topic.clone(), queue.queue_id), queue.max_offset);
         let ends: BTreeMap<_, _> = before.iter().map(end).collect();
         let arrived = after.iter().map(end).map(|(key, end)| {
@@ -68,7 +69,8 @@ pub fn has_offset_consumer(described: &DescribeGroupResponse) -> bool {
 
 pub fn diagnose(observations: &Observations) -> Finding {
     if let Some(broker_group) = &observations.leaderless {
-        let (count, all) = (status::statuses(broker_group).count(), broker_group.members.len());
+        let count = status::statuses(broker_group).count();
+        let all = broker_group.members.len();
         let problem =
             format!("messages are not delivered: {}", status::no_leader_text(broker_group));
         let evidence = vec![format!("reachable nodes: {count} of {all}")];
@@ -477,7 +479,8 @@ mod tests {
         assert_eq!(found.fix, "raftmq topic list");
         let found = diagnose_after(|group| {
             group.progress = vec![queue(1100, [0; 4])];
-            let (topic, expressions) = ("orders".to_owned(), vec!["nobodys".to_owned()]);
+            let topic = "orders".to_owned();
+            let expressions = vec!["nobodys".to_owned()];
             group.filters = vec![TopicFilters { topic, expressions }];
         });
         assert!(found.problem.contains("its filters do not match"), "{found:?}");

@@ -112,7 +112,8 @@ pub fn diagnose(observations: &Observations) -> Finding {
 
 /// Checks that `sender` may send to `topic`.
 fn check_sender(sender: &Sender, topic: &str) -> Option<Finding> {
-    let (name, quoted_name) = (&sender.name, names::shell_quote(&sender.name));
+    let name = &sender.name;
+    let quoted_name = names::shell_quote(&sender.name);
     match &sender.user {
         None => Some(Finding::new(format!("user {name} does not exist"), "raftmq user list")),
         Some(user) if user.disabled => Some(Finding::new(
@@ -132,7 +133,8 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
     if status::leader(&observations.broker_group).is_none() {
         return Finding::new(status::no_leader_text(&observations.broker_group), status);
     }
-    let (name, quoted_name) = (&observations.topic, names::shell_quote(&observations.topic));
+    let name = &observations.topic;
+    let quoted_name = names::shell_quote(&observations.topic);
     let described = match &observations.after {
         TopicSample::Topic(described) => described,
         TopicSample::Missing => {
@@ -191,7 +193,8 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
             ),
         );
     }
-    let (count, max) = (topic.lite_topic_count, topic.lite_topics_max);
+    let count = topic.lite_topic_count;
+    let max = topic.lite_topics_max;
     if max > 0 && count >= u64::from(max) {
         return Finding::new(
             format!(

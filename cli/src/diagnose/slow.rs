@@ -85,7 +85,8 @@ fn find_cause(observations: &Observations) -> Finding {
     let needed = (observations.broker_group.voter_count / 2) as usize;
     let needed = needed.checked_sub(1).and_then(|last| followers.get(last));
     if let Some(follower) = needed.filter(|follower| follower.disk_wait_ms >= SLOW_DISK_WAIT_MS) {
-        let (node_id, ms) = (follower.node_id, follower.disk_wait_ms);
+        let node_id = follower.node_id;
+        let ms = follower.disk_wait_ms;
         return Finding::new(
             format!(
                 "the disk of node {node_id} delays sends by up to {ms} ms, and the quorum needs \
@@ -113,7 +114,8 @@ fn find_cause(observations: &Observations) -> Finding {
         );
     }
     if let Some(time) = observations.leader_round_trip.filter(|time| *time >= SLOW_ROUND_TRIP) {
-        let (time, host) = (output::duration(time), host(&leader.client_address));
+        let time = output::duration(time);
+        let host = host(&leader.client_address);
         return Finding::new(
             format!("the network from here to the leader is slow: a round trip takes {time}"),
             format!("ping {host}"),

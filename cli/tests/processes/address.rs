@@ -85,7 +85,8 @@ fn name_server_leads_to_a_broker_group_without_a_route() {
 fn client_port_is_an_endpoint_and_wrong_ports_are_named() {
     let mut cluster = Cluster::start(1);
     let waiting = cluster.run_new(2);
-    let (node, waiting) = (&cluster.nodes[0], &cluster.nodes[waiting]);
+    let node = &cluster.nodes[0];
+    let waiting = &cluster.nodes[waiting];
     for address in [
         format!("--endpoint {}", node.client()),
         format!("--admin {},{}", waiting.admin(), node.admin()),
@@ -108,7 +109,8 @@ fn client_port_is_an_endpoint_and_wrong_ports_are_named() {
 #[test]
 fn profile_connects_to_a_secured_cluster() {
     let mut cluster = Cluster::new(1);
-    let (host, endpoint) = (cluster.nodes[0].host.clone(), cluster.nodes[0].client());
+    let host = cluster.nodes[0].host.clone();
+    let endpoint = cluster.nodes[0].client();
     let directory = cluster.dir.path().display().to_string();
     assert_eq!(run(&format!("init-security {host} --directory {directory}")).code(), 0);
     cluster.options = vec![

@@ -51,7 +51,8 @@ fn backup_under_load_restores_every_message_and_offset() {
 
     let name = created["name"].as_str().unwrap();
     let mut restored = restore(&cluster, &format!("{backup_dir} --backup {name}"));
-    let (after, all) = (messages(&restored, "load"), messages(&cluster, "load"));
+    let after = messages(&restored, "load");
+    let all = messages(&cluster, "load");
     assert!(before.iter().all(|message| after.contains(message)), "a message is missing");
     assert!(after.iter().all(|message| all.contains(message)), "a message is unexpected");
     assert_eq!(messages(&restored, "t"), messages(&cluster, "t"));
@@ -126,7 +127,8 @@ fn backups_are_atomic_and_incremental_and_verify_detects_corruption() {
 #[test]
 fn tiered_messages_are_restored_without_the_tiered_storage() {
     let (mut cluster, tier) = start_tiered();
-    let (backup_dir, endpoint) = (default_backup_dir(&cluster), cluster.nodes[0].client());
+    let backup_dir = default_backup_dir(&cluster);
+    let endpoint = cluster.nodes[0].client();
     cluster.ok("topic create prices --type compacted");
     cluster.send(0);
     for price in ["1.07", "1.08"] {
@@ -176,8 +178,8 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
 #[test]
 fn verify_checks_tiered_objects_or_reports_them_as_unchecked() {
     let (cluster, tier) = start_tiered();
-    let (backup_dir, tiered_storage_url) =
-        (default_backup_dir(&cluster), format!("--tiered-storage-url={}", tier.display()));
+    let backup_dir = default_backup_dir(&cluster);
+    let tiered_storage_url = format!("--tiered-storage-url={}", tier.display());
     while !tier.exists() {
         cluster.fill(0);
     }
@@ -242,7 +244,8 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
     }
     let sent = messages(&cluster, "t");
     eventually("the last node has caught up", || {
-        let (own, leader) = (cluster.status_of(2)?, cluster.status_of(cluster.leader())?);
+        let own = cluster.status_of(2)?;
+        let leader = cluster.status_of(cluster.leader())?;
         (own["applied_index"] == leader["applied_index"]).then_some(())
     });
     let old_id = cluster.group_status(2)["broker_group_id"].as_str().unwrap().to_owned();

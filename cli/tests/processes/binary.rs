@@ -410,9 +410,11 @@ fn dev_auto_creates_resources_and_limits_can_be_updated() {
 #[test]
 fn config_show_reports_sources_and_values_after_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, data_dir) = (dir.path().join("broker.toml"), dir.path().join("data"));
+    let file = dir.path().join("broker.toml");
+    let data_dir = dir.path().join("data");
     std::fs::write(&file, "retention = '1s'\nbootstrap_user = 'admin:long-secret-key'").unwrap();
-    let (file_text, data_dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
+    let file_text = file.to_str().unwrap();
+    let data_dir = data_dir.to_str().unwrap();
     let host = unique_host().to_string();
     let mut broker = command(&["broker", "--config", file_text, "--data-dir", data_dir]);
     broker.args(listen_args(&host, PORT)).arg("--flush=async").env_remove("RUST_LOG");
@@ -442,7 +444,8 @@ fn config_show_reports_sources_and_values_after_restart() {
     std::fs::write(&file, "bootstarp_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
     assert!(shown[0]["problem"].as_str().unwrap().contains("would fail to restart"), "{shown}");
-    let (admin, client) = (format!("{host}:{}", PORT + 2), format!("{host}:{PORT}"));
+    let admin = format!("{host}:{}", PORT + 2);
+    let client = format!("{host}:{PORT}");
     let doctor = raftmq(&["doctor", "--admin", &admin, "--endpoint", &client]);
     assert!(doctor.out().contains("broker-a-1 would fail to restart"), "{}", doctor.out());
     assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
@@ -775,7 +778,8 @@ fn migration_reports_queues_that_it_does_not_copy() {
     let options = ["--auto-create-topics=false"];
     let (_from, from) = start_dev(&dir.path().join("from"), &options);
     let (_to, to) = start_dev(&dir.path().join("to"), &options);
-    let ((admin, client), (new_admin, _)) = (command_runners(from), command_runners(to));
+    let (admin, client) = command_runners(from);
+    let (new_admin, _) = command_runners(to);
     admin("topic create orders --queues 1").json();
     retry(|| client("message send orders x"));
     let [from, to] = [from, to].map(|port| format!("127.0.0.1:{port}"));
@@ -846,7 +850,8 @@ fn thousands_of_idle_connections_do_not_affect_remoting_clients() {
     setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
     // Open fewer connections if other tests in this process would run out of descriptors.
     let rounds = (hard.unwrap_or(u64::MAX) / 400).min(30);
-    let (dir, host) = (tempfile::tempdir().unwrap(), unique_host().to_string());
+    let dir = tempfile::tempdir().unwrap();
+    let host = unique_host().to_string();
     let is_free = |port: u16| std::net::TcpListener::bind((host.as_str(), port)).is_ok();
     let (port, vip) =
         if (10_909..=10_917).all(is_free) { (10_911, 10_909) } else { (PORT + 6, PORT + 4) };
@@ -1003,7 +1008,8 @@ fn broker_starts_with_a_corrupt_state_store() {
         std::fs::write(path, bytes).unwrap();
     }
 
-    let (port_text, data_dir) = (port.to_string(), dir.path().to_str().unwrap());
+    let port_text = port.to_string();
+    let data_dir = dir.path().to_str().unwrap();
     let args = ["dev", "--nodes", "1", "--port", &port_text, "--data-dir", data_dir];
     let mut dev = Server::start(&mut command(&args));
     assert!(dev.next_line_with("RaftMQ is ready").is_some(), "the process exited during startup");

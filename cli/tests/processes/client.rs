@@ -23,7 +23,8 @@ async fn consumer(endpoint: &FakeServer) -> Consumer {
 
 #[tokio::test]
 async fn a_failed_send_goes_to_the_next_broker_under_the_same_id() {
-    let (one, other) = (FakeServer::start().await, FakeServer::start().await);
+    let one = FakeServer::start().await;
+    let other = FakeServer::start().await;
     one.set_route(&[("a-1", &one.address()), ("a-2", &other.address())]);
     one.set_send_code(Code::InternalServerError);
 
@@ -192,7 +193,8 @@ async fn recall_fails_over_to_another_node() {
 
 #[tokio::test]
 async fn a_recall_finds_the_broker_group_that_has_the_message() {
-    let (one, other) = (FakeServer::start().await, FakeServer::start().await);
+    let one = FakeServer::start().await;
+    let other = FakeServer::start().await;
     one.set_route(&[("b-1", &other.address())]);
     let message = OutgoingMessage::new("x");
     producer(&one).await.send(&message).await.unwrap();
@@ -203,7 +205,8 @@ async fn a_recall_finds_the_broker_group_that_has_the_message() {
 
 #[tokio::test]
 async fn lite_subscription_is_sent_to_every_broker_group() {
-    let (one, other) = (FakeServer::start().await, FakeServer::start().await);
+    let one = FakeServer::start().await;
+    let other = FakeServer::start().await;
     one.set_route(&[("a-1", &one.address()), ("b-1", &other.address())]);
     let options = ConsumerOptions::new(vec![one.address()], "demo", "g");
     let options = ConsumerOptions { lite_topics: vec!["s".to_owned()], ..options };
@@ -213,8 +216,9 @@ async fn lite_subscription_is_sent_to_every_broker_group() {
 
 #[tokio::test]
 async fn acks_fail_over_to_a_node_of_the_same_broker_group() {
-    let (one, other, other_group) =
-        (FakeServer::start().await, FakeServer::start().await, FakeServer::start().await);
+    let one = FakeServer::start().await;
+    let other = FakeServer::start().await;
+    let other_group = FakeServer::start().await;
     one.set_route(&[("a-1", &one.address())]);
     producer(&one).await.send(&OutgoingMessage::new("x")).await.unwrap();
     let consumer = consumer(&one).await;

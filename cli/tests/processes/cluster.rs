@@ -123,8 +123,11 @@ impl Node {
 impl Cluster {
     /// Creates `count` initial members without starting them.
     pub fn new(count: u64) -> Self {
-        let (name_server, dir) = (String::new(), tempfile::tempdir().unwrap());
-        let (options, variables, node_variables) = (vec![], vec![], vec![]);
+        let name_server = String::new();
+        let dir = tempfile::tempdir().unwrap();
+        let options = vec![];
+        let variables = vec![];
+        let node_variables = vec![];
         let mut cluster = Self {
             name_server,
             options,
@@ -330,7 +333,8 @@ impl Cluster {
 
     /// Starts a process that sends to topic `load` through `node` for `seconds`.
     pub fn load(&self, node: usize, seconds: u32) -> Child {
-        let (client, seconds) = (self.nodes[node].client(), seconds.to_string());
+        let client = self.nodes[node].client();
+        let seconds = seconds.to_string();
         let mut load = command(&["bench", "send", "--topic", "load", "--endpoint", &client]);
         load.args(["--seconds", &seconds, "--warmup-seconds", "0", "--rate", "100"]);
         load.args(["--concurrency", "8", "--output", "json"]);

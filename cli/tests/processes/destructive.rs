@@ -104,14 +104,16 @@ fn nothing_is_lost_without_a_confirmation() {
 
 /// Runs a command on a terminal until it asks `question`. Returns the process and its output.
 fn run_until_asked(cluster: &Cluster, line: &str, question: &str) -> (Child, String) {
-    let (binary, admin) = (shell_quote(env!("CARGO_BIN_EXE_raftmq")), cluster.nodes[0].admin());
+    let binary = shell_quote(env!("CARGO_BIN_EXE_raftmq"));
+    let admin = cluster.nodes[0].admin();
     let line = format!("{binary} {line} --admin {admin}");
     // `script` runs the command on a pseudo-terminal.
     let mut script = Command::new("script");
     script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
     script.env_clear().envs(std::env::var("PATH").map(|path| ("PATH", path)));
     script.stdin(Stdio::piped());
-    let (mut child, mut shown) = (spawn(script), Vec::new());
+    let mut child = spawn(script);
+    let mut shown = Vec::new();
     while !shown.ends_with(format!("{question} [y/N] ").as_bytes()) {
         let mut byte = [0];
         let read = child.stdout.as_mut().unwrap().read_exact(&mut byte);

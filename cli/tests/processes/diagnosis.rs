@@ -142,7 +142,8 @@ fn debug_bundle_covers_all_servers_names_missing_ones_and_has_no_secrets() {
     cluster.wait_for_voters(&[1, 2, 3]);
     let bundle = |cluster: &Cluster, name: &str| {
         let path = cluster.dir.path().join(name);
-        let (file, endpoint) = (path.display(), &cluster.name_server);
+        let file = path.display();
+        let endpoint = &cluster.name_server;
         let output = cluster.cli(&format!("debug bundle --file {file} --endpoint {endpoint}"));
         let mut archive = String::new();
         let mut decoder = flate2::read::GzDecoder::new(std::fs::File::open(&path).unwrap());

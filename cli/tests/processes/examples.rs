@@ -151,7 +151,8 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Self {
-        let (mut name_server, mut cluster) = (Cluster::new(1), Cluster::new(3));
+        let mut name_server = Cluster::new(1);
+        let mut cluster = Cluster::new(3);
         name_server.run_name_server(0);
         cluster.name_server = name_server.nodes[0].client();
         (0..3).for_each(|node| cluster.run(node));
@@ -316,7 +317,8 @@ impl Fixture {
     fn add_dead_letter(&self, group: &str) {
         let (topic, group) = if group == "GROUP" { ("t", "g") } else { ("orders", group) };
         self.setup(&format!("raftmq message send {topic} x --tag stale"));
-        let (broker, kind) = ([self.cluster.nodes[0].client()], ClientType::SimpleConsumer);
+        let broker = [self.cluster.nodes[0].client()];
+        let kind = ClientType::SimpleConsumer;
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             let consumer = DirectConsumer::start(&broker, topic, group, kind).unwrap();
             for message in consumer.receive(ReceiveOptions::default(), "").await.unwrap() {
@@ -350,7 +352,8 @@ impl Fixture {
     /// Returns the shell command to run for `example`.
     fn substitute(&self, example: &str) -> String {
         let is_transaction = example.starts_with("raftmq transaction");
-        let (name_server, node) = (self.name_server.nodes[0].client(), &self.cluster.nodes[0]);
+        let name_server = self.name_server.nodes[0].client();
+        let node = &self.cluster.nodes[0];
         let value = |word: &str| match word {
             "TOPIC" | "orders" if is_transaction => "half".to_owned(),
             "7F0000010A2B" => self.values["TRANSACTION"].clone(),

@@ -30,7 +30,8 @@ impl BrokerGroups {
             broker_group.options = vec!["--broker-group".to_owned(), name.to_owned()];
             broker_group
         };
-        let (mut a, b) = (broker_group("a"), broker_group("b"));
+        let mut a = broker_group("a");
+        let b = broker_group("b");
         a.run(0);
         a.wait_for_voters(&[1]);
         Self { name_servers, a, b }
@@ -110,7 +111,8 @@ fn metadata_propagates_to_every_broker_group() {
 
 #[test]
 fn mirror_keeps_its_pairs_when_broker_groups_are_added() {
-    let (mut east, mut west) = (BrokerGroups::start(), BrokerGroups::start());
+    let mut east = BrokerGroups::start();
+    let mut west = BrokerGroups::start();
     let endpoints = [&east, &west].map(|site| site.name_servers.nodes[0].client());
     let mirror = east.name_servers.add(0);
     let run_mirror = |host: &mut Cluster| {
@@ -170,7 +172,8 @@ fn mirror_keeps_its_pairs_when_broker_groups_are_added() {
 
 #[test]
 fn mirror_creates_no_topic_while_a_broker_group_is_missing() {
-    let (mut east, mut west) = (BrokerGroups::start(), BrokerGroups::start());
+    let mut east = BrokerGroups::start();
+    let mut west = BrokerGroups::start();
     east.run_b();
     east.a.ok("topic create t --queues 2");
     let [one, other] = [&east, &west].map(|site| site.name_servers.nodes[0].client());
@@ -425,7 +428,8 @@ fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     assert_eq!(bodies(&broker_groups.a, "orders"), sent);
     assert!(field_values(&broker_groups.a.ok("group list --local"), "name").contains("readers"));
 
-    let (mut name_servers, mut foreign) = (Cluster::new(1), Cluster::new(1));
+    let mut name_servers = Cluster::new(1);
+    let mut foreign = Cluster::new(1);
     name_servers.run_name_server(0);
     foreign.name_server = name_servers.nodes[0].client();
     foreign.run(0);
@@ -482,7 +486,8 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     // the mirror runs.
     let mut site = BrokerGroups::start();
     site.run_b();
-    let (mirror, other) = (site.name_servers.add(0), site.name_servers.nodes[0].client());
+    let mirror = site.name_servers.add(0);
+    let other = site.name_servers.nodes[0].client();
     site.name_servers.nodes[mirror].spawn(command(&[
         "mirror",
         &name_server,

@@ -195,7 +195,8 @@ fn a_group_grows_and_shrinks_under_load() {
 fn removal_that_would_lose_the_quorum_is_rejected() {
     let mut cluster = Cluster::start(3);
     let victim = cluster.follower();
-    let (dead, leader) = (cluster.nodes[victim].id, cluster.nodes[cluster.leader()].id);
+    let dead = cluster.nodes[victim].id;
+    let leader = cluster.nodes[cluster.leader()].id;
     let other = 6 - dead - leader;
     cluster.nodes[victim].kill();
     let rejected = cluster.cli(&format!("cluster remove-node {other} --execute"));
@@ -224,7 +225,8 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     let segments = segments.map(|file| file.unwrap().path());
     let newest =
         segments.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max();
-    let (newest, bytes) = (newest.as_ref().unwrap(), std::fs::read(newest.as_ref().unwrap()));
+    let bytes = std::fs::read(newest.as_ref().unwrap());
+    let newest = newest.as_ref().unwrap();
     let bytes = bytes.unwrap();
     // Preallocated zeros follow the last entry.
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
@@ -303,9 +305,10 @@ fn drained_node_replaces_a_dead_node_in_routes() {
     let mut cluster = Cluster::start(3);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let leader = cluster.leader();
-    let (drained, dead) = ((leader + 1) % 3, (leader + 2) % 3);
-    let (leader_address, dead_address) =
-        (cluster.nodes[leader].client(), cluster.nodes[dead].client());
+    let drained = (leader + 1) % 3;
+    let dead = (leader + 2) % 3;
+    let leader_address = cluster.nodes[leader].client();
+    let dead_address = cluster.nodes[dead].client();
     let route = || runtime.block_on(probe::route(&leader_address, "t")).ok();
     eventually("the route has all nodes", || route().filter(|route| route.brokers.len() == 3));
     cluster.ok(&format!("cluster drain-node {} --wait-for-clients 0s", cluster.nodes[drained].id));
@@ -321,7 +324,8 @@ fn drained_node_replaces_a_dead_node_in_routes() {
 #[test]
 fn drain_node_retries_when_the_node_does_not_respond() {
     let mut cluster = Cluster::start(1);
-    let (drain, admin) = (cluster.command("cluster drain-node 1"), cluster.nodes[0].admin());
+    let drain = cluster.command("cluster drain-node 1");
+    let admin = cluster.nodes[0].admin();
     cluster.nodes[0].kill();
     let unresponsive = std::net::TcpListener::bind(admin).unwrap();
     let drain = spawn(drain);
@@ -385,7 +389,8 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     let add = spawn(cluster.command(&format!("cluster add-node {peer}")));
     let status = eventually("the new node is fetching the log", || {
         let status = cluster.status_of_member(0, 2)?;
-        let (fetched, total) = (&status["fetched_bytes"], &status["fetch_total_bytes"]);
+        let fetched = &status["fetched_bytes"];
+        let total = &status["fetch_total_bytes"];
         (0 < fetched.as_u64()? && fetched.as_u64() < total.as_u64() && total.as_u64()? > 2 << 20)
             .then_some(status)
     });
@@ -558,7 +563,9 @@ fn bootstrap_with_crashes(delay_ms: u64) {
 
 #[test]
 fn group_name_stays_with_the_first_group_that_registered_it() {
-    let (mut real, mut stray, mut servers) = (Cluster::new(1), Cluster::new(1), Cluster::new(1));
+    let mut real = Cluster::new(1);
+    let mut stray = Cluster::new(1);
+    let mut servers = Cluster::new(1);
     servers.run_name_server(0);
     let address = servers.nodes[0].client();
     (real.name_server, stray.name_server) = (address.clone(), address.clone());

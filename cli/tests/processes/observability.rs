@@ -12,7 +12,8 @@ const DEBUG_MARKS: [&str; 7] = ["Some(", "=None", "Ok(", "Err(", " { ", "=[", "o
 
 /// Starts three brokers one after another, and then their name server.
 fn start() -> (Cluster, Cluster) {
-    let (mut brokers, mut name_server) = (Cluster::new(3), Cluster::new(1));
+    let mut brokers = Cluster::new(3);
+    let mut name_server = Cluster::new(1);
     brokers.name_server = name_server.nodes[0].client();
     brokers.run(0);
     wait_for_line(&brokers.nodes[0], &["node problem detected", &brokers.nodes[1].peer()]);
@@ -208,7 +209,8 @@ fn documented_metrics() -> BTreeMap<String, [String; 3]> {
 
 /// Asserts that every series of a `scrape` has the type and the labels on the reference page.
 fn assert_types_and_labels_are_documented(scrape: &str) {
-    let (documented, mut expected) = (documented_metrics(), BTreeSet::new());
+    let documented = documented_metrics();
+    let mut expected = BTreeSet::new();
     for line in scrape.lines() {
         if let Some((name, kind)) =
             line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
@@ -250,7 +252,8 @@ fn reference_page_describes_every_metric() {
 fn sources() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let crates = ["broker", "cli", "client", "env", "namesrv", "proto", "raft-store", "transport"];
-    let (mut pending, mut sources) = (Vec::from(crates.map(|name| root.join(name))), Vec::new());
+    let mut pending = Vec::from(crates.map(|name| root.join(name)));
+    let mut sources = Vec::new();
     while let Some(path) = pending.pop() {
         let name = path.strip_prefix(root).unwrap().display().to_string();
         if path.is_dir() && !path.ends_with("tests") {

@@ -56,7 +56,8 @@ struct Servers {
 impl Servers {
     fn start() -> Self {
         let mut name_server = Cluster::new(1);
-        let (authority, directory) = (Authority::new().unwrap(), name_server.dir.path().to_owned());
+        let authority = Authority::new().unwrap();
+        let directory = name_server.dir.path().to_owned();
         let write = |name: &str, pem: &str| {
             std::fs::write(directory.join(name), pem).unwrap();
             directory.join(name).to_str().unwrap().to_owned()
@@ -103,7 +104,8 @@ impl Servers {
             let described = groups[0].cli("topic describe own-topic --broker-group b");
             described.status.success().then_some(())
         });
-        let (operator, broker) = (connector(&ca, &operator), connector(&ca, &broker));
+        let operator = connector(&ca, &operator);
+        let broker = connector(&ca, &broker);
         Self { groups, _name_server: name_server, shims, operator, broker }
     }
 }
@@ -447,8 +449,8 @@ async fn no_request_reaches_the_resources_of_another_user_at_any_node() {
     wait_for_audit_line(other.node, &["synchronizing a user", "\"deleted\"", "\"delete\""]).await;
     let status = as_admin(leader.node, "GET /v1/cluster", Value::Null).await;
     let user = json!({ "name": "back-door", "secret": { "key": "a-forged-secret-key" } });
-    let (create, group_id) =
-        (matrix.generator.admin("CreateUser", &user), &status["broker_group_id"]);
+    let create = matrix.generator.admin("CreateUser", &user);
+    let group_id = &status["broker_group_id"];
     let leader_node = &a.nodes[a.leader()];
     let outcome = create.send_as_peer(leader_node, &broker, group_id.as_u64().unwrap()).await;
     assert_eq!(outcome, Outcome::Succeeded);
@@ -488,7 +490,8 @@ async fn denials_logins_and_browser_sends_share_the_audit_quota_of_their_user() 
 
     let started = Instant::now();
     // Continue until any one kind of request would exceed the quota if it were exempt.
-    let (mut rounds, mut lines_max) = (0, 0);
+    let mut rounds = 0;
+    let mut lines_max = 0;
     while rounds <= lines_max || !node.log().contains("suppressed audit lines") {
         assert!(started.elapsed() < TEST_TIMEOUT, "{rounds} rounds did not exceed the quota");
         // The requests are concurrent, so that a busy machine still reaches the necessary rate.

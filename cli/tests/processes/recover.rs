@@ -25,7 +25,8 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     let expected = read(cluster);
     cluster.nodes.retain(|node| node.is_up());
     cluster.options.retain(|option| !SMALL_LOG.contains(&option.as_str()));
-    let (options, first_id) = (cluster.options.clone(), cluster.nodes[0].id);
+    let options = cluster.options.clone();
+    let first_id = cluster.nodes[0].id;
     for id in [11, 12] {
         let node = cluster.run_new(id);
         cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[node].peer()));
@@ -131,7 +132,8 @@ fn copy(from: &Path, to: &Path) {
 fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
     let mut cluster = start(1, &[]);
     cluster.nodes[0].stop();
-    let (data, original) = (cluster.nodes[0].dir.clone(), cluster.dir.path().join("original"));
+    let data = cluster.nodes[0].dir.clone();
+    let original = cluster.dir.path().join("original");
     let index = corrupt(&data, "order-2");
     copy(&data, &original);
 
@@ -247,7 +249,8 @@ fn recovered_group_asks_for_the_old_folder_before_its_first_tiering_round() {
 #[test]
 fn recovery_merges_intact_entries_from_corrupt_sources() {
     let mut cluster = start(3, &[]);
-    let (sent, backup_dir) = (messages(&cluster, "orders"), cluster.dir.path().join("backups"));
+    let sent = messages(&cluster, "orders");
+    let backup_dir = cluster.dir.path().join("backups");
     cluster.ok(&format!("backup create {}", backup_dir.display()));
     for body in ["order-5", "order-6", "order-7"] {
         client(&format!("message send orders {body}"), &cluster.nodes[0].client());
@@ -313,7 +316,8 @@ fn an_accepted_loss_removes_messages_and_timers_and_the_group_continues() {
 #[test]
 fn node_with_a_diverged_state_store_rebuilds_it() {
     let mut cluster = start(3, &[]);
-    let (sent, diverged) = (messages(&cluster, "orders"), cluster.follower());
+    let sent = messages(&cluster, "orders");
+    let diverged = cluster.follower();
     cluster.nodes[diverged].stop();
     let store = StateStore::open(&cluster.nodes[diverged].dir.join("state")).unwrap();
     let mut batch = store.batch(store.applied().state_hash);
@@ -335,7 +339,8 @@ fn node_with_a_diverged_state_store_rebuilds_it() {
 #[test]
 fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
     let mut cluster = start(3, &[]);
-    let (node, older) = (cluster.follower(), cluster.dir.path().join("older"));
+    let node = cluster.follower();
+    let older = cluster.dir.path().join("older");
     let data = cluster.nodes[node].dir.clone();
     cluster.nodes[node].stop();
     copy(&data, &older);
@@ -370,7 +375,8 @@ fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
 #[test]
 fn copy_from_before_the_group_grew_does_not_lead_alone() {
     let mut cluster = start(1, &[]);
-    let (data, older) = (cluster.nodes[0].dir.clone(), cluster.dir.path().join("older"));
+    let data = cluster.nodes[0].dir.clone();
+    let older = cluster.dir.path().join("older");
     cluster.nodes[0].stop();
     copy(&data, &older);
     cluster.run(0);

@@ -77,7 +77,8 @@ fn check_archives(prepare: impl Fn(&Path)) {
         prepare(&root);
         cluster.run(0);
         cluster.wait_for_voters(&[1]);
-        let (actual, stored) = (contents(&cluster), &expected["contents"]);
+        let actual = contents(&cluster);
+        let stored = &expected["contents"];
         assert!(includes(&actual, stored), "{archive:?}: {actual:#}\nexpected {stored:#}");
         let handle = expected["recall_handle"].as_str().unwrap();
         let endpoint = cluster.nodes[0].client();
@@ -121,7 +122,8 @@ fn write_data_fixture_for_this_release() {
     let root = cluster.dir.path().to_owned();
     std::fs::create_dir(root.join("tier")).unwrap();
     let binary = std::env::var_os("RAFTMQ_BIN").unwrap_or(env!("CARGO_BIN_EXE_raftmq").into());
-    let (node, mut broker) = (&mut cluster.nodes[0], Command::new(binary));
+    let node = &mut cluster.nodes[0];
+    let mut broker = Command::new(binary);
     broker.args(launch::broker_args(1, &node.dir, &node.host, PORT, &[(1, node.peer())], ""));
     broker.args(["--segment-size=4KiB", "--local-retention=0", "--retention-check-interval=200ms"]);
     broker.args(&cluster.options);

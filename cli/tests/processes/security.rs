@@ -137,7 +137,8 @@ fn name_server_certificate_grants_no_broker_or_operator_access() {
 
 #[test]
 fn commands_verify_the_nodes_that_a_tls_name_server_lists() {
-    let (mut cluster, mut name_servers) = (Cluster::new(1), Cluster::new(1));
+    let mut cluster = Cluster::new(1);
+    let mut name_servers = Cluster::new(1);
     let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
     init_security(&directory);
     let files = |name: &str| {
@@ -250,7 +251,8 @@ fn broker_does_not_sync_users_with_a_name_server_that_poses_as_a_broker_group() 
     let mut cluster = Cluster::new(1);
     let directory = cluster.dir.path().join("security");
     init_security(directory.to_str().unwrap());
-    let (certificate, key) = (directory.join("namesrv.crt"), directory.join("namesrv.key"));
+    let certificate = directory.join("namesrv.crt");
+    let key = directory.join("namesrv.key");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     cluster.name_server = runtime.block_on(async {
         let tls = Tls::Files { certificate, key, ca: None }.load(Role::NameServer, &[], None);
@@ -345,7 +347,8 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
         // The first iteration sends through the name server, so the broker can log `other` only if
         // the name server forwarded that address.
         eventually("the audit log names the client", || {
-            let (log, from) = (cluster.nodes[0].log(), format!("from={other} "));
+            let log = cluster.nodes[0].log();
+            let from = format!("from={other} ");
             log.lines().any(|line| line.contains("refused") && line.contains(&from)).then_some(())
         });
     }

@@ -88,7 +88,8 @@ fn any_node_reports_and_changes_the_whole_cluster() {
     for (hours, node) in (1..).zip([a, b, b, a, b]) {
         client(&format!("message send later x --delay {hours}h"), &node.nodes[0].client());
     }
-    let (mut listed, mut after) = (Vec::new(), String::new());
+    let mut listed = Vec::new();
+    let mut after = String::new();
     while listed.is_empty() || !after.is_empty() {
         let page = get(a, &format!("delayed?count=2&after={after}"));
         listed.extend(page["messages"].as_array().unwrap().clone());
@@ -163,7 +164,8 @@ fn search_and_tail_cover_all_broker_groups() {
         client(&format!("message send t order-{number} --tag new"), &node.nodes[0].client());
     }
     for (order, expected) in [("false", "ababba"), ("true", "abbaba")] {
-        let (mut listed, mut cursor) = (String::new(), String::new());
+        let mut listed = String::new();
+        let mut cursor = String::new();
         loop {
             let scan = format!("scan.tags=new&scan.limit=2&scan.oldest_first={order}");
             let page =
@@ -351,8 +353,10 @@ fn wait_until_b_is_remembered(a: &Cluster) {
 fn emptied_broker_group_is_reported_until_it_is_restored_or_forgotten() {
     const WARNING: &str = "broker group b restarted with empty data directories";
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    let (backups, data) = (a.dir.path().join("backups"), b.nodes[0].dir.clone());
-    let (backups, shown) = (backups.display(), data.display());
+    let backups = a.dir.path().join("backups");
+    let data = b.nodes[0].dir.clone();
+    let backups = backups.display();
+    let shown = data.display();
     a.ok(&format!("backup create {backups}"));
     let is_warned = |a: &Cluster| printed(a, "cluster status").contains(WARNING);
     wait_until_b_is_remembered(a);

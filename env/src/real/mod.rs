@@ -20,7 +20,8 @@ pub mod fs {
 
     /// Returns whether both paths refer to the same inode.
     pub fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {
-        let (one, other) = (metadata(one)?, metadata(other)?);
+        let one = metadata(one)?;
+        let other = metadata(other)?;
         Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
     }
 
@@ -174,7 +175,8 @@ pub mod task {
                 .thread_name(format!("{name}-io"))
                 .enable_all()
                 .build()?;
-            let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+            let handle = runtime.handle().clone();
+            let (stop, stopped) = oneshot::channel();
             let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 // By default, RocksDB counts every key comparison, and these counters are unused.
                 set_perf_stats(PerfStatsLevel::Disable);

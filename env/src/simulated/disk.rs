@@ -162,7 +162,8 @@ impl Disk {
     /// Erases all contents of the disk.
     pub fn wipe(&self) {
         let mut state = self.0.lock();
-        let (faults, changes) = (state.faults, state.changes);
+        let faults = state.faults;
+        let changes = state.changes;
         *state = State { faults, changes, ..State::default() };
     }
 
@@ -366,7 +367,8 @@ impl Disk {
         bytes: &[u8],
         offset: u64,
     ) -> io::Result<()> {
-        let (start, end) = (offset as usize, offset as usize + bytes.len());
+        let start = offset as usize;
+        let end = offset as usize + bytes.len();
         let before = file.lock().data.len();
         self.allocate(end.saturating_sub(before))?;
         let mut file = file.lock();
@@ -379,7 +381,8 @@ impl Disk {
     }
 
     pub(super) fn set_len(&self, file: &Mutex<Content>, length: u64) -> io::Result<()> {
-        let (before, length) = (file.lock().data.len(), length as usize);
+        let before = file.lock().data.len();
+        let length = length as usize;
         self.allocate(length.saturating_sub(before))?;
         let mut file = file.lock();
         file.data.resize(length, 0);
@@ -460,7 +463,8 @@ impl Content {
     }
 
     fn flush_partially(&mut self) {
-        let (old, new) = (self.synced.len(), self.data.len());
+        let old = self.synced.len();
+        let new = self.data.len();
         if new > old {
             let mut end = draw().between(old as u64, new as u64) as usize;
             if draw().one_in(2) {
@@ -480,7 +484,8 @@ impl Content {
 }
 
 fn copy_sector(to: &mut [u8], from: &[u8], sector: usize) {
-    let (start, end) = (sector * SECTOR_BYTES, ((sector + 1) * SECTOR_BYTES).min(from.len()));
+    let start = sector * SECTOR_BYTES;
+    let end = ((sector + 1) * SECTOR_BYTES).min(from.len());
     if start < end {
         to[start..end].copy_from_slice(&from[start..end]);
     }

@@ -271,7 +271,8 @@ async fn connect(from: Process, address: &str) -> io::Result<Stream> {
             tokio::time::sleep(SYN_INTERVAL).await;
             continue;
         };
-        let (outbound, inbound) = (Pipe::new(&from, &process), Pipe::new(&process, &from));
+        let outbound = Pipe::new(&from, &process);
+        let inbound = Pipe::new(&process, &from);
         let local = Stream::new(inbound.clone(), outbound.clone(), local);
         accept_queue
             .send(Stream::new(outbound, inbound, remote))

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn members_outlive_their_route_and_competing_nodes_are_omitted() {
-        let (mut table, now) = (RouteTable::default(), Instant::now());
+        let mut table = RouteTable::default();
+        let now = Instant::now();
         let member = RouteMember { node_id: 1, client_address: "a:1".into(), ..Default::default() };
         let route = GroupRoute {
             cluster: "main".into(),

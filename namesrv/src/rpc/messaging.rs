@@ -70,7 +70,8 @@ macro_rules! call {
 /// response with an error status.
 macro_rules! forward {
     ($self:ident, $request:ident, $call:ident, $brokers:expr) => {{
-        let (forwarder, call) = (&$self.forwarder, call!($call));
+        let forwarder = &$self.forwarder;
+        let call = call!($call);
         let result = match $brokers {
             Ok(brokers) => forwarder.unary(brokers, $request, call, |reply| &reply.status).await,
             Err(error) => Err(error),
@@ -331,7 +332,8 @@ impl Messaging {
             return Err(no_route(&NoRoute::NoGroup, ""));
         }
         let (metadata, extensions, message) = request.into_parts();
-        let (mut merged, mut failure) = (ok(), None);
+        let mut merged = ok();
+        let mut failure = None;
         let requests = groups.into_iter().map(|members| {
             let request =
                 Request::from_parts(metadata.clone(), extensions.clone(), message.clone());

@@ -51,7 +51,8 @@ impl Discovery for Registry {
         &self,
         request: Request<DiscoverRequest>,
     ) -> Result<Response<DiscoverResponse>, Status> {
-        let (port, nodes) = (PortKind::NameServer.into(), self.table.read(RouteTable::nodes));
+        let port = PortKind::NameServer.into();
+        let nodes = self.table.read(RouteTable::nodes);
         let response = DiscoverResponse { port, nodes, referrals: Vec::new() };
         self.table.responses.respond(&request, response)
     }
@@ -69,7 +70,9 @@ impl NameServer for Registry {
         ConnectionInfo::protect(&request);
         let RegisterRequest { route, ttl_ms } = request.into_inner();
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
-        let (group, term, leader_id) = (route.broker_group.clone(), route.term, route.leader_id);
+        let group = route.broker_group.clone();
+        let term = route.term;
+        let leader_id = route.leader_id;
         let ttl = Duration::from_millis(ttl_ms);
         if route.is_leaderless {
             self.table.write(|table, now| table.keep_name(&route, now));

@@ -255,7 +255,8 @@ mod tests {
             texts in vec(vec(any::<char>(), 0..4).prop_map(String::from_iter), 2..8),
         ) {
             let [code, version, opaque, flag] = numbers;
-            let (language, remark) = (texts[0].clone(), texts[1].clone());
+            let language = texts[0].clone();
+            let remark = texts[1].clone();
             let frame = Frame { code, version, opaque, flag, language, remark, ..Frame::default() };
             let frame = texts[2..].iter().fold(frame, |frame, text| frame.with(text, text));
             let mut header = Vec::new();

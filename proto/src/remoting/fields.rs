@@ -63,7 +63,8 @@ impl Fields {
         let begin = self.text.len();
         self.text.push_str(name);
         let outcome = append(&mut self.text);
-        let (value, end) = (begin + name.len(), self.text.len());
+        let value = begin + name.len();
+        let end = self.text.len();
         self.bounds.push(Bounds { fingerprint: fingerprint(name), name: begin, value, end });
         outcome
     }

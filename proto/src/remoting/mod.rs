@@ -257,7 +257,8 @@ impl Frame {
             return Err(FrameError(format!("too short ({} bytes)", bytes.len())));
         }
         let prefix = bytes.get_u32();
-        let (serialize_type, length) = (prefix >> 24, (prefix & 0xff_ffff) as usize);
+        let serialize_type = prefix >> 24;
+        let length = (prefix & 0xff_ffff) as usize;
         if length > HEADER_BYTES_MAX {
             let text = format!("header has {length} bytes; at most {HEADER_BYTES_MAX} are allowed");
             return Err(FrameError(text));

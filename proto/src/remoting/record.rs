@@ -100,9 +100,10 @@ impl Record {
     fn decode(mut bytes: Bytes) -> Option<Self> {
         let magic = bytes.try_get_i32().ok()?;
         let _checksum = bytes.try_get_u32().ok()?;
-        let (queue_id, flag) = (bytes.try_get_i32().ok()?, bytes.try_get_i32().ok()?);
-        let (queue_offset, physical_offset) =
-            (bytes.try_get_i64().ok()?, bytes.try_get_i64().ok()?);
+        let queue_id = bytes.try_get_i32().ok()?;
+        let flag = bytes.try_get_i32().ok()?;
+        let queue_offset = bytes.try_get_i64().ok()?;
+        let physical_offset = bytes.try_get_i64().ok()?;
         let system_flag = bytes.try_get_i32().ok()?;
         let born_ms = bytes.try_get_i64().ok()?;
         let born_host = get_host(&mut bytes, system_flag & BORN_HOST_V6 != 0)?;
@@ -241,7 +242,8 @@ pub fn decode_batch(mut bytes: Bytes) -> Option<Vec<BatchMessage>> {
         let size = bytes.try_get_u32().ok()? as usize;
         let mut message = take(&mut bytes, size.checked_sub(4)?)?;
         // Skip the magic number and the body CRC, which clients set to zero.
-        let (_, _) = (message.try_get_i32().ok()?, message.try_get_i32().ok()?);
+        let _ = message.try_get_i32().ok()?;
+        let _ = message.try_get_i32().ok()?;
         let flag = message.try_get_i32().ok()?;
         let length = message.try_get_u32().ok()? as usize;
         let body = take(&mut message, length)?;

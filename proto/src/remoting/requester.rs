@@ -181,7 +181,8 @@ mod tests {
     /// Returns the request IDs of the lookups whose routes get refresh entries. The lookups are
     /// `TOOL_PAUSE` apart.
     fn refreshing(lookups: &[(&str, i32)]) -> Vec<i32> {
-        let (mut requester, mut now) = (RouteRequester::default(), Instant::now());
+        let mut requester = RouteRequester::default();
+        let mut now = Instant::now();
         let matching = lookups.iter().filter(|(topic, opaque)| {
             now += TOOL_PAUSE;
             requester.observe(&lookup(topic, *opaque), now).has_refresh_entries
@@ -206,7 +207,8 @@ mod tests {
         assert!(refreshing(&[("t", 0), (RETRY, 4)]).is_empty());
         assert!(refreshing(&[("TBW102", 0), (RETRY, 2)]).is_empty());
         assert!(refreshing(&[(RETRY, 0), ("%RETRY%other", 1)]).is_empty());
-        let (mut dashboard, now) = (RouteRequester::default(), Instant::now());
+        let mut dashboard = RouteRequester::default();
+        let now = Instant::now();
         dashboard.observe(&Frame::request(codes::GET_BROKER_CLUSTER_INFO), now);
         dashboard.observe(&lookup("t", 1), now);
         assert!(!dashboard.observe(&lookup(RETRY, 2), now).has_refresh_entries);
@@ -219,7 +221,8 @@ mod tests {
         let lookups = [(RETRY, 0), ("t", 9), (RETRY, 20), ("t", 30), (RETRY, 40)];
         assert_eq!(refreshing(&lookups), [40]);
         for (interval_s, is_consumer) in [(30, true), (15, false), (60, false)] {
-            let (mut requester, now) = (RouteRequester::default(), Instant::now());
+            let mut requester = RouteRequester::default();
+            let now = Instant::now();
             let mut poll = |opaque, now| {
                 requester.observe(&lookup("t", opaque), now);
                 requester.observe(&lookup(RETRY, opaque + 9), now).has_refresh_entries
@@ -233,7 +236,8 @@ mod tests {
     #[test]
     fn consumer_that_starts_with_its_retry_topic_gets_refresh_entries_at_startup() {
         let gets_entries = |lookups: &[(&str, i32, u64)]| {
-            let (mut requester, start) = (RouteRequester::default(), Instant::now());
+            let mut requester = RouteRequester::default();
+            let start = Instant::now();
             let matching = lookups.iter().filter(|(topic, opaque, ms)| {
                 let now = start + Duration::from_millis(*ms);
                 requester.observe(&lookup(topic, *opaque), now).has_refresh_entries
@@ -262,7 +266,8 @@ mod tests {
     #[test]
     fn only_long_lived_java_producers_get_unreachable_brokers() {
         let gets_them = |first: &str, age| {
-            let (mut requester, now) = (RouteRequester::default(), Instant::now());
+            let mut requester = RouteRequester::default();
+            let now = Instant::now();
             requester.observe(&lookup(first, 0), now);
             requester.observe(&lookup("t", 9), now + age).has_unreachable_brokers
         };

@@ -91,7 +91,8 @@ pub struct Placement<'a> {
 impl<'a> Placement<'a> {
     /// Returns the placement of `topic` in a reachable group.
     pub fn new(route: &'a GroupRoute, topic: &RouteTopic) -> Self {
-        let (queue_count, permission) = (topic.queue_count, topic.permission());
+        let queue_count = topic.queue_count;
+        let permission = topic.permission();
         Self { route, queue_count, permission, is_unreachable: false }
     }
 
@@ -143,7 +144,8 @@ pub fn topic_route_data(placements: &[Placement<'_>], format: RouteFormat) -> Ve
         permission if placement.is_unreachable => permission.without_reads(),
         permission => permission,
     };
-    let (mut queues, mut send_order) = (Vec::new(), Vec::new());
+    let mut queues = Vec::new();
+    let mut send_order = Vec::new();
     for broker_index in 0..BROKER_NAME_COUNT {
         for placement in placements {
             let name = broker_name(&placement.route.broker_group, broker_index);
@@ -170,7 +172,8 @@ pub fn topic_route_data(placements: &[Placement<'_>], format: RouteFormat) -> Ve
     } else {
         String::new()
     };
-    let (brokers, queues) = (route_brokers(placements, format).join(","), json!(queues));
+    let brokers = route_brokers(placements, format).join(",");
+    let queues = json!(queues);
     format!(
         r#"{{"brokerDatas":[{brokers}],"filterServerTable":{{}},{order}"queueDatas":{queues}}}"#
     )
@@ -212,7 +215,8 @@ pub fn cluster_info(groups: &[&GroupRoute], standard_json: bool) -> Vec<u8> {
         let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.broker_group, index));
         clusters.entry(&route.cluster).or_default().extend(names);
     }
-    let (brokers, clusters) = (brokers.collect::<Vec<_>>().join(","), json!(clusters));
+    let brokers = brokers.collect::<Vec<_>>().join(",");
+    let clusters = json!(clusters);
     format!(r#"{{"brokerAddrTable":{{{brokers}}},"clusterAddrTable":{clusters}}}"#).into()
 }
 
@@ -228,7 +232,8 @@ fn brokers(route: &GroupRoute, standard_json: bool) -> impl Iterator<Item = (Str
 
 /// Encodes a `BrokerData` whose address map has the content `addresses`.
 fn broker_data(cluster: &str, name: &str, addresses: &str) -> String {
-    let (cluster, name) = (json!(cluster), json!(name));
+    let cluster = json!(cluster);
+    let name = json!(name);
     // Some clients parse this by splitting at commas and colons, so it must not contain spaces.
     format!(
         r#"{{"brokerAddrs":{{{addresses}}},"brokerName":{name},"cluster":{cluster},"enableActingMaster":false}}"#
@@ -317,7 +322,8 @@ mod tests {
 
     #[test]
     fn draining_group_is_read_only_unless_it_is_the_only_group() {
-        let (drained, other) = (GroupRoute { is_draining: true, ..route(1, &[]) }, route(1, &[]));
+        let drained = GroupRoute { is_draining: true, ..route(1, &[]) };
+        let other = route(1, &[]);
         let permissions = |groups: &[&GroupRoute], permission| {
             let placements =
                 groups.iter().map(|route| Placement { permission, ..placement(route, 3) });
@@ -334,7 +340,8 @@ mod tests {
 
     #[test]
     fn send_order_alternates_groups_and_survives_an_outage() {
-        let (g, h) = (route(1, &[]), GroupRoute { broker_group: "h".into(), ..route(1, &[]) });
+        let g = route(1, &[]);
+        let h = GroupRoute { broker_group: "h".into(), ..route(1, &[]) };
         let healthy = [placement(&g, 8), placement(&h, 8)];
         let outage = [healthy[0], Placement { is_unreachable: true, ..healthy[1] }];
         let go = RouteFormat { is_go: true, has_unreachable_brokers: true, ..Default::default() };
@@ -371,7 +378,8 @@ mod tests {
 
     #[test]
     fn route_json_matches_the_client_format() {
-        let (route, text) = (route(1, &[]), |json| String::from_utf8(json).unwrap());
+        let route = route(1, &[]);
+        let text = |json| String::from_utf8(json).unwrap();
         let topic = text(topic_route_data(&[placement(&route, 1)], RouteFormat::default()));
         let broker = r#"{"brokerAddrs":{0:"10.0.0.3:1"},"brokerName":"g.0","cluster":"c","enableActingMaster":false}"#;
         assert!(topic.starts_with(&format!(r#"{{"brokerDatas":[{broker},"#)), "{topic}");

@@ -425,7 +425,9 @@ pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Frames {
         indexes.contains(&frame_position(&rest).1).then_some(())?;
         Some((at, decode_frame(&mut rest).ok()?, length))
     };
-    let (mut frames, mut at, mut next) = (Vec::new(), 0, first_index);
+    let mut frames = Vec::new();
+    let mut at = 0;
+    let mut next = first_index;
     loop {
         let after = next.saturating_add(1);
         // Trust the length of a corrupt frame if the next entry follows it. A search could mistake

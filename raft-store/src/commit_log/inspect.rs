@@ -92,7 +92,8 @@ fn expected_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
 
 /// Lists the segment files in `directory`, oldest first, except for another node's or group's.
 pub(crate) fn own_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let (expected, mut files) = (expected_header(directory)?, Vec::new());
+    let expected = expected_header(directory)?;
+    let mut files = Vec::new();
     for (first_index, path) in segment::files(directory)? {
         if check_header(&path, expected)?.is_none() {
             files.push((first_index, path));
@@ -116,8 +117,9 @@ pub fn inspect(
     let checkpoint = FlushCheckpoint::load(directory).ok().flatten().unwrap_or_default();
     for (number, (first_index, path)) in paths.iter().enumerate() {
         corruptions.extend(check_header(path, expected)?);
-        let (mut next_index, mut offset, mut gaps) =
-            (*first_index, SEGMENT_HEADER_BYTES, Vec::new());
+        let mut next_index = *first_index;
+        let mut offset = SEGMENT_HEADER_BYTES;
+        let mut gaps = Vec::new();
         let (end, error) = segment_frames(path, &mut |entry| {
             if entry.index > next_index {
                 gaps.push((offset..entry.offset, next_index..entry.index));
@@ -135,8 +137,10 @@ pub fn inspect(
             _ => (),
         }
         for (bytes, entries) in gaps {
-            let (offset, corrupt_bytes) = (bytes.start, bytes.end.saturating_sub(bytes.start));
-            let (first, last) = (entries.start, entries.end.saturating_sub(1));
+            let offset = bytes.start;
+            let corrupt_bytes = bytes.end.saturating_sub(bytes.start);
+            let first = entries.start;
+            let last = entries.end.saturating_sub(1);
             let reason = match &error {
                 Some((at, error)) if *at == offset => error.clone(),
                 _ => format!("entries {first} to {last} are missing"),

@@ -72,9 +72,12 @@ impl Meta {
 
     fn encode(self) -> [u8; BYTES] {
         let Identity { volume_id, group_id, is_member, has_peers, epoch } = self.identity;
-        let (vote, purged) = (self.vote.unwrap_or_default(), self.purged.unwrap_or_default());
-        let (has_segments, newest) = (self.newest_segment.is_some(), self.newest_segment);
-        let (has_vote, has_purged) = (self.vote.is_some(), self.purged.is_some());
+        let vote = self.vote.unwrap_or_default();
+        let purged = self.purged.unwrap_or_default();
+        let has_segments = self.newest_segment.is_some();
+        let newest = self.newest_segment;
+        let has_vote = self.vote.is_some();
+        let has_purged = self.purged.is_some();
         let flags = [has_vote, vote.committed, has_purged, is_member, has_segments, has_peers];
         let positions = [vote.term, vote.node_id, purged.term, purged.index];
         let numbers = [positions, [volume_id, group_id, newest.unwrap_or(0), epoch]];

@@ -663,7 +663,8 @@ mod tests {
             std::os::unix::fs::symlink("/dev/full", &path).unwrap();
             path
         };
-        let (segment, meta) = (fill(&segment::file_name(0)), fill("meta.new"));
+        let segment = fill(&segment::file_name(0));
+        let meta = fill("meta.new");
         let (sender, mut flushed) = oneshot::channel();
         let done = |result: io::Result<()>| sender.send(result.is_ok()).unwrap();
         log.append(vec![(LogPosition { term: 1, index: 0 }, frame)], done).await.unwrap();
@@ -844,7 +845,8 @@ mod tests {
     /// The usual cause is a file owned by another user. Here, a directory takes the file's place.
     #[tokio::test]
     async fn a_closed_segment_that_cannot_be_opened_can_be_replaced() {
-        let (directory, staging) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let staging = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
         let range = log.closed_segments()[1].clone();
         let staged = log.stage(staging.path(), range.start).unwrap();
@@ -863,9 +865,11 @@ mod tests {
 
     #[tokio::test]
     async fn placeholder_reads_as_corrupt_and_other_entries_stay_readable() {
-        let (directory, staging) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let staging = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
-        let (range, lost) = (log.closed_segments()[1].clone(), 9);
+        let range = log.closed_segments()[1].clone();
+        let lost = 9;
         let staged = log.stage(staging.path(), range.start).unwrap();
         for index in range.clone().filter(|index| *index != lost) {
             staged.fill_placeholders(index, range.end).unwrap();

@@ -45,7 +45,9 @@ impl CommitLog {
     /// # Errors
     /// Returns a [`ReadError`] if `start` is before the end of the log but cannot be read.
     pub fn read_range(&self, start: u64, end: u64, bytes_max: usize) -> Result<Frames, ReadError> {
-        let (mut frames, mut bytes, mut next) = (Vec::new(), 0, start);
+        let mut frames = Vec::new();
+        let mut bytes = 0;
+        let mut next = start;
         let end = end.min(self.next_index());
         while next < end && (bytes < bytes_max || frames.is_empty()) {
             let budget = bytes_max.saturating_sub(bytes).max(1);
@@ -82,7 +84,8 @@ impl CommitLog {
 
     /// Reads a range from the in-memory tail. Returns no frames if `start` is not cached.
     fn read_tail(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Frames> {
-        let (mut frames, mut bytes) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut bytes = 0;
         let view = self.shared.view.read();
         for frame in (start..end).map_while(|index| view.tail_frame(index)) {
             if bytes >= bytes_max && !frames.is_empty() {

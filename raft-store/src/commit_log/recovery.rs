@@ -194,7 +194,8 @@ fn open_active(
         reason = Some(format!("frames synced up to offset {} are missing", checkpoint.offset));
     }
     let loss = reason.map(|reason| {
-        let (path, offset) = (path.clone(), extent.frames_end);
+        let path = path.clone();
+        let offset = extent.frames_end;
         DataLoss::Corrupt { path, offset, reason }
     });
     Ok((Segment::new(path, file, extent), loss))

@@ -122,9 +122,11 @@ impl Segment {
 
     /// Appends consecutive frames. The caller must sync the file.
     pub(super) fn append(&self, frames: &[(LogPosition, Bytes)]) -> io::Result<()> {
-        let (mut offset, mut rest) = (self.frames_end(), frames);
+        let mut offset = self.frames_end();
+        let mut rest = frames;
         while let Some((_, first)) = rest.first() {
-            let (mut count, mut bytes) = (1, first.len());
+            let mut count = 1;
+            let mut bytes = first.len();
             while let Some((_, next)) = rest.get(count)
                 && bytes + next.len() <= COMBINED_WRITE_BYTES_MAX
             {
@@ -195,7 +197,8 @@ impl Segment {
         let (from, to) = self.extent.read().span(start, end);
         let mut reader = FrameReader::new(&self.file, from, to);
         reader.skip_to(start).map_err(|error| self.to_read_error(reader.offset, error))?;
-        let (mut frames, mut bytes) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut bytes = 0;
         while bytes < bytes_max || frames.is_empty() {
             let offset = reader.offset;
             let next = reader.next().and_then(|next| match next {
@@ -266,7 +269,8 @@ impl Extent {
         let mut reader = FrameReader::new(file, self.frames_end, length);
         while let Some((frame, raw)) = reader.next()? {
             if frame.index != self.next_index {
-                let (found, expected) = (frame.index, self.next_index);
+                let found = frame.index;
+                let expected = self.next_index;
                 return Err(FrameError::Index { found, expected }.into());
             }
             self.record_frame(frame.index, &raw);

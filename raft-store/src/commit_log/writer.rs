@@ -353,8 +353,8 @@ impl Writer {
             self.close_active()?;
         }
         let directory = &self.shared.config.directory;
-        let (bytes, to) =
-            (fs::metadata(path)?.len(), directory.join(segment::file_name(first_index)));
+        let bytes = fs::metadata(path)?.len();
+        let to = directory.join(segment::file_name(first_index));
         // `rename` cannot replace a directory with a file.
         if fs::metadata(&to).is_ok_and(|found| found.is_dir()) {
             fs::remove_dir_all(&to)?;

@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn heartbeats_report_unreachable_members_to_followers() {
-        let (leader, follower) = (AddressBook::default(), AddressBook::default());
+        let leader = AddressBook::default();
+        let follower = AddressBook::default();
         leader.update_membership(&membership([1, 2]));
         let send_heartbeat = || {
             let mut heartbeat = wire::Heartbeat::default();

@@ -331,7 +331,8 @@ impl Connection {
         let offer = wire::SnapshotOffer { vote, ..files.offer(self.network.local_address.clone()) };
         // Raft keeps retrying while the peer is down.
         if !self.network.address_book.unreachable().contains(&self.node_id) {
-            let (node_id, snapshot) = (self.node_id, &offer.snapshot_id);
+            let node_id = self.node_id;
+            let snapshot = &offer.snapshot_id;
             tracing::info!(node_id, snapshot, "offering a snapshot");
         }
         let status = match self.client().install_snapshot(offer.with_checksum()).await {
@@ -343,7 +344,8 @@ impl Connection {
             Err(status) => status,
         };
         if status.code() == tonic::Code::DataLoss {
-            let (node_id, error) = (self.node_id, status.message());
+            let node_id = self.node_id;
+            let error = status.message();
             tracing::error!(node_id, error, "a follower rejected the snapshot as corrupt");
             // If the local snapshot is corrupt, so is the state store, because they share files.
             if let Ok(Err(error)) = task::spawn_blocking(move || files.check()).await {

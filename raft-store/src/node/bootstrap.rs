@@ -157,7 +157,8 @@ fn compare_clocks(
     clock: &mut StartClock,
     statuses: &BTreeMap<String, wire::NodeStatusResponse>,
 ) {
-    let (config, own_group) = (&member.config, member.bound_group_id());
+    let config = &member.config;
+    let own_group = member.bound_group_id();
     let others = statuses
         .values()
         .filter(|status| status.node_id != config.node_id && has_voter_clock(status, own_group));
@@ -436,7 +437,8 @@ impl Member {
         let has_peers = !self.is_only_voter();
         let identity = Identity { group_id, is_member: true, has_peers, ..self.log.identity() };
         if self.log.store_identity(identity).await.is_ok() {
-            let (node_id, broker_group_id) = (self.config.node_id, format!("{group_id:016x}"));
+            let node_id = self.config.node_id;
+            let broker_group_id = format!("{group_id:016x}");
             tracing::info!(node_id, broker_group_id, "node joined the broker group");
             self.set_problem(PROBLEM_SOURCE, String::new());
             self.raft.runtime_config().elect(self.may_lead());
@@ -539,7 +541,9 @@ mod tests {
         let initial_member = wire::NodeStatusResponse { clock_ms: 1, ..Default::default() };
         assert!(has_voter_clock(&initial_member, 0));
         assert!(!has_voter_clock(&initial_member, 7), "an empty node is not a voter of group 7");
-        let (membership, group_id, term) = ("voter".to_owned(), 7, 1);
+        let membership = "voter".to_owned();
+        let group_id = 7;
+        let term = 1;
         let voter = wire::NodeStatusResponse {
             membership,
             broker_group_id: group_id,

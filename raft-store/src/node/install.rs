@@ -173,7 +173,8 @@ pub(super) async fn fetch(
 ) -> io::Result<()> {
     let last = incoming.describe(offer).last().unwrap_or_default();
     let keep_before = common_prefix_end(segments, &offer.source_address, last).await?;
-    let (last_index, source) = (last.index, &offer.source_address);
+    let last_index = last.index;
+    let source = &offer.source_address;
     tracing::info!(last_index, keep_before, source, "fetching a snapshot");
     fetch_state(&segments.peers, incoming, snapshots, offer).await?;
     incoming.finish(offer, keep_before)
@@ -196,7 +197,8 @@ async fn common_prefix_end(
     // Purged and applied entries are committed.
     let mut common = log.first_unpurged_index().max(segments.applied_next());
     // `low` can pass `common`, because the search skips entries that either log lacks.
-    let (mut low, mut missing_on_peer) = (common, None);
+    let mut low = common;
+    let mut missing_on_peer = None;
     // The logs usually match completely, so the search starts with the last entry.
     let mut index = high.saturating_sub(1);
     while low < high {
@@ -260,7 +262,8 @@ async fn fetch_files(
             continue;
         }
         let mut written = incoming.create_part()?;
-        let (snapshot_id, name) = (offer.snapshot_id.clone(), file.name.clone());
+        let snapshot_id = offer.snapshot_id.clone();
+        let name = file.name.clone();
         let request = wire::ReadSnapshotFileRequest { snapshot_id, name };
         let response = peers.with_timeout(client.read_snapshot_file(request)).await?;
         let mut chunks = response.into_inner();

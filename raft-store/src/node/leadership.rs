@@ -252,7 +252,8 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     if now.vote != before.vote || now.current_leader != Some(leader) {
         return;
     }
-    let (leader_id, leader_address) = (leader, &node.peer_address);
+    let leader_id = leader;
+    let leader_address = &node.peer_address;
     tracing::info!(leader_id, %leader_address, "the leader refuses connections; starting an election");
     metrics::counter!("raftmq_elections_on_broken_connection_total").increment(1);
     // Simulate a leadership transfer, so that the leader's lease does not block the election.

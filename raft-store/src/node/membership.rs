@@ -101,7 +101,8 @@ impl Member {
     }
 
     async fn process_join(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
-        let (config, group_id) = (&self.config, self.broker_group_id());
+        let config = &self.config;
+        let group_id = self.broker_group_id();
         let node_id = request.node_id;
         let retry_later = |text: String| Err(JoinError(Reason::NotNow, text));
         let not_a_member = |text: String| Err(JoinError(Reason::NotAMember, text));
@@ -225,7 +226,8 @@ impl Member {
     async fn record_member(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
         let retry_later = |error: ChangeError| JoinError(Reason::NotNow, error.to_string());
         let (_guard, metrics) = self.begin_change().await.map_err(retry_later)?;
-        let (node_id, stored) = (request.node_id, &metrics.membership_config);
+        let node_id = request.node_id;
+        let stored = &metrics.membership_config;
         let Some(known) = stored.membership().get_node(&node_id) else {
             return Err(retry_later(ChangeError::Unknown(node_id)));
         };
@@ -300,7 +302,8 @@ async fn probe_address(
     node: &Node,
     request: &wire::JoinRequest,
 ) -> Result<AddressOwner, JoinError> {
-    let (node_id, address) = (request.node_id, &node.peer_address);
+    let node_id = request.node_id;
+    let address = &node.peer_address;
     let started = raftmq_env::time::Instant::now();
     let taken = || {
         let text = format!(
@@ -495,7 +498,8 @@ fn log_membership(member: &Member) {
 
 /// On the leader, advances pending membership changes, even if an earlier leader started them.
 pub(super) async fn reconcile(member: Arc<Member>) {
-    let (mut last_indexes, mut server_metrics) = (VecDeque::new(), member.raft.server_metrics());
+    let mut last_indexes = VecDeque::new();
+    let mut server_metrics = member.raft.server_metrics();
     loop {
         while member.server_metrics().state != ServerState::Leader {
             last_indexes.clear();
@@ -569,7 +573,8 @@ async fn check_quorum_without(
     let checked = remaining.iter().map(|id| check_serving(member, metrics, *id));
     let checked = futures::future::join_all(checked).await;
     let missing: Vec<String> = checked.into_iter().filter_map(Result::err).collect();
-    let (needed, serving) = (remaining.len() / 2 + 1, remaining.len() - missing.len());
+    let needed = remaining.len() / 2 + 1;
+    let serving = remaining.len() - missing.len();
     if serving >= needed {
         return Ok(());
     }

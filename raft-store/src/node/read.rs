@@ -121,7 +121,8 @@ impl Member {
         bytes_max: usize,
         started: tokio::time::Instant,
     ) -> Result<Frames, ReadError> {
-        let (segments, index) = (&self.segments, entries.start);
+        let segments = &self.segments;
+        let index = entries.start;
         let (timeout, timeout_message) =
             if self.config.tiered_storage_url.is_some() && index < segments.log.log_start_index() {
                 (OBJECT_TIMEOUT, segments.objects.timeout_message())
@@ -157,7 +158,8 @@ impl Member {
         if let Ok(local) = self.log.read_range(entries.start, entries.end, bytes_max) {
             return Ok(local);
         }
-        let (group, index) = (self.clone(), entries.start);
+        let group = self.clone();
+        let index = entries.start;
         // Use a task, because a timer on this thread would panic during runtime shutdown.
         let fetch = async move {
             group.fetch_with_timeout(entries, bytes_max, tokio::time::Instant::now()).await
@@ -249,7 +251,8 @@ mod tests {
         let read = |offset, length| {
             extract_record(&RecordLocation { index: LogIndex(3), offset, length }, &body)
         };
-        let (small, large) = (read(990, 10).unwrap(), read(0, 900).unwrap());
+        let small = read(990, 10).unwrap();
+        let large = read(0, 900).unwrap();
         assert_eq!((small.len(), large.len()), (10, 900));
         assert!(!body.as_ptr_range().contains(&small.as_ptr()));
         assert!(body.as_ptr_range().contains(&large.as_ptr()));

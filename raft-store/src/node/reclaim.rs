@@ -119,7 +119,8 @@ impl Member {
         let first_file = log.log_start_index();
         let (remote, mut end) = self
             .query_state(move |store| {
-                let (manifest, mut remote) = (store.manifest(), Vec::new());
+                let manifest = store.manifest();
+                let mut remote = Vec::new();
                 let end = manifest.first_local(first_file);
                 manifest.scan(first_file, |segment| {
                     let continues = segment.next_index < end;
@@ -165,7 +166,8 @@ impl Member {
             let end = index.min(log.first_unpurged_index());
             log.delete_before(end).await.map_err(|error| error.to_string())?;
         }
-        let (directory, snapshots) = (config.directory.clone(), snapshots.clone());
+        let directory = config.directory.clone();
+        let snapshots = snapshots.clone();
         let cleanup = task::spawn_blocking(move || {
             ballast::ensure(&directory);
             snapshots.remove_unused()
@@ -190,7 +192,8 @@ impl Member {
     /// Returns the first entry that an advancing follower still needs from Raft's log.
     fn needed_by_followers(&self) -> u64 {
         self.track_followers(&self.metrics());
-        let (followers, raft_first) = (self.followers.lock(), self.log.first_unpurged_index());
+        let followers = self.followers.lock();
+        let raft_first = self.log.first_unpurged_index();
         let advancing =
             followers.values().filter(|(_, at)| at.elapsed() < FOLLOWER_PROGRESS_TIMEOUT);
         let needed = advancing.map(|(index, _)| index + 1);

@@ -165,7 +165,8 @@ fn names(config: &RaftConfig) -> String {
 /// Records the names under which the log was opened, because its segments contain only their hash.
 /// The file is only used in messages, so it is not synced and a failure is ignored.
 fn record_names(config: &RaftConfig) {
-    let (path, names) = (config.directory.join(NAMES_FILE), names(config));
+    let path = config.directory.join(NAMES_FILE);
+    let names = names(config);
     if fs::read_to_string(&path).ok().as_ref() != Some(&names) {
         let _ = fs::write(&path, names);
     }
@@ -245,7 +246,8 @@ fn remove_stray_files(directory: &Path) {
 
 /// Returns whether the log is on a separate mount, so that files cannot be renamed into it.
 fn is_log_on_separate_mount(directory: &Path) -> io::Result<bool> {
-    let (probe, moved) = (directory.join("probe"), directory.join("log").join("probe"));
+    let probe = directory.join("probe");
+    let moved = directory.join("log").join("probe");
     // A read-only data directory first causes an error here, so the error names the path.
     fs::File::create(&probe).map_err(|error| files::with_path(&probe, error))?;
     match fs::rename(&probe, &moved) {
@@ -441,7 +443,8 @@ impl StateRecovery<'_> {
         position: Option<LogPosition>,
         may_replay: bool,
     ) -> Result<bool, StartError> {
-        let (log, next) = (self.log, position.map_or(0, |position| position.index + 1));
+        let log = self.log;
+        let next = position.map_or(0, |position| position.index + 1);
         if let Some(applied) = position.filter(|_| position > log.last()) {
             // Entries are applied only after the local flush, so the log has lost its tail.
             let end = log.next_index();

@@ -32,7 +32,9 @@ pub(super) async fn run(member: Arc<Member>) {
 /// Sends a heartbeat on the leader, enables or disables the tick, and returns the time until the
 /// next step. Fails if Raft has stopped.
 async fn step(member: &Member) -> Result<Duration, Fatal<TypeConfig>> {
-    let (raft, config, metrics) = (&member.raft, &member.config, member.server_metrics());
+    let raft = &member.raft;
+    let config = &member.config;
+    let metrics = member.server_metrics();
     if metrics.state == ServerState::Leader {
         raft.runtime_config().tick(false);
         watchdog::check_flush_latency(member);

@@ -43,7 +43,8 @@ impl Member {
     pub async fn upload(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
         self.check_mounted(segment.first_index.saturating_sub(1)).await?;
         let objects = &self.segments.objects;
-        let (mut uploaded, mut unchecked) = (Vec::<StoredObject>::new(), None);
+        let mut uploaded = Vec::<StoredObject>::new();
+        let mut unchecked = None;
         loop {
             let first_index = uploaded.last().map_or(segment.first_index, |last| last.next_index);
             let write = async {
@@ -69,7 +70,8 @@ impl Member {
 
     /// Builds the object that starts at `first_index`, in a segment that ends before `end`.
     async fn build_object(&self, first_index: u64, end: u64) -> io::Result<(StoredObject, Bytes)> {
-        let (mut content, mut next_index) = (Vec::new(), first_index);
+        let mut content = Vec::new();
+        let mut next_index = first_index;
         while next_index < end && content.len() < OBJECT_BYTES {
             let budget = OBJECT_BYTES - content.len();
             let obtained = self.segments.fetch(next_index..end, budget, Sources::All).await;
@@ -81,7 +83,8 @@ impl Member {
             next_index += frames.len() as u64;
             content.extend(segments::concat(&frames));
         }
-        let (group_id, bytes) = (self.broker_group_id(), content.len() as u64);
+        let group_id = self.broker_group_id();
+        let bytes = content.len() as u64;
         Ok((StoredObject { group_id, first_index, next_index, bytes }, content.into()))
     }
 
@@ -137,7 +140,8 @@ impl Member {
         let objects = &self.segments.objects;
         let mut listed = objects.list(self.broker_group_id()).await?;
         let orphans = self.query_state(move |store| {
-            let (manifest, first_index) = (store.manifest(), store.manifest().first_index());
+            let manifest = store.manifest();
+            let first_index = store.manifest().first_index();
             listed.retain(|listed| {
                 let Some(SegmentRecord { objects, .. }) = manifest.segment(listed.first_index)
                 else {

@@ -196,7 +196,8 @@ impl LogWriter {
             file.fill_placeholders(last.end.min(entries.start), last.end)?;
             file.finish()?;
         }
-        let (first_index, group_id) = (entries.start, self.group_id);
+        let first_index = entries.start;
+        let group_id = self.group_id;
         let header = SegmentHeader { first_index, group_id, ..SegmentHeader::default() };
         let (file, _) = match &mut self.open {
             Some(open) => open,

@@ -168,7 +168,8 @@ impl Target {
     pub fn commit(self, report: &Report, origin: &str) -> io::Result<Option<PathBuf>> {
         let id = format!("{:016x}", report.group_id);
         files::write_durably(&self.directory.join(format!("group-{id}")), origin.as_bytes())?;
-        let (replaced, part) = (format!("before-{id}"), self.work_directory().join("part"));
+        let replaced = format!("before-{id}");
+        let part = self.work_directory().join("part");
         files::write_durably(&part, replaced.as_bytes())?;
         fs::rename(part, self.work_directory().join(COMPLETE))?;
         fs::File::open(self.work_directory())?.sync_all()?;
@@ -316,15 +317,18 @@ impl Recovery {
         report: &mut Report,
     ) -> io::Result<Vec<Range<u64>>> {
         let shared = replica.shared.clone();
-        let (manifest, mut gaps) = (shared.store.manifest(), Vec::new());
+        let manifest = shared.store.manifest();
+        let mut gaps = Vec::new();
         let throttle = Throttle::new(Arc::new(self.bytes_per_second.into()));
-        let (mut next, mut segment) = (manifest.first_index(), 0..0);
+        let mut next = manifest.first_index();
+        let mut segment = 0..0;
         let sources = std::mem::take(&mut self.sources);
         let has_log_start = sources.iter().any(|source| source.first_index() == Some(0));
         let mut merge = Merge::new(sources, next, throttle, self.bytes_read.clone()).await?;
         let applied_term = shared.applied().position.map_or(0, |applied| applied.term);
         while let Some(entry) = merge.next(applied_term).await? {
-            let (frame, applied_next) = (&entry.0, shared.applied().next_index());
+            let frame = &entry.0;
+            let applied_next = shared.applied().next_index();
             let is_late = |until_ms| {
                 frame.kind == FrameKind::Normal && replica.machine.time_ms(&frame.body) > until_ms
             };
@@ -345,7 +349,8 @@ impl Recovery {
             if !segment.contains(&frame.index) {
                 segment = manifest.segment_range(frame.index);
             }
-            let (index, seals) = (frame.index, frame.seals);
+            let index = frame.index;
+            let seals = frame.seals;
             writer.append(entry.clone(), segment.clone())?;
             if index >= applied_next {
                 replica.apply(types::entry_from_frame(entry)?)?;
@@ -377,7 +382,8 @@ impl Recovery {
         while let Some(lost) = manifest.next_lost(from) {
             (missing, from) = (subtract(missing, &lost), lost.end);
         }
-        let (mut remote, mut batch) = (Vec::new(), shared.batch());
+        let mut remote = Vec::new();
+        let mut batch = shared.batch();
         manifest.scan(0, |segment| {
             remote.extend(Some(segment).filter(|segment| segment.state() == State::Remote));
             true
@@ -429,7 +435,8 @@ fn newest_state(
     sources: &mut [Source],
     work: &Path,
 ) -> io::Result<SharedState> {
-    let (best, candidate) = (work.join("state"), work.join("candidate"));
+    let best = work.join("state");
+    let candidate = work.join("candidate");
     let mut newest = None;
     for (path, source) in states {
         let open = || {

@@ -66,8 +66,11 @@ impl Survivor {
         let group_id =
             identity.map(|source| source.group_id).or(header.map(|source| source.group_id));
         let group_id = group_id.ok_or_else(not_found)?;
-        let (mut first_index, mut last, mut last_commands) = (None, None, Bytes::new());
-        let (mut membership, mut bytes) = (None, 0);
+        let mut first_index = None;
+        let mut last = None;
+        let mut last_commands = Bytes::new();
+        let mut membership = None;
+        let mut bytes = 0;
         let mut corruptions = inspect::inspect(&log, |entry| {
             visit(&entry);
             bytes += entry.body.len() as u64;

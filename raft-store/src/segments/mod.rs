@@ -162,7 +162,8 @@ impl Segments {
         bytes_max: usize,
         sources: Sources,
     ) -> Result<Frames, FetchError> {
-        let (index, end) = (range.start, range.end.min(self.log.next_index()));
+        let index = range.start;
+        let end = range.end.min(self.log.next_index());
         let local_error = match self.log.fetch_range(index, end, bytes_max).await {
             Ok(frames) => return Ok(frames),
             Err(error) => error,
@@ -215,7 +216,8 @@ impl Segments {
         let peers = if use_peers { self.peers.all() } else { Vec::new() };
         let mut unreachable_peers: BTreeSet<_> =
             peers.iter().map(|(node_id, _)| *node_id).collect();
-        let (peer_count, index) = (unreachable_peers.len(), range.start);
+        let peer_count = unreachable_peers.len();
+        let index = range.start;
         let following = if use_peers { self.following_entry(index).await } else { None };
         let request = wire::ReadLogRequest {
             first_index: index,
@@ -272,7 +274,8 @@ impl Segments {
         request: wire::ReadLogRequest,
         committed_next: u64,
     ) -> io::Result<wire::LogChunk> {
-        let (index, mut end) = (request.first_index, committed_next);
+        let index = request.first_index;
+        let mut end = committed_next;
         let is_not_local =
             move |store: &_| !matches!(Location::lookup(store, index), Location::Local);
         if request.only_local && self.with_store(is_not_local).await == Some(true) {

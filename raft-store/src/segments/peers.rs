@@ -61,9 +61,10 @@ impl Peers {
         shared: Option<Arc<SharedState>>,
         throttle: Arc<Throttle>,
     ) -> Self {
-        let (node_id, configured) = (config.node_id, config.members.clone());
-        let (directory, (clients, preferred, progress)) =
-            (config.directory.clone(), Default::default());
+        let node_id = config.node_id;
+        let configured = config.members.clone();
+        let directory = config.directory.clone();
+        let (clients, preferred, progress) = Default::default();
         Self { log, node_id, configured, directory, shared, throttle, clients, preferred, progress }
     }
 

@@ -154,7 +154,8 @@ impl Segments {
     async fn scan(&self) {
         let log = self.log.clone();
         let gaps = self.with_store(move |store| {
-            let (applied, mut wanted) = (store.applied(), Vec::new());
+            let applied = store.applied();
+            let mut wanted = Vec::new();
             let open = applied.open_segment;
             store.manifest().scan(0, |segment| {
                 if segment.state() == State::Local {
@@ -224,7 +225,9 @@ impl Segments {
 
     /// Rebuilds the file for `entries`, and installs it if it is complete or gained entries.
     async fn replace(&self, entries: Range<u64>, segment_end: u64) -> io::Result<Vec<Missing>> {
-        let (log, staging, first_index) = (self.log.clone(), self.staging.clone(), entries.start);
+        let log = self.log.clone();
+        let staging = self.staging.clone();
+        let first_index = entries.start;
         let (salvaged, staged) = task::spawn_blocking(move || {
             fs::create_dir_all(&staging)?;
             io::Result::Ok((log.salvage(first_index), Arc::new(log.stage(&staging, first_index)?)))
@@ -254,7 +257,9 @@ impl Segments {
         salvaged: &Frames,
         target: Option<(&Arc<StagedSegment>, u64)>,
     ) -> io::Result<(usize, Vec<Missing>)> {
-        let (mut next, mut count, mut missing) = (entries.start, 0, Vec::<Missing>::new());
+        let mut next = entries.start;
+        let mut count = 0;
+        let mut missing = Vec::<Missing>::new();
         while next < entries.end {
             let frames = match self.fetch(next..entries.end, CHUNK_BYTES, Sources::All).await {
                 Ok(frames) if frames.is_empty() => {
@@ -320,7 +325,8 @@ pub(crate) async fn repair_forever(segments: Arc<Segments>) {
             Ok((entries, missing)) => {
                 pending.retain(|scheduled, _| !entries.contains(scheduled));
                 let Some(first) = missing.first().map(|missing| missing.entries.start) else {
-                    let (first_index, next_index) = (entries.start, entries.end);
+                    let first_index = entries.start;
+                    let next_index = entries.end;
                     tracing::info!(first_index, next_index, "log repair finished");
                     continue;
                 };
@@ -358,7 +364,8 @@ pub(crate) async fn scrub_forever(segments: Arc<Segments>, interval: Duration) {
         };
         next = file.start;
         while next < file.end {
-            let (log, end) = (segments.log.clone(), file.end);
+            let log = segments.log.clone();
+            let end = file.end;
             let read = task::spawn_blocking(move || log.read_file(next, end, CHUNK_BYTES)).await;
             next = match read {
                 Ok(Ok(frames)) => next + frames.len() as u64,

@@ -184,7 +184,8 @@ impl TieredStorage {
     /// Starts downloading `object` unless it is cached. Also returns whether the access is
     /// sequential: the first read of an object whose predecessor was read.
     fn fetch(self: &Arc<Self>, object: StoredObject, is_read: bool) -> (Fetch, bool) {
-        let (mut cache, key) = (self.cache.lock(), (object.group_id, object.first_index));
+        let mut cache = self.cache.lock();
+        let key = (object.group_id, object.first_index);
         let (frames, is_first) = match cache.get_mut(&key) {
             Some(cached) if cached.object == object && cached.is_usable() => {
                 let is_first = is_read && !cached.is_read;
@@ -265,7 +266,8 @@ impl TieredStorage {
 
     /// Checks that `object` is visible to this node and has the expected size.
     pub(crate) async fn check_exists(&self, object: StoredObject) -> io::Result<()> {
-        let (name, bytes) = (object_name(&object), object.bytes);
+        let name = object_name(&object);
+        let bytes = object.bytes;
         let find = move |objects: Arc<ObjectStore>| async move {
             if objects.exists_with_size(&name, bytes).await? {
                 Ok(())
@@ -321,7 +323,8 @@ impl TieredStorage {
     {
         let result = match self.objects.clone() {
             Some(objects) => self.run(&objects, work(objects.clone())).await.map_err(|error| {
-                let (url, done) = (self.url(), operation.participle());
+                let url = self.url();
+                let done = operation.participle();
                 let text =
                     format!("older messages could not be {done} in object store {url}: {error}");
                 io::Error::new(error.kind(), text)
@@ -453,7 +456,8 @@ mod tests {
     #[tokio::test]
     async fn a_corrupt_entry_does_not_hide_the_rest_of_its_object() {
         let directory = tempfile::tempdir().unwrap();
-        let (store, mut bytes) = (open(directory.path(), 0), content(0));
+        let store = open(directory.path(), 0);
+        let mut bytes = content(0);
         bytes[9] ^= 1;
         store.write(object(0), bytes.into()).await.unwrap();
         let read = async |index| store.read(object(index), index, None).await;

@@ -112,7 +112,8 @@ impl SnapshotFiles {
 
     /// Returns the offer with which a peer can fetch this snapshot from `source_address`.
     pub(crate) fn offer(&self, source_address: String) -> wire::SnapshotOffer {
-        let (snapshot_id, manifest) = (self.id(), Some(self.manifest.clone()));
+        let snapshot_id = self.id();
+        let manifest = Some(self.manifest.clone());
         wire::SnapshotOffer { snapshot_id, manifest, source_address, ..Default::default() }
     }
 
@@ -183,7 +184,8 @@ pub(crate) fn clone_state_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for item in fs::read_dir(from)? {
         let name = item?.file_name();
-        let (from, to) = (from.join(&name), to.join(&name));
+        let from = from.join(&name);
+        let to = to.join(&name);
         if !name.to_string_lossy().ends_with(SST_SUFFIX) || fs::hard_link(&from, &to).is_err() {
             fs::copy(from, &to)?;
             File::open(to)?.sync_all()?;
@@ -288,7 +290,9 @@ impl SnapshotDirectory {
         store: &Arc<StateStore>,
     ) -> SnapshotBuilder {
         let building = self.directory.join("building");
-        let (snapshots, log, store) = (self.clone(), log.cloned(), store.clone());
+        let snapshots = self.clone();
+        let log = log.cloned();
+        let store = store.clone();
         SnapshotBuilder { snapshots, building, log, store }
     }
 
@@ -413,7 +417,8 @@ impl SnapshotDirectory {
         let part = state_directory.join("part");
         let items = fs::read_dir(state_directory)?.collect::<io::Result<Vec<_>>>()?;
         for item in items {
-            let (name, link) = (item.file_name().to_string_lossy().into_owned(), item.path());
+            let name = item.file_name().to_string_lossy().into_owned();
+            let link = item.path();
             if !name.ends_with(SST_SUFFIX) {
                 continue;
             }
@@ -498,10 +503,12 @@ impl SnapshotBuilder {
         // Flush the log before and after the checkpoint: neither the live state store, which the
         // checkpoint flushes, nor the snapshot may refer to entries that a power failure can lose.
         self.flush_log().await?;
-        let (store, building) = (self.store.clone(), self.building.clone());
+        let store = self.store.clone();
+        let building = self.building.clone();
         let manifest = task::spawn_blocking(move || create_checkpoint(&store, &building)).await??;
         self.flush_log().await?;
-        let (snapshots, building) = (self.snapshots.clone(), self.building.clone());
+        let snapshots = self.snapshots.clone();
+        let building = self.building.clone();
         let has_peers = self.log.as_ref().is_none_or(CommitLog::can_rejoin);
         let group_id = self.log.as_ref().map_or(0, |log| log.identity().group_id);
         let finish = move || {
@@ -561,7 +568,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
 /// Returns whether [`copy_bytes`] created `copy` from `file`, judging by size and mtime.
 fn is_copy(copy: &Path, file: &Path) -> io::Result<bool> {
-    let (copy_metadata, file_metadata) = (fs::metadata(copy)?, fs::metadata(file)?);
+    let copy_metadata = fs::metadata(copy)?;
+    let file_metadata = fs::metadata(file)?;
     let is_equal = copy_metadata.len() == file_metadata.len()
         && copy_metadata.modified()? == file_metadata.modified()?;
     Ok(is_equal && !fs::is_same_file(copy, file)?)
@@ -569,7 +577,8 @@ fn is_copy(copy: &Path, file: &Path) -> io::Result<bool> {
 
 /// Copies a file and its mtime. Unlike `fs::copy`, this never shares blocks with the source.
 fn copy_bytes(from: &Path, to: &Path) -> io::Result<()> {
-    let (mut from, mut to) = (File::open(from)?, File::create(to)?);
+    let mut from = File::open(from)?;
+    let mut to = File::create(to)?;
     let mut buffer = vec![0; 1 << 20];
     loop {
         let count = from.read(&mut buffer)?;

@@ -39,8 +39,8 @@ pub struct Batch {
 
 impl Batch {
     pub(super) fn new(state_hash: u64) -> Self {
-        let (bytes, writes) =
-            (Vec::with_capacity(INITIAL_BYTES), Vec::with_capacity(INITIAL_WRITES));
+        let bytes = Vec::with_capacity(INITIAL_BYTES);
+        let writes = Vec::with_capacity(INITIAL_WRITES);
         Self { bytes, writes, state_hash, ..Self::default() }
     }
 

@@ -62,7 +62,9 @@ impl Layers {
     /// Returns the changes from `from` on. The step ends at `to`, after `keys_max` keys of a layer,
     /// or at the next boundary of a deleted range.
     fn step(&self, from: &[u8], to: &[u8], keys_max: usize) -> Step {
-        let (mut end, mut is_deleted, mut visible) = (to, false, Vec::new());
+        let mut end = to;
+        let mut is_deleted = false;
+        let mut visible = Vec::new();
         for layer in [&self.active, &self.frozen] {
             let deleted_end = layer.deleted_range(from).map(|(_, end)| end);
             let boundary = deleted_end.or_else(|| layer.next_deleted(from));
@@ -158,7 +160,8 @@ impl Cache {
         (from, to): (&[u8], &[u8]),
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) {
-        let (mut from, mut keys_max) = (Key::from_slice(from), FIRST_STEP_KEYS);
+        let mut from = Key::from_slice(from);
+        let mut keys_max = FIRST_STEP_KEYS;
         while &from[..] < to {
             let step = self.0.read().step(&from, to, keys_max);
             let end = step.end.clone();
@@ -181,7 +184,8 @@ impl Cache {
     ) -> Option<bool> {
         let mut is_checked = step.changes.is_empty();
         let mut changes = step.changes.into_iter().peekable();
-        let (mut is_overtaken, mut wants_more) = (false, true);
+        let mut is_overtaken = false;
+        let mut wants_more = true;
         if !step.is_deleted {
             db.scan(from, &step.end, |key, stored| {
                 // RocksDB's iterator reads a snapshot, so one check covers all its keys.
@@ -279,10 +283,12 @@ mod tests {
             steps in prop::collection::vec((0..24u8, 0..40u8, 0..40u8), 300),
         ) {
             let directory = tempfile::tempdir().unwrap();
-            let (db, cache) = (KvStore::open(directory.path()).unwrap(), Cache::default());
+            let db = KvStore::open(directory.path()).unwrap();
+            let cache = Cache::default();
             let mut model = Model::new();
             for (kind, one, other) in steps {
-                let (key, value) = (vec![one], vec![other]);
+                let key = vec![one];
+                let value = vec![other];
                 match kind {
                     0..=5 => {
                         let is_new = model.insert(key.clone(), value.clone()).is_none();
@@ -310,7 +316,8 @@ mod tests {
                         layers.frozen = Arc::new(std::mem::take(&mut layers.active));
                     }
                 }
-                let (from, to) = (one.min(other), one.max(other));
+                let from = one.min(other);
+                let to = one.max(other);
                 let expected = model.range(vec![from]..vec![to]);
                 let expected: Model = expected.map(|(k, v)| (k.clone(), v.clone())).collect();
                 prop_assert_eq!(cache.get(&db, &key), model.get(&key).cloned());
@@ -336,7 +343,8 @@ mod tests {
     #[test]
     fn concurrent_checkpoints_neither_repeat_nor_drop_appends() {
         let directory = tempfile::tempdir().unwrap();
-        let (db, cache) = (KvStore::open(directory.path()).unwrap(), Cache::default());
+        let db = KvStore::open(directory.path()).unwrap();
+        let cache = Cache::default();
         let is_done = AtomicBool::new(false);
         let check = |value: &[u8]| assert!(value.iter().copied().eq(0..value.len() as u8));
         std::thread::scope(|scope| {

@@ -116,7 +116,8 @@ impl Layer {
         if from >= to {
             return;
         }
-        let (mut from, mut to) = (Key::from_slice(from), Key::from_slice(to));
+        let mut from = Key::from_slice(from);
+        let mut to = Key::from_slice(to);
         for (key, change) in self.keys.extract_if(from.clone()..to.clone(), |_, _| true) {
             self.bytes -= ENTRY_OVERHEAD_BYTES + key.len() + change.bytes();
         }
@@ -124,7 +125,8 @@ impl Layer {
         while let Some((start, end)) = self.deleted.range::<Key, _>(..=&to).next_back()
             && *end >= from
         {
-            let (start, end) = (start.clone(), end.clone());
+            let start = start.clone();
+            let end = end.clone();
             self.deleted.remove(&start);
             self.bytes -= ENTRY_OVERHEAD_BYTES + start.len() + end.len();
             (from, to) = (from.min(start), to.max(end));

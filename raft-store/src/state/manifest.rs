@@ -238,7 +238,8 @@ mod tests {
     }
 
     fn change(store: &StateStore, edit: impl FnOnce(&mut Batch)) -> Vec<(u64, State)> {
-        let (mut batch, mut rows) = (store.batch(0), Vec::new());
+        let mut batch = store.batch(0);
+        let mut rows = Vec::new();
         batch.open_segment = store.applied().open_segment;
         edit(&mut batch);
         store.write(batch, LogPosition { term: 1, index: 40 }).unwrap();

@@ -266,7 +266,8 @@ impl StateStore {
         }
         let changes = std::mem::take(&mut batch.manifest_changes);
         manifest::write(self.manifest(), changes, &mut batch);
-        let (state_hash, open_segment) = (batch.state_hash(), batch.open_segment);
+        let state_hash = batch.state_hash();
+        let open_segment = batch.open_segment;
         let OpenSegment { first_index, bytes } = open_segment;
         let applied = [position.term, position.index, state_hash, first_index, bytes];
         let applied = applied.map(u64::to_be_bytes);
@@ -465,7 +466,8 @@ mod tests {
     #[test]
     fn failed_replace_leaves_no_generation_behind() {
         let directory = tempfile::tempdir().unwrap();
-        let (state_dir, from) = (directory.path().join("state"), directory.path().join("new"));
+        let state_dir = directory.path().join("state");
+        let from = directory.path().join("new");
         let store = StateStore::open(&state_dir).unwrap();
         fs::create_dir(&from).unwrap();
         fs::write(from.join("DAMAGED"), "").unwrap();

@@ -56,8 +56,9 @@ impl SharedState {
     /// Opens the state store in `directory`.
     pub fn open(directory: &Path) -> io::Result<Self> {
         let store = Arc::new(StateStore::open(directory)?);
-        let (entry_cache, applied, directory) =
-            (EntryCache::new(), RwLock::default(), directory.to_owned());
+        let entry_cache = EntryCache::new();
+        let applied = RwLock::default();
+        let directory = directory.to_owned();
         let shared = Self { store, entry_cache, applied, directory };
         shared.reload();
         Ok(shared)
@@ -142,8 +143,10 @@ impl<M: Apply + ?Sized> Replica<M> {
 
     /// Applies the entry that follows the last applied one.
     pub(crate) fn apply(&mut self, entry: Entry) -> io::Result<Reply> {
-        let (shared, position) = (&self.shared, types::position(&entry.log_id));
-        let (mut batch, mut written) = (shared.batch(), None);
+        let shared = &self.shared;
+        let position = types::position(&entry.log_id);
+        let mut batch = shared.batch();
+        let mut written = None;
         let reply = match entry.payload {
             EntryPayload::Blank => {
                 written = Some(shared.write(batch, position));
@@ -215,7 +218,8 @@ impl StateMachine {
             }
             // Wait here: waiting in `Apply::apply` would block readers too.
             self.shared.store.wait_for_capacity().await;
-            let (started, next) = (Instant::now(), self.shared.applied().next_index());
+            let started = Instant::now();
+            let next = self.shared.applied().next_index();
             // openraft's conformance suite has no log, and applies entries with gaps.
             assert!(
                 self.log.is_none() || entry.log_id.index == next,
@@ -298,8 +302,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> io::Result<()> {
         self.check_feature_level(meta.last_membership.membership())?;
         tracing::info!(last_index = meta.last_log_id.map(|id| id.index), "installing a snapshot");
-        let (snapshots, mut replica) =
-            (self.snapshots.clone(), self.replica.clone().lock_owned().await);
+        let snapshots = self.snapshots.clone();
+        let mut replica = self.replica.clone().lock_owned().await;
         // Installing a large state store is slow, and must not block threads that send heartbeats.
         raftmq_env::task::spawn_blocking(move || replica.install(&snapshots, &snapshot)).await??;
         metrics::counter!("raftmq_snapshots_installed_total").increment(1);

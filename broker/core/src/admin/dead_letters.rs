@@ -53,7 +53,8 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
         ..Default::default()
     };
     for (queue_id, queue) in QueueId::all().zip(&topic.queues) {
-        let (store, topic_id) = (node.raft.store(), topic.id());
+        let store = node.raft.store();
+        let topic_id = topic.id();
         let Queue { min, max, .. } = *queue;
         let mut add = |count: u64, entry: IndexEntry| {
             status.count += count;
@@ -133,7 +134,8 @@ fn redrive_target(
     let is_eligible = |topic: &&Topic| !topic.record.compacted && topic.moved_to == 0;
     let topic = state.topic(&found.origin).filter(is_eligible)?;
     if topic.is_lite() {
-        let (topic_id, name) = (topic.id(), found.lite_topic.as_ref()?);
+        let topic_id = topic.id();
+        let name = found.lite_topic.as_ref()?;
         let Some(lite) = lite else { return Some(TopicQueue::new(topic_id, QueueId(0))) };
         return Some(TopicQueue::new(topic_id, *lite.get(&topic_id)?.get(name)?));
     }
@@ -212,7 +214,8 @@ async fn scan_page(
     // All operators share the node's own turn at the workers.
     let filter = api_types::parse_filter(node, Requester::default(), request.filter.as_ref()).await;
     let filter = filter.map_err(invalid_argument)?;
-    let (from, topic) = (QueueOffset(request.from_offset).max(queue.min), request.topic.clone());
+    let from = QueueOffset(request.from_offset).max(queue.min);
+    let topic = request.topic.clone();
     let to = request.to_offset.map_or(QueueOffset::MAX, QueueOffset).min(queue.max).max(from);
     run_blocking(node, move |node| {
         let mut entries = Vec::new();

@@ -136,7 +136,8 @@ fn is_closed(node: &Node, topic_id: TopicId) -> bool {
 /// to scan.
 fn topics_with_timers(node: &Node) -> Option<HashSet<TopicId>> {
     let next_due_ms = node.state.read().next_due_ms;
-    let (mut topic_ids, mut count) = (HashSet::new(), 0);
+    let mut topic_ids = HashSet::new();
+    let mut count = 0;
     state::timers_from(node.raft.store(), next_due_ms, |_, timer, _| {
         topic_ids.insert(timer.topic_id());
         count += 1;
@@ -251,7 +252,8 @@ async fn choose_target(
 /// consumer group has no cursor yet. Without a group, counts all messages. Releases the state lock
 /// between steps, because there may be millions of lite topics.
 fn unread_count(node: &Node, topic_id: TopicId, group_id: Option<GroupId>) -> u64 {
-    let (mut count, mut from) = (0, QueueId(0));
+    let mut count = 0;
+    let mut from = QueueId(0);
     loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { return count };
@@ -273,7 +275,8 @@ fn unread_count(node: &Node, topic_id: TopicId, group_id: Option<GroupId>) -> u6
 /// there is none. Timers of deleted topics do not delay a drain, unless there are too many to scan.
 fn first_due_ms(node: &Node) -> u64 {
     let from_ms = node.state.read().next_due_ms;
-    let (mut due_ms, mut count) = (0, 0);
+    let mut due_ms = 0;
+    let mut count = 0;
     state::timers_from(node.raft.store(), from_ms, |timer, record, _| {
         count += 1;
         let is_relevant =
@@ -309,7 +312,8 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
         let count = lag.ready;
         backlogs.push(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic });
     }
-    let (mut dead_letter_count, mut compacted_topics) = (0, Vec::new());
+    let mut dead_letter_count = 0;
+    let mut compacted_topics = Vec::new();
     let without_consumers = node.state.filter_map_topics(|topic| {
         let count = topic.queues.iter().map(|queue| queue.count_from(queue.min)).sum::<u64>();
         if topic.is_dead_letter_topic() {

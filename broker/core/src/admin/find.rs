@@ -75,11 +75,14 @@ pub async fn find(
         }
         None => return Err(Status::invalid_argument("specify a message ID, a key or a scan")),
     };
-    let (omit_bodies, read_permit) = (request.omit_bodies, permit.clone());
+    let omit_bodies = request.omit_bodies;
+    let read_permit = permit.clone();
     let search = move |node: &Node| {
         // The search continues if the request is cancelled.
         let _permit = read_permit;
-        let (topic, queues, bytes) = (&*record, &queues[..], Cell::new(0));
+        let topic = &*record;
+        let queues = &queues[..];
+        let bytes = Cell::new(0);
         let search = Search { node, topic, queues, count, queue_id, omit_bodies, bytes };
         match &query {
             Query::MessageId(id) => Ok((search.by_id(id)?, false, None)),
@@ -233,8 +236,11 @@ impl Search<'_> {
             return Ok((found.transpose()?.flatten().into_iter().collect(), false));
         }
         let store = self.node.raft.store();
-        let (mut found, mut truncated, mut failure) = (Vec::new(), false, None);
-        let (state, topic_id) = (&self.node.state, self.topic.id());
+        let mut found = Vec::new();
+        let mut truncated = false;
+        let mut failure = None;
+        let state = &self.node.state;
+        let topic_id = self.topic.id();
         key_index::by_key(state, store, topic_id, key_hash(key), KEY_SCAN_MAX, |positions| {
             truncated |= positions.len() >= KEY_SCAN_MAX;
             let mut entries: Vec<(QueueId, QueueOffset, IndexEntry)> = positions
@@ -373,7 +379,8 @@ pub(super) fn group_states(
     position: &QueuePosition,
 ) -> Vec<(GroupId, wire::GroupState)> {
     let QueuePosition { topic_id, queue_id, offset, entry } = *position;
-    let (state, store) = (&node.state, node.raft.store());
+    let state = &node.state;
+    let store = node.raft.store();
     let consumed = state.read().consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>();
     state.flat_map_in_steps(&consumed, |state, ids| {
         let group = state.groups.get(&ids.group)?.name.clone();

@@ -277,7 +277,9 @@ fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProg
         };
         return cursors.into_iter().map(progress).collect();
     }
-    let (mut queues, mut lite, mut from) = (Vec::new(), wire::QueueProgress::default(), QueueId(0));
+    let mut queues = Vec::new();
+    let mut lite = wire::QueueProgress::default();
+    let mut from = QueueId(0);
     loop {
         let state = node.state.read();
         let found = state.consumer_states.get(&ids).zip(state.topics.get(&ids.topic));
@@ -341,12 +343,14 @@ fn with_lag(
     now_ms: u64,
     progress: Vec<(TopicId, wire::QueueProgress)>,
 ) -> (Vec<wire::QueueProgress>, bool) {
-    let (first_local_index, mut has_remote_backlog) = (node.raft.log_start_index(), false);
+    let first_local_index = node.raft.log_start_index();
+    let mut has_remote_backlog = false;
     let with_lag = |(topic_id, mut queue): (TopicId, wire::QueueProgress)| {
         if queue.lite_topic_count > 0 {
             return queue;
         }
-        let (from, to) = (queue.commit_offset(), queue.max_offset());
+        let from = queue.commit_offset();
+        let to = queue.max_offset();
         let oldest =
             state::first_index_entry(node.raft.store(), topic_id, queue.queue_id(), from, to);
         has_remote_backlog |=
@@ -430,8 +434,8 @@ mod tests {
 
     #[test]
     fn progress_separates_inflight_retried_and_deferred_messages() {
-        let (ids, mut states) =
-            (GroupTopic::new(GroupId(1), TopicId(1)), ConsumerStates::default());
+        let ids = GroupTopic::new(GroupId(1), TopicId(1));
+        let mut states = ConsumerStates::default();
         states.get_or_insert(ids).cursor_or_insert(QueueId(0)).next_offset = QueueOffset(7);
         // Attempt 0 marks a deferred message: one that was skipped and has not been delivered yet.
         for (offset, attempt) in [(3, 0), (4, 1), (5, 1), (6, 4), (2, 2)] {

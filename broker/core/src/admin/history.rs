@@ -66,7 +66,8 @@ fn read(
     names: Names,
     request: &wire::MessageHistoryRequest,
 ) -> Result<wire::MessageHistoryResponse, Status> {
-    let (queue_id, offset) = (request.queue_id(), request.offset());
+    let queue_id = request.queue_id();
+    let offset = request.offset();
     let Some(mut position) = position_at(node, (topic_id, queue_id, offset)) else {
         let place = format!("offset {offset} in queue {queue_id} of {}", request.topic);
         return Err(Status::not_found(if find::has_expired(node, topic_id, queue_id, offset) {
@@ -77,7 +78,8 @@ fn read(
     };
     let wire::Message { message_id, topic, .. } =
         node.read(&position.entry).map_err(data_loss)?.into_message();
-    let (mut positions, mut stored) = (Vec::new(), wire::HistoryEvent::default());
+    let mut positions = Vec::new();
+    let mut stored = wire::HistoryEvent::default();
     for _ in 0..=RETRIES_MAX {
         let send_info = find_send(node, &names, &position)?;
         let copies = find::requeued(node, position.entry.log_index, position.entry.offset);
@@ -420,7 +422,8 @@ impl Scan<'_> {
         event: &wire::HistoryEvent,
         is_complete: bool,
     ) -> State {
-        let (history, created) = (&self.history, LogIndex(event.log_index));
+        let history = &self.history;
+        let created = LogIndex(event.log_index);
         // The dead letter can be newer than the positions with which the scan began.
         let copies = find::requeued(self.node, position.entry.log_index, position.entry.offset);
         let state = self.node.state.read();

@@ -53,7 +53,8 @@ pub(super) fn of_topic_update(
     topic: &wire::TopicRecord,
     update: &wire::UpdateTopic,
 ) -> Option<wire::Impact> {
-    let (topic_id, now_ms) = (topic.id(), log_time_ms(node));
+    let topic_id = topic.id();
+    let now_ms = log_time_ms(node);
     // A time of 0 is unlimited.
     let shorter =
         |new: Option<u64>, old: u64| new.filter(|&new| new > 0 && (old == 0 || new < old));
@@ -87,7 +88,8 @@ pub(super) fn of_topic_update(
 
 /// Counts the messages of a topic that precede `cutoff`, and those of them that are unconsumed.
 fn of_messages(node: &Node, topic_id: TopicId, cutoff: Cutoff<'_>) -> wire::Impact {
-    let (mut message_count, mut from) = (0, QueueId(0));
+    let mut message_count = 0;
+    let mut from = QueueId(0);
     let mut consumers = loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { break Vec::new() };
@@ -117,7 +119,8 @@ fn of_consumers(
 
 /// Returns `None` if the topic or the consumer group has been deleted.
 fn of_consumer(node: &Node, ids: GroupTopic, cutoff: Cutoff<'_>) -> Option<wire::ConsumerImpact> {
-    let (mut impact, mut from) = (wire::ConsumerImpact::default(), QueueId(0));
+    let mut impact = wire::ConsumerImpact::default();
+    let mut from = QueueId(0);
     if let Some(cursors) = node.start_cursors(ids) {
         let state = node.state.read();
         let topic = state.topics.get(&ids.topic)?;
@@ -131,14 +134,16 @@ fn of_consumer(node: &Node, ids: GroupTopic, cutoff: Cutoff<'_>) -> Option<wire:
     }
     loop {
         let state = node.state.read();
-        let (topic, consumer) = (state.topics.get(&ids.topic)?, state.consumer_states.get(&ids)?);
+        let topic = state.topics.get(&ids.topic)?;
+        let consumer = state.consumer_states.get(&ids)?;
         // A consumer group needs every regular queue, but only the lite topics that it has used.
         let regular = QueueId::all().take(topic.queues.len()).skip(from.index());
         let lite = consumer.cursors_from(from.max(FIRST_LITE_QUEUE_ID)).map(|(id, _)| id);
         let is_done = state.step(regular.chain(lite), |queue_id| {
             from = queue_id.next();
             let Some(queue) = topic.queue(queue_id) else { return };
-            let (cursor, end) = (consumer.cursor(queue_id), cutoff(&state, topic, queue_id, queue));
+            let cursor = consumer.cursor(queue_id);
+            let end = cutoff(&state, topic, queue_id, queue);
             impact.unconsumed_count += unconsumed(queue, cursor, end);
             impact.offset_count += u64::from(cursor.is_some());
         });
@@ -163,7 +168,8 @@ fn unconsumed(queue: &Queue, cursor: Option<&QueueCursor>, end: QueueOffset) -> 
 
 /// Counts the delayed messages and the open transactions of a topic. Each has one timer.
 fn add_timers(node: &Node, topic_id: TopicId, impact: &mut wire::Impact) {
-    let (next_due_ms, mut scanned) = (node.state.read().next_due_ms, 0);
+    let next_due_ms = node.state.read().next_due_ms;
+    let mut scanned = 0;
     state::timers_from(node.raft.store(), next_due_ms, |_, record, _| {
         if record.topic_id() == topic_id && record.newest.is_none() {
             impact.transaction_count += u64::from(record.check);

@@ -21,7 +21,8 @@ pub async fn list(
     request: wire::ListLiteTopicsRequest,
 ) -> Result<wire::ListLiteTopicsResponse, Status> {
     let count = validate_limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
-    let (mut lite_topics, mut next_name) = (Vec::new(), request.from_name.clone());
+    let mut lite_topics = Vec::new();
+    let mut next_name = request.from_name.clone();
     loop {
         let state = node.state.read();
         let topic = find_topic(&state, &request.topic)?;

@@ -58,7 +58,8 @@ pub async fn accept(
     let entry_count = ranges.iter().map(|range| range.next_index - range.first_index).sum();
     if request.execute && !ranges.is_empty() {
         for range in &ranges {
-            let (first_index, next_index) = (range.first_index, range.next_index);
+            let first_index = range.first_index;
+            let next_index = range.next_index;
             tracing::warn!(first_index, next_index, "an admin accepted the loss of log entries");
         }
         let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });

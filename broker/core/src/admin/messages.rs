@@ -32,7 +32,8 @@ pub async fn peek(
         let queue_id = request.queue_id.map(QueueId);
         (topic.id(), lite::select_queues(topic, &request.lite_topic, queue_id)?)
     };
-    let (topic, read_permit) = (api_types::resource(&request.topic), permit.clone());
+    let topic = api_types::resource(&request.topic);
+    let read_permit = permit.clone();
     let read = move |node: &Node| {
         // The read continues if the request is cancelled.
         let _permit = read_permit;
@@ -52,11 +53,14 @@ fn read(
     request: &wire::PeekMessagesRequest,
 ) -> Result<Vec<QueuedMessage>, Status> {
     let count = validate_limit("count", request.count, 1, PEEK_MAX)? as usize;
-    let (mut messages, mut bytes, mut lost) = (Vec::new(), 0, 0);
+    let mut messages = Vec::new();
+    let mut bytes = 0;
+    let mut lost = 0;
     for (queue_id, queue) in queues.iter().copied() {
         let entries_from =
             |offset, keep| read_index_entries(node, topic_id, queue_id, (offset, queue.max), keep);
-        let (mut next, mut remaining) = (request.offset.map(QueueOffset), count);
+        let mut next = request.offset.map(QueueOffset);
+        let mut remaining = count;
         loop {
             let entries = match next {
                 Some(offset) => entries_from(offset.max(queue.min), Keep::First(remaining)),

@@ -181,7 +181,8 @@ impl Scan {
         count: usize,
         now_ms: u64,
     ) -> Result<Scanned, Status> {
-        let (started, name) = (Instant::now(), &node.config.broker_group);
+        let started = Instant::now();
+        let name = &node.config.broker_group;
         let start = self.cursor.get(name);
         if start.is_some_and(|start| start.topic_id != topic_id) {
             return Err(Status::invalid_argument(
@@ -193,8 +194,11 @@ impl Scan {
         let mut merge = Merge::new(node, topic_id, queues, &self.request, start, since_ms);
         let end = Position { topic_id, key: merge.end, passed: merge.offset_sum, since_ms: now_ms };
         let passed_before = start.map_or(merge.passed, |start| start.passed);
-        let (mut scanned_count, mut scanned_bytes, mut lost) = (0, 0, 0);
-        let (mut matches, mut page_bytes) = (Vec::new(), 0);
+        let mut scanned_count = 0;
+        let mut scanned_bytes = 0;
+        let mut lost = 0;
+        let mut matches = Vec::new();
+        let mut page_bytes = 0;
         let (progress, is_cut) = loop {
             let next = merge.peek();
             let progress = |cursor: Cursor| {
@@ -222,7 +226,8 @@ impl Scan {
             if is_at_limit {
                 break (progress(self.cursor.clone()), true);
             }
-            let (mut read_bytes, mut is_lost) = (0, false);
+            let mut read_bytes = 0;
+            let mut is_lost = false;
             if self.tags.may_match(entry.tag_hash) {
                 let _permit = node.memory.working_permit(entry.decoded_bytes());
                 let message = read_if_present(node, &entry)?;
@@ -313,7 +318,8 @@ impl<'a> Merge<'a> {
             remaining: 0,
         };
         let joins_at_ms = if is_forward && start.is_none() { since_ms } else { 0 };
-        let (store, from_ms) = (node.raft.store(), request.from_ms.max(joins_at_ms));
+        let store = node.raft.store();
+        let from_ms = request.from_ms.max(joins_at_ms);
         for &(queue_id, queue) in queues {
             let last = merge.read(queue_id, (queue.min, queue.max), Keep::Last(1)).pop_back();
             // Checking the last message first makes an idle queue cheap to follow.
@@ -371,7 +377,8 @@ impl<'a> Merge<'a> {
             queue.read_ahead =
                 self.read(queue_id, (queue.from, queue.to), keep(self.read_ahead_count));
         }
-        let (before, entries) = (queue.to - queue.from, &mut queue.read_ahead);
+        let before = queue.to - queue.from;
+        let entries = &mut queue.read_ahead;
         let next = if self.is_forward { entries.pop_front() } else { entries.pop_back() };
         match next {
             Some((offset, _)) if self.is_forward => queue.from = offset,

@@ -48,7 +48,8 @@ impl RequestJson {
     pub fn from_message<R: Message + Name>(request: &R) -> Self {
         let mut json = serde_json::Serializer::new(Vec::new());
         if let Some(descriptor) = REDACTED_DESCRIPTORS.get_message_by_name(&R::full_name()) {
-            let (mut message, encoded) = (DynamicMessage::new(descriptor), request.encode_to_vec());
+            let mut message = DynamicMessage::new(descriptor);
+            let encoded = request.encode_to_vec();
             // Decoding a large request fails at the limit, and keeps the fields before it.
             let _ = message.merge(&encoded[..encoded.len().min(CONVERTED_BYTES_MAX)]);
             let options =

@@ -158,7 +158,8 @@ impl MemoryBudget {
         client_key: &str,
     ) -> Arc<ResponsePermit> {
         let requester = requester(connection, client_key);
-        let (client_key, bytes) = (client_key.to_owned(), AtomicUsize::new(0));
+        let client_key = client_key.to_owned();
+        let bytes = AtomicUsize::new(0);
         Arc::new(ResponsePermit { memory: self.clone(), client_key, requester, bytes })
     }
 }

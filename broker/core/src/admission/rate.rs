@@ -53,7 +53,8 @@ impl RateLimiter {
     /// `rate_max` of 0 means unlimited.
     pub(crate) fn try_acquire_send(&self, topic_id: TopicId, rate_max: u32, count: usize) -> bool {
         rate_max == 0 || {
-            let (mut sends, now) = (self.sends.lock(), Instant::now());
+            let mut sends = self.sends.lock();
+            let now = Instant::now();
             sends.bucket(topic_id, rate_max, now).try_take_exact(count)
         }
     }
@@ -70,7 +71,8 @@ impl RateLimiter {
         if rate_max == 0 {
             return Some(Duration::ZERO);
         }
-        let (mut sends, now) = (self.sends.lock(), Instant::now());
+        let mut sends = self.sends.lock();
+        let now = Instant::now();
         sends.bucket(topic_id, rate_max, now).reserve(count, wait_max)
     }
 
@@ -88,7 +90,8 @@ impl RateLimiter {
         if rate_max == 0 {
             return Ok(count);
         }
-        let (mut receives, now) = (self.receives.lock(), Instant::now());
+        let mut receives = self.receives.lock();
+        let now = Instant::now();
         receives.bucket(group_id, rate_max, now).take_up_to(count)
     }
 
@@ -102,7 +105,8 @@ impl RateLimiter {
         count: usize,
     ) {
         if rate_max != 0 && allowed != count {
-            let (mut receives, now) = (self.receives.lock(), Instant::now());
+            let mut receives = self.receives.lock();
+            let now = Instant::now();
             receives.bucket(group_id, rate_max, now).tokens += allowed as f64 - count as f64;
         }
     }
@@ -142,7 +146,8 @@ impl Bucket {
     }
 
     fn reserve(&mut self, count: usize, wait_max: Duration) -> Option<Duration> {
-        let (count, rate) = (count as f64, f64::from(self.rate_max));
+        let count = count as f64;
+        let rate = f64::from(self.rate_max);
         let wait_s = (count.min(rate) - self.tokens).max(0.0) / rate;
         (wait_s <= wait_max.as_secs_f64()).then(|| {
             self.tokens -= count;
@@ -168,7 +173,8 @@ mod tests {
 
     #[test]
     fn burst_is_limited_to_one_second_of_tokens() {
-        let (mut buckets, start) = (Buckets::default(), Instant::now());
+        let mut buckets = Buckets::default();
+        let start = Instant::now();
         let mut taken = 0;
         // Send as fast as the limit allows for five seconds.
         for ms in 0..5000 {
@@ -184,7 +190,8 @@ mod tests {
 
     #[test]
     fn oversized_batch_is_admitted_and_leaves_a_debt() {
-        let (mut buckets, start) = (Buckets::default(), Instant::now());
+        let mut buckets = Buckets::default();
+        let start = Instant::now();
         assert!(buckets.bucket(ID, 10, start).try_take_exact(35));
         let at = |s: f64| start + Duration::from_secs_f64(s);
         assert!(!buckets.bucket(ID, 10, at(2.4)).try_take_exact(1));
@@ -197,7 +204,8 @@ mod tests {
 
     #[test]
     fn reservations_wait_in_turn_up_to_the_maximum() {
-        let (mut buckets, start) = (Buckets::default(), Instant::now());
+        let mut buckets = Buckets::default();
+        let start = Instant::now();
         let mut reserve = |count| {
             let wait = buckets.bucket(ID, 4, start).reserve(count, Duration::from_secs(1));
             wait.map(|wait| wait.as_millis())
@@ -208,7 +216,8 @@ mod tests {
 
     #[test]
     fn receive_gets_the_remaining_tokens_or_a_wait_time() {
-        let (mut buckets, start) = (Buckets::default(), Instant::now());
+        let mut buckets = Buckets::default();
+        let start = Instant::now();
         assert_eq!(buckets.bucket(ID, 10, start).take_up_to(8), Ok(8));
         assert_eq!(buckets.bucket(ID, 10, start).take_up_to(8), Ok(2));
         let wait = buckets.bucket(ID, 10, start).take_up_to(8).unwrap_err();
@@ -237,7 +246,8 @@ mod tests {
 
     #[test]
     fn full_buckets_are_dropped() {
-        let (mut buckets, start) = (Buckets::default(), Instant::now());
+        let mut buckets = Buckets::default();
+        let start = Instant::now();
         for id in 0..SWEEP_THRESHOLD_MIN as u32 {
             buckets.bucket(id, 10, start).try_take_exact(1);
         }
@@ -248,7 +258,8 @@ mod tests {
     #[test]
     fn many_buckets_in_use_are_not_swept_for_each_new_one() {
         const COUNT: u32 = SWEEP_THRESHOLD_MIN as u32;
-        let (mut buckets, start) = (Buckets::default(), Instant::now());
+        let mut buckets = Buckets::default();
+        let start = Instant::now();
         for id in 0..=COUNT {
             buckets.bucket(id, 10, start).try_take_exact(1);
         }

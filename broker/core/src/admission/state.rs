@@ -62,7 +62,8 @@ pub(crate) fn may_add_deliveries(
     client_key: &str,
 ) -> bool {
     let all = &state.consumer_states;
-    let (total, user) = (all.deliveries_by_group.total(), user_hash_of_client(client_key));
+    let total = all.deliveries_by_group.total();
+    let user = user_hash_of_client(client_key);
     all.deliveries_by_group.get(&group) + total < capacity
         && fits_share((total, capacity), &all.deliveries_by_user, user, 1)
 }
@@ -214,7 +215,8 @@ impl StateBudget {
         item: Item,
         bytes: usize,
     ) -> Result<(), RequestError> {
-        let (max_bytes, user) = (self.limits.state_bytes, user_hash_of_client(client_key));
+        let max_bytes = self.limits.state_bytes;
+        let user = user_hash_of_client(client_key);
         if bytes == 0 || self.items.lock().grow(max_bytes, user, item, item.bytes(state) + bytes) {
             return Ok(());
         }
@@ -233,8 +235,10 @@ impl StateBudget {
         ids: GroupTopic,
         subscription: &wire::Subscription,
     ) -> Result<(), RequestError> {
-        let (max_bytes, user) = (self.limits.filter_bytes, user_hash_of_client(client_key));
-        let (item, added) = (Item::Consumer(ids), long_filter_bytes(subscription));
+        let max_bytes = self.limits.filter_bytes;
+        let user = user_hash_of_client(client_key);
+        let item = Item::Consumer(ids);
+        let added = long_filter_bytes(subscription);
         let bytes = all_long_filter_bytes(state, ids) + added;
         if added > 0 && !self.long_filters.lock().grow(max_bytes, user, item, bytes) {
             let short_bytes = SHORT_BYTES_MAX;
@@ -300,7 +304,8 @@ mod tests {
     #[test]
     fn long_filters_of_one_user_leave_room_for_short_ones_and_for_other_users() {
         let limits = MemoryLimits { filter_bytes: 10_000, ..MemoryLimits::default() };
-        let (budget, state) = (StateBudget::new(&limits), State::default());
+        let budget = StateBudget::new(&limits);
+        let state = State::default();
         let reserve = |user, group, bytes| {
             let filter = wire::Subscription { expression: "a".repeat(bytes), ..Default::default() };
             let ids = GroupTopic::new(GroupId(group), TopicId(1));

@@ -160,7 +160,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_long_filters_wait_for_a_turn() {
-        let (workers, requester) = (Workers::default(), requester("a", 1));
+        let workers = Workers::default();
+        let requester = requester("a", 1);
         let _turn = workers.turn(requester).await;
         let long = "a".repeat(SHORT_BYTES_MAX + 1);
         let parse = |text| workers.parse_filter(requester, FilterType::Tag, text);
@@ -171,7 +172,8 @@ mod tests {
     #[test]
     fn cancelled_step_keeps_its_turn_until_it_finishes() {
         with_one_blocking_thread(async {
-            let (workers, requester) = (Workers::default(), requester("a", 1));
+            let workers = Workers::default();
+            let requester = requester("a", 1);
             let busy = occupy_blocking_thread();
             assert!(workers.run(requester, || ()).now_or_never().is_none());
             let is_kept = workers.turn(requester).now_or_never().is_none();

@@ -176,7 +176,8 @@ impl ConnectionTable {
     /// Returns the address of each connection with this client ID and port whose heartbeat lists
     /// `group`.
     pub(crate) fn process_addresses(&self, client_port: &ClientPort, group: &str) -> Vec<String> {
-        let (open, group) = (self.open.lock(), xxh3_64(group.as_bytes()));
+        let open = self.open.lock();
+        let group = xxh3_64(group.as_bytes());
         let ids = open.by_client_port.get(client_port).into_iter().flatten().take(PROCESSES_MAX);
         let identities = ids.filter_map(|id| open.by_id.get(id)?.as_ref());
         let members = identities.filter(|identity| identity.groups.contains(&group));
@@ -224,7 +225,8 @@ mod tests {
         let first = connect("a:1", 0, "g");
         connect("a:2", 1, "g");
         assert!(table.shared_client_ids(9).is_empty());
-        let (second, other_group) = (connect("b:1", 0, "g"), connect("c:1", 0, "h"));
+        let second = connect("b:1", 0, "g");
+        let other_group = connect("c:1", 0, "h");
         let shared = table.shared_client_ids(9);
         assert_eq!(table.process_addresses(&shared[0], "g"), ["a:1", "b:1"]);
         table.close(second);

@@ -207,7 +207,8 @@ mod tests {
     use super::*;
 
     fn join(clients: &ClientRegistry, id: &str, expression: &str, version: i64, mode: Member) {
-        let (expression, since_ms) = (expression.to_owned(), version as u64);
+        let expression = expression.to_owned();
+        let since_ms = version as u64;
         let filter = TopicFilter { is_sql: false, expression, version, since_ms };
         let mut profile = test_profile(ClientKind::Classic, &[]);
         let member = Member { filters: [("t".to_owned(), filter)].into(), ..mode };

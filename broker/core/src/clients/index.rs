@@ -253,7 +253,8 @@ impl ClientIndex {
 
     /// Stores a client as the most recently seen one, and indexes its profile.
     pub(super) fn insert(&mut self, id: &str, client: Client) {
-        let (profile, bytes) = (&client.profile, client_bytes(id, &client));
+        let profile = &client.profile;
+        let bytes = client_bytes(id, &client);
         self.profile_bytes.update(&tenant(profile), 0, bytes);
         if let Some(user) = &profile.user {
             self.by_user.insert(user.clone(), id);
@@ -278,7 +279,8 @@ impl ClientIndex {
     /// indexed, so that it can be inserted again with a new profile.
     pub(super) fn take(&mut self, id: &str) -> Option<Client> {
         let client = self.by_id.pop(id)?;
-        let (profile, bytes) = (&client.profile, client_bytes(id, &client));
+        let profile = &client.profile;
+        let bytes = client_bytes(id, &client);
         self.profile_bytes.update(&tenant(profile), bytes, 0);
         if let Some(user) = &profile.user {
             self.by_user.remove(user, id);
@@ -320,7 +322,8 @@ impl ClientIndex {
     /// Evicts the least recently seen clients, if they are dead, until the given client fits.
     /// Returns whether it fits.
     pub(super) fn evict_to_fit(&mut self, id: &str, client: &Client) -> bool {
-        let (profile, bytes) = (&client.profile, client_bytes(id, client));
+        let profile = &client.profile;
+        let bytes = client_bytes(id, client);
         while self.by_id.len() >= CLIENTS_MAX
             || !has_capacity(&self.profile_bytes, self.bytes_max, profile, bytes)
         {

@@ -100,7 +100,8 @@ impl ClientRegistry {
         };
         let _permit = self.memory.working_permit(keys.iter().map(|key| key.len() + 24).sum());
         keys.sort_unstable_by(|left, right| sort_key(left).cmp(&sort_key(right)));
-        let (mut page, mut topics_by_group) = (ClientPage::default(), HashMap::new());
+        let mut page = ClientPage::default();
+        let mut topics_by_group = HashMap::new();
         let no_topics = GroupTopics::default();
         for key in keys {
             // Lock per client, because every request contends for the lock. `topics_of` takes the

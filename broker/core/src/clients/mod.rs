@@ -217,7 +217,8 @@ impl ClientRegistry {
             if let Some(profile) = previous {
                 index.insert(id, Client { profile, ..client });
             }
-            let (count, bytes) = (index.by_id.len(), index.profile_bytes.bytes);
+            let count = index.by_id.len();
+            let bytes = index.profile_bytes.bytes;
             return Err(RequestError::over_limit(Limit::Clients { count, bytes }));
         }
         let old = previous.map(|profile| profile.groups).unwrap_or_default();
@@ -336,7 +337,8 @@ impl ClientRegistry {
     /// Expires the client reports that a node made before `since`. Returns the consumer groups that
     /// lose a member.
     fn expire_reports(&self, node_id: u64, since: Instant) -> BTreeSet<String> {
-        let (mut changed_groups, mut last) = (BTreeSet::new(), None::<String>);
+        let mut changed_groups = BTreeSet::new();
+        let mut last = None::<String>;
         loop {
             // Work in batches, because every request contends for this lock.
             let mut index = self.index.lock();
@@ -418,7 +420,8 @@ impl ClientRegistry {
     /// other nodes, on which the liveness of their remoting clients depends.
     pub(crate) fn compensate_stall(&self, pause: Duration) {
         let lists_since = self.client_lists.borrow().since;
-        let (mut index, now) = (self.index.lock(), Instant::now());
+        let mut index = self.index.lock();
+        let now = Instant::now();
         for (_, client) in index.by_id.iter_mut() {
             client.last_seen = now.min(client.last_seen + pause);
             // A report from an earlier term keeps its time, so that the node's client list for this
@@ -457,7 +460,8 @@ impl ClientRegistry {
         while let Some((id, client)) = index.by_id.peek_lru()
             && client.last_seen.elapsed() >= IDLE_TIMEOUT
         {
-            let (id, is_connected) = (id.clone(), client.is_connected());
+            let id = id.clone();
+            let is_connected = client.is_connected();
             if !is_connected {
                 changed_groups.extend(index.evict(&id));
             } else if let Some(client) = index.by_id.get_mut(&id) {
@@ -602,8 +606,8 @@ mod tests {
         clients.record_published_topics("p", (0..TOPICS_MAX).map(|number| number.to_string()));
         let (stream, mut receiver) = mpsc::channel(1);
         clients.stream_opened("p", stream);
-        let (last, notification) =
-            ("4095".to_owned(), Notification::LiteTopicTaken("l".to_owned()));
+        let last = "4095".to_owned();
+        let notification = Notification::LiteTopicTaken("l".to_owned());
         assert!(clients.notify(&Recipient::ProducerOf(last), &notification, |_| true));
         assert!(receiver.try_recv().is_ok());
     }

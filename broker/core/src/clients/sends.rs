@@ -269,7 +269,8 @@ mod tests {
         };
         let [failing, succeeding, pending] =
             [2, 1, 1].map(|count| tracker.begin(count, Duration::ZERO));
-        let (failed, succeeded) = (failing.send_id(1), succeeding.send_id(0));
+        let failed = failing.send_id(1);
+        let succeeded = succeeding.send_id(0);
         drop(failing);
         succeeding.succeed();
         assert_eq!(state(failed, 0), ResponseState::Missed);

@@ -100,7 +100,8 @@ fn partition_existing(
 ) -> (BTreeMap<String, QueueId>, Vec<String>) {
     let state = node.state.read();
     let topic = state.topics.get(&topic_id);
-    let (mut existing, mut new) = (BTreeMap::new(), Vec::new());
+    let mut existing = BTreeMap::new();
+    let mut new = Vec::new();
     for name in names {
         match topic.and_then(|topic| topic.lite.id(name)) {
             Some(id) => drop(existing.insert(name.clone(), id)),
@@ -213,7 +214,8 @@ fn diff_subscriptions(
 ) -> Result<wire::SubscribeLite, RequestError> {
     let (ids, is_exclusive, quota, before) = {
         let state = node.state.read();
-        let (topic, group) = (&request.topic, &request.group);
+        let topic = &request.topic;
+        let group = &request.group;
         let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.clone()))?;
         let group = state.group(group).ok_or_else(|| RequestError::GroupNotFound(group.clone()))?;
         if !topic.is_lite() {
@@ -234,7 +236,8 @@ fn diff_subscriptions(
             id_of(state, name).filter(|queue_id| is_subscribed(state, *queue_id))
         })
     });
-    let (mut new, mut missing_cursors) = (BTreeSet::new(), 0);
+    let mut new = BTreeSet::new();
+    let mut missing_cursors = 0;
     let added = node.state.flat_map_in_steps(&request.added, |state, name| {
         let Some(queue_id) = id_of(state, name) else {
             new.insert(name.clone());
@@ -259,7 +262,8 @@ fn diff_subscriptions(
     }
     let max = node.memory.limits.lite_subscriptions;
     let fits = |all: &state::ConsumerStates| {
-        let (pool, user) = ((all.lite_subscription_count, max), user_hash_of_client(client_id));
+        let pool = (all.lite_subscription_count, max);
+        let user = user_hash_of_client(client_id);
         fits_share(pool, &all.lite_subscriptions_by_user, user, count - before)
     };
     if count > before && !fits(&node.state.read().consumer_states) {
@@ -320,8 +324,8 @@ pub(crate) fn unsubscribe_all(node: &Node, ids: GroupTopic, client_id: &str) -> 
 /// Splits a subscription change into commands. Each command both adds and removes, so that a client
 /// that replaces subscriptions stays within its quota.
 fn split_into_commands(change: &wire::SubscribeLite) -> Vec<Command> {
-    let (mut added, mut removed) =
-        (change.added.chunks(NAMES_MAX), change.removed.chunks(NAMES_MAX));
+    let mut added = change.added.chunks(NAMES_MAX);
+    let mut removed = change.removed.chunks(NAMES_MAX);
     let parts = (0..added.len().max(removed.len())).map(|_| wire::SubscribeLite {
         client_id: change.client_id.clone(),
         added: added.next().unwrap_or_default().to_vec(),
@@ -366,7 +370,8 @@ pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
 }
 
 fn find_departed_clients(node: &Node) -> Vec<(GroupTopic, String)> {
-    let (mut departed, mut last) = (Vec::new(), Arc::<str>::default());
+    let mut departed = Vec::new();
+    let mut last = Arc::<str>::default();
     loop {
         let state = node.state.read();
         let is_done = state.step(state.consumer_states.clients_after(&last), |(client_id, all)| {
@@ -402,7 +407,8 @@ fn find_idle(node: &Node) -> Vec<(TopicId, Vec<QueueId>)> {
 }
 
 fn find_idle_in_topic(node: &Node, topic_id: TopicId) -> Vec<QueueId> {
-    let (mut idle, mut from) = (Vec::new(), QueueId(0));
+    let mut idle = Vec::new();
+    let mut from = QueueId(0);
     loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { return idle };
@@ -463,7 +469,8 @@ mod tests {
     async fn subscription_changes_are_batched_and_rejected_whole_over_quota() {
         let (node, raft, _directory) = single_node_fixture().await;
         create_parent(&node).await;
-        let (name, lite_subscriptions_max) = ("g".to_owned(), 600);
+        let name = "g".to_owned();
+        let lite_subscriptions_max = 600;
         let group = wire::CreateGroup { name, lite_subscriptions_max, ..Default::default() };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
         let commands = |numbers: std::ops::Range<u32>| {

@@ -139,7 +139,8 @@ impl LockQueues {
     /// like the locks of an unknown topic, so that the client can still renew the others.
     fn reserve_locks(&self, node: &Node, group_id: GroupId, queues: &mut [wire::QueueId]) {
         let mut new = node.state.flat_map_in_steps(queues, |state, queue| {
-            let (ids, queue_id) = (GroupTopic::new(group_id, queue.topic_id()), queue.queue_id());
+            let ids = GroupTopic::new(group_id, queue.topic_id());
+            let queue_id = queue.queue_id();
             state.topics.get(&ids.topic)?.queue(queue_id)?;
             let consumer = state.consumer_states.get(&ids);
             let is_new = consumer.is_none_or(|consumer| !consumer.locks.contains_key(&queue_id));
@@ -149,7 +150,8 @@ impl LockQueues {
         new.dedup();
         let mut refused = BTreeSet::new();
         for locks in new.chunk_by(|one, other| one.0 == other.0) {
-            let (item, bytes) = (Item::Consumer(locks[0].0), locks.len() * CLIENT_RECORD_BYTES);
+            let item = Item::Consumer(locks[0].0);
+            let bytes = locks.len() * CLIENT_RECORD_BYTES;
             if node.memory.state.reserve(&node.state.read(), &self.client_id, item, bytes).is_err()
             {
                 refused.extend(locks.iter().copied());
@@ -169,7 +171,8 @@ impl LockQueues {
     /// It never has two open connections to one port, its request numbers never decrease, and its
     /// consumer reports the same start time on all connections.
     async fn compare_process(&self, node: &Node, held_on: wire::LockConnection) -> Process {
-        let (own, holder_id) = (self.connection, ConnectionId(held_on.id));
+        let own = self.connection;
+        let holder_id = ConnectionId(held_on.id);
         let is_same_port =
             (own.node_id, own.broker_index) == (held_on.node_id, held_on.broker_index);
         match node.is_connection_open(held_on.node_id, holder_id).await {

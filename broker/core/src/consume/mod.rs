@@ -86,7 +86,8 @@ impl QueuedMessage {
         offset: QueueOffset,
         entry: &IndexEntry,
     ) -> Self {
-        let (stored_ms, is_dead_letter) = (entry.stored_ms, entry.dead_letter);
+        let stored_ms = entry.stored_ms;
+        let is_dead_letter = entry.dead_letter;
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
     }
 }

@@ -89,7 +89,8 @@ impl BrokerRequest for GetOffset {
                 return Ok(queue.min);
             }
         }
-        let (group, topic) = (self.group.clone(), self.topic.clone());
+        let group = self.group.clone();
+        let topic = self.topic.clone();
         Err(RequestError::NoOffset { group, topic, queue_id }.into())
     }
 }
@@ -241,7 +242,8 @@ fn commit_command(
     offset: QueueOffset,
     group_pulls: impl FnOnce() -> bool,
 ) -> Option<Command> {
-    let (ids, queue_id) = (position.ids, found.queue_id);
+    let ids = position.ids;
+    let queue_id = found.queue_id;
     let (rewinds, has_deliveries) = {
         let state = node.state.read();
         let cursor = state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(queue_id));
@@ -257,7 +259,8 @@ fn commit_command(
     if !rewinds && !discards {
         return Some(advance_command(ids, queues, position.pending_reset()));
     }
-    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    let group_id = ids.group.get();
+    let topic_id = ids.topic.get();
     let reset_index = Some(position.reset_index().get());
     let set = wire::SetOffsets { group_id, topic_id, queues, is_reset: false, reset_index };
     Some(Command::SetOffsets(set))
@@ -289,7 +292,8 @@ pub(super) fn advance_command(
 }
 
 fn advance(ids: GroupTopic, queues: Vec<wire::QueueOffset>) -> wire::CommitOffsets {
-    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    let group_id = ids.group.get();
+    let topic_id = ids.topic.get();
     wire::CommitOffsets { group_id, topic_id, queues, ..Default::default() }
 }
 

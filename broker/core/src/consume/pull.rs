@@ -194,7 +194,8 @@ impl BrokerRequest for Pull {
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<Pulled, HandleError> {
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
         let poll_deadline = Instant::now() + long_poll_timeout(caller, self.wait);
-        let (mut offset, mut first_position) = (self.offset, None::<GroupPosition>);
+        let mut offset = self.offset;
+        let mut first_position = None::<GroupPosition>;
         let may_skip = self.filter != Filter::All && self.shares_offsets(node, caller);
         if may_skip {
             node.wait_for_client_lists().await?;
@@ -210,7 +211,8 @@ impl BrokerRequest for Pull {
             let arrived = waiters.arrived.notified();
             let group_id = node.group_id(&self.group)?;
             let position = GroupPosition::new(node, group_id, &found);
-            let (ids, epoch) = (position.ids, position.epoch);
+            let ids = position.ids;
+            let epoch = position.epoch;
             // List the members after reading the end of the queue, so that the list has every member
             // that joined before one of these messages was stored.
             let live = if may_skip || first_position.is_none() {
@@ -346,7 +348,8 @@ impl Filtering<'_> {
         let mut stop = None;
         for filter in self.others {
             let end = stop.map_or(evaluated.len(), |(position, _)| position);
-            let (mut positions, mut skipped) = (Vec::new(), Vec::new());
+            let mut positions = Vec::new();
+            let mut skipped = Vec::new();
             for (position, result) in evaluated[..end].iter().enumerate() {
                 if let (false, Ok(record)) = result {
                     positions.push(position);
@@ -523,7 +526,8 @@ impl Pull {
         if let Some(commit) = self.commit {
             let Some(before) = self.reader else { return Some(commit) };
             // The consumer's offset has been accepted, so it counts as pulled.
-            let (mut reader, offset) = (before, self.start_offset());
+            let mut reader = before;
+            let offset = self.start_offset();
             reader.record(&before, Progress::new(position.epoch, offset, offset));
             return position.accepts_commit(node, &reader, commit).then_some(commit);
         }
@@ -564,7 +568,8 @@ impl Pull {
             let read = node.read_all(batch.entries.iter().map(|(_, entry)| entry)).await;
             return (batch, read);
         }
-        let (filter, response_permit) = (self.filter.clone(), response_permit.clone());
+        let filter = self.filter.clone();
+        let response_permit = response_permit.clone();
         let others = others.to_vec();
         let look_up = move |store: &StateStore| {
             let next = batch.next_offset;
@@ -634,7 +639,8 @@ impl Pull {
             }
         }
         let Queue { min: min_offset, max: max_offset, .. } = queue;
-        let (progress, is_moved) = (None, false);
+        let progress = None;
+        let is_moved = false;
         let pulled =
             Pulled { messages, next_offset, topic_id, min_offset, max_offset, progress, is_moved };
         Ok((pulled, stop.is_some_and(|(_, is_wanted)| is_wanted)))
@@ -677,7 +683,8 @@ mod tests {
     }
 
     fn get_offset(group: &str, queue_id: i64) -> GetOffset {
-        let (topic, group) = ("t".to_owned(), group.to_owned());
+        let topic = "t".to_owned();
+        let group = group.to_owned();
         GetOffset { topic, group, queue_id, may_start_at_first: true, start: None }
     }
 
@@ -685,8 +692,8 @@ mod tests {
     async fn waiting_pull_is_rejected_when_its_topic_is_recreated() {
         let (node, raft, _directory) = single_node_fixture().await;
         fill(&node, false, vec![NewMessage::default()]).await;
-        let (pull, caller) =
-            (Pull::for_test(1, Duration::from_secs(5)), RequestContext::for_test(&node));
+        let pull = Pull::for_test(1, Duration::from_secs(5));
+        let caller = RequestContext::for_test(&node);
         let mut pulling = Box::pin(pull.handle(&node, &caller));
         assert!(pulling.as_mut().now_or_never().is_none(), "there is no second message");
         let message = |message_id: &'static str| NewMessage {
@@ -709,7 +716,8 @@ mod tests {
         let found = find_queue(&node, "t", 0).unwrap();
         let trim = wire::Trim { before_log_index: u64::MAX >> 1, ..Default::default() };
         node.proposer.propose(&Command::Trim(trim)).await.unwrap();
-        let (pull, caller) = (Pull::for_test(0, Duration::ZERO), RequestContext::for_test(&node));
+        let pull = Pull::for_test(0, Duration::ZERO);
+        let caller = RequestContext::for_test(&node);
         let read = pull.read(&node, &caller.response_permit, Filtering::default(), &found, 0, 32);
         let read = read.await;
         assert!(matches!(read, Err(RequestError::OffsetOutside { offset: 0, .. })), "{read:?}");
@@ -846,7 +854,8 @@ mod tests {
         let message = NewMessage { record: "\n\u{1}t".into(), ..NewMessage::default() };
         fill(&node, false, vec![message]).await;
         let pull = Pull::for_test(0, Duration::ZERO);
-        let (caller, found) = (RequestContext::for_test(&node), find_queue(&node, "t", 0).unwrap());
+        let caller = RequestContext::for_test(&node);
+        let found = find_queue(&node, "t", 0).unwrap();
         let read = async || {
             let read =
                 pull.read(&node, &caller.response_permit, Filtering::default(), &found, 0, 32);

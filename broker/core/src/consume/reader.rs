@@ -89,7 +89,8 @@ pub(super) struct GroupPosition {
 
 impl GroupPosition {
     pub(super) fn new(node: &Node, group_id: GroupId, found: &ResolvedQueue) -> Self {
-        let (ids, state) = (GroupTopic::new(group_id, found.topic_id), node.state.read());
+        let ids = GroupTopic::new(group_id, found.topic_id);
+        let state = node.state.read();
         let cursor =
             state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(found.queue_id));
         let reset = cursor.and_then(|cursor| cursor.reset);

@@ -47,7 +47,8 @@ pub(crate) fn awaited_filters(node: &Node, group: &str, topic: &str) -> Vec<wire
     if node.clients.uptime() >= RESTART_GRACE {
         return Vec::new();
     }
-    let (started_ms, state) = (node.clients.started_ms(), node.state.read());
+    let started_ms = node.clients.started_ms();
+    let state = node.state.read();
     let has_restarted =
         state.topic(topic).is_some_and(|topic| topic.record.created_ms < started_ms);
     let consumer = find_consumer(&state, group, topic).filter(|_| has_restarted);
@@ -81,7 +82,8 @@ impl OtherFilters {
         }
         let mut parsed = Vec::new();
         for subscription in &subscriptions {
-            let (filter_type, expression) = (subscription.filter_type(), &subscription.expression);
+            let filter_type = subscription.filter_type();
+            let expression = &subscription.expression;
             // A member whose filter is invalid receives nothing.
             let filter = node.workers.parse_filter(requester, filter_type, expression).await.ok();
             let is_new = |filter: &Filter| filter != own && !parsed.contains(filter);
@@ -125,7 +127,8 @@ pub(super) async fn store_filters(
     // Long filters count against a memory limit that only receive requests check.
     live.retain(|subscription| subscription.expression.len() <= SHORT_BYTES_MAX);
     live.truncate(FILTERS_MAX);
-    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    let group_id = ids.group.get();
+    let topic_id = ids.topic.get();
     let mut commands = Vec::new();
     for removed in stored.iter().filter(|subscription| !live.contains(subscription)) {
         let subscription = Some(removed.clone());

@@ -30,7 +30,8 @@ async fn propose(node: &Node, command: Command) {
 async fn populate(node: &Node) {
     let message = |id: u32| NewMessage { message_id: id.to_string().into(), ..Default::default() };
     fill(node, false, (0..100).map(message).collect()).await;
-    let (name, message_types) = ("lite".to_owned(), vec![wire::MessageType::Lite.into()]);
+    let name = "lite".to_owned();
+    let message_types = vec![wire::MessageType::Lite.into()];
     let parent = wire::CreateTopic { name, message_types, ..Default::default() };
     propose(node, Command::CreateTopic(parent)).await;
     for number in 0..40 {
@@ -56,7 +57,8 @@ fn receive(group: u32) -> Receive {
 
 /// Receives until a response is empty, and returns the receipts.
 async fn drain(node: &Node, user: &str, group: u32) -> Vec<wire::Receipt> {
-    let (mut receipts, caller) = (Vec::new(), caller(node, user));
+    let mut receipts = Vec::new();
+    let caller = caller(node, user);
     while let Some(one) = receive(group).handle(node, &caller).await.unwrap().pop() {
         receipts.push(handle::decode(&one.receipt_handle).unwrap());
     }
@@ -119,10 +121,12 @@ async fn deliveries_of_one_group_or_user_leave_room_for_the_others() {
 async fn user_at_its_share_of_the_state_adds_nothing_and_stops_nobody_else() {
     let (node, raft, _directory) = single_node_fixture().await;
     populate(&node).await;
-    let (budget, max_bytes) = (&node.memory.state, node.memory.limits.state_bytes);
+    let budget = &node.memory.state;
+    let max_bytes = node.memory.limits.state_bytes;
     let filler = Item::LiteTopics(TopicId(99));
     budget.reserve(&node.state.read(), "", filler, max_bytes - 150_000).unwrap();
-    let (greedy, other) = (caller(&node, "a"), caller(&node, "b"));
+    let greedy = caller(&node, "a");
+    let other = caller(&node, "b");
     let mut group = 0;
     while receive(group).handle(&node, &greedy).await.is_ok() {
         group += 1;

@@ -92,7 +92,8 @@ impl Dispatcher {
 
     /// Records the progress of a delivery. A repeated response does not undo a confirmation.
     pub(crate) fn record_progress(&self, receipt: &wire::Receipt, progress: DeliveryProgress) {
-        let (mut confirmed, new) = (self.confirmed.lock(), (receipt.nonce, progress));
+        let mut confirmed = self.confirmed.lock();
+        let new = (receipt.nonce, progress);
         let known = confirmed.entry((receipt.queue_id(), receipt.offset())).or_insert(new);
         *known = if known.0 == receipt.nonce { new.max(*known) } else { new };
     }

@@ -173,7 +173,8 @@ impl EarlyPops {
         let regular_pops: Vec<_> = commands.iter().filter_map(EncodedCommand::decode_pop).collect();
         let groups = sent.keys().flat_map(|topic_id| registry.groups(*topic_id));
         let groups: Vec<_> = groups.take(GROUPS_MAX).collect();
-        let (state, mut extension) = (state.read(), Vec::new());
+        let state = state.read();
+        let mut extension = Vec::new();
         for ids in groups {
             let tails = Tails::new(&state, ids, &sent[&ids.topic], &regular_pops);
             let Some(mut tails) = tails else { continue };
@@ -241,7 +242,8 @@ impl Tail<'_> {
         bytes: &mut u64,
         fifo: bool,
     ) -> Option<wire::QueuePop> {
-        let (queue_id, from_offset) = (self.queue_id.get(), self.offset.get());
+        let queue_id = self.queue_id.get();
+        let from_offset = self.offset.get();
         let mut part = wire::QueuePop { queue_id, from_offset, ..Default::default() };
         for message in self.messages.iter().take(count) {
             let hash = message.message_group_hash;
@@ -287,7 +289,8 @@ impl<'a> Tails<'a> {
         sent: &'a SentMessages,
         regular_pops: &'a [wire::Pop],
     ) -> Option<Self> {
-        let (group, topic) = (state.groups.get(&ids.group)?, state.topics.get(&ids.topic)?);
+        let group = state.groups.get(&ids.group)?;
+        let topic = state.topics.get(&ids.topic)?;
         let consumer = state.consumer_states.get(&ids)?;
         // Only the regular selection charges the rate limit and compares the queues by priority.
         if group.receive_rate_max != 0
@@ -299,7 +302,8 @@ impl<'a> Tails<'a> {
         let fifo = group.fifo;
         let regular_pops: Vec<_> = regular_pops.iter().filter(|pop| pop.ids() == ids).collect();
         let queues = sent.iter().filter_map(|(&queue_id, messages)| {
-            let (queue, cursor) = (topic.queue(queue_id)?, consumer.cursor(queue_id)?);
+            let queue = topic.queue(queue_id)?;
+            let cursor = consumer.cursor(queue_id)?;
             // A regular pop of a FIFO group may take an earlier message of any message group.
             let mut parts = regular_pops.iter().filter(|_| !fifo).flat_map(|pop| &pop.queues);
             let is_caught_up = cursor.next_offset == queue.max
@@ -309,7 +313,8 @@ impl<'a> Tails<'a> {
                 && queue.is_contiguous()
                 && cursor.inflight.len() + popped + messages.len() <= INFLIGHT_MAX
                 && !(fifo && topic.waits_for_parent(Some(consumer), queue_id));
-            let (offset, assigned_groups) = (queue.max, Vec::new());
+            let offset = queue.max;
+            let assigned_groups = Vec::new();
             is_eligible.then_some(Tail { queue_id, cursor, offset, messages, assigned_groups })
         });
         let queues: Vec<_> = queues.collect();
@@ -346,7 +351,8 @@ impl<'a> Tails<'a> {
         if !is_eligible || !request.response_permit.has_capacity() {
             return None;
         }
-        let (mut queues, mut count) = (Vec::new(), request.count.min(count_max));
+        let mut queues = Vec::new();
+        let mut count = request.count.min(count_max);
         let mut bytes = request.taken_bytes as u64;
         for tail in &mut self.queues {
             if let Some(part) = tail.take(request, count, &mut bytes, self.fifo) {

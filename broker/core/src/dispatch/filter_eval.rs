@@ -55,7 +55,8 @@ pub(crate) async fn evaluate_all<E: Send + 'static>(
     let needs_properties = filter.needs_properties();
     let filter = filter.clone();
     let evaluate = move || {
-        let (_permits, started) = (permits, std::time::Instant::now());
+        let _permits = permits;
+        let started = std::time::Instant::now();
         let results =
             messages.into_iter().enumerate().map_while(|(index, (dead_letter, message))| {
                 // Always evaluate the first message, so that the reader makes progress.

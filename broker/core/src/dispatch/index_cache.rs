@@ -80,7 +80,9 @@ impl IndexCache {
         count: usize,
         matches_max: usize,
     ) -> Self {
-        let (mut cache, mut matches, mut scanned) = (Self::default(), 0, 0);
+        let mut cache = Self::default();
+        let mut matches = 0;
+        let mut scanned = 0;
         let mut should_stop = |entry: &IndexEntry, matches_max: usize| {
             matches += usize::from(filter.may_match(entry.tag_hash));
             scanned += 1;
@@ -104,7 +106,8 @@ impl IndexCache {
                 }
                 CacheMiss::New(queue_id, Range { start, end }, last_count) => {
                     let matches_max = matches_max.max(2 * last_count);
-                    let (mut entries, mut stopped_at) = (Vec::new(), None);
+                    let mut entries = Vec::new();
+                    let mut stopped_at = None;
                     let add = |offset: QueueOffset, entry: IndexEntry| {
                         entries.push((offset, entry));
                         stopped_at = should_stop(&entry, matches_max).then_some(offset + 1);

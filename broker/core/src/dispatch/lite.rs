@@ -364,7 +364,8 @@ impl Deliverable {
         queue_id: QueueId,
         request: &SelectQuery<'_>,
     ) -> Option<Self> {
-        let (cursor, queue) = (consumer.cursor(queue_id)?, topic.queue(queue_id)?);
+        let cursor = consumer.cursor(queue_id)?;
+        let queue = topic.queue(queue_id)?;
         let is_deliverable = |delivery: &Delivery| {
             DeliveryStatus::from_delivery(delivery, request.now_ms, request.max_attempts)
                 != DeliveryStatus::Inflight
@@ -460,11 +461,9 @@ mod tests {
 
     #[test]
     fn owned_deliveries_are_not_redelivered_until_abandoned() {
-        let (ids, filter_results, index_cache) = (
-            GroupTopic::new(GroupId(1), TopicId(2)),
-            FilterResults::default(),
-            IndexCache::default(),
-        );
+        let ids = GroupTopic::new(GroupId(1), TopicId(2));
+        let filter_results = FilterResults::default();
+        let index_cache = IndexCache::default();
         let request = SelectQuery {
             ids,
             filter: &Filter::All,
@@ -484,7 +483,8 @@ mod tests {
             filter_results: &filter_results,
             index_cache: &index_cache,
         };
-        let (record, queues) = (wire::TopicRecord::default().into(), vec![Queue::default()]);
+        let record = wire::TopicRecord::default().into();
+        let queues = vec![Queue::default()];
         let topic = Topic { record, queues, lite: LiteTopics::default(), moved_to: 0 };
         let is_deliverable = |abandoned| {
             let record = wire::InflightRecord {
@@ -505,7 +505,8 @@ mod tests {
 
     #[test]
     fn full_scan_runs_early_when_a_wakeup_may_have_been_missed() {
-        let (ids, mut all) = (GroupTopic::new(GroupId(1), TopicId(2)), ConsumerStates::default());
+        let ids = GroupTopic::new(GroupId(1), TopicId(2));
+        let mut all = ConsumerStates::default();
         all.get_or_insert(ids);
         let record =
             wire::InflightRecord { attempt: 1, visible_at_ms: 50_000, ..Default::default() };
@@ -520,11 +521,9 @@ mod tests {
 
     #[test]
     fn message_wakes_one_subscriber_which_can_forward_the_wakeup() {
-        let (selector, ids, state) = (
-            LiteSelector::default(),
-            GroupTopic::new(GroupId(1), TopicId(2)),
-            SharedState::default(),
-        );
+        let selector = LiteSelector::default();
+        let ids = GroupTopic::new(GroupId(1), TopicId(2));
+        let state = SharedState::default();
         let client_ids = ["a", "b", "c"];
         let mut changed = state.write();
         changed.consumer_states.get_or_insert(ids);
@@ -548,7 +547,8 @@ mod tests {
     #[test]
     fn subscribers_are_woken_and_inactive_clients_are_removed() {
         let selector = LiteSelector::default();
-        let (ids, state) = (GroupTopic::new(GroupId(1), TopicId(2)), SharedState::default());
+        let ids = GroupTopic::new(GroupId(1), TopicId(2));
+        let state = SharedState::default();
         let mut changed = state.write();
         changed.consumer_states.get_or_insert(ids);
         changed.consumer_states.subscribe_lite(ids, "a", QueueId(9));

@@ -141,9 +141,10 @@ mod tests {
 
     #[test]
     fn waiters_that_end_concurrently_leave_no_entry() {
-        let (pulls, queue) =
-            (Arc::new(WaitingPulls::default()), TopicQueue::new(TopicId(1), QueueId(0)));
-        let (first, second) = (pulls.register(queue), pulls.register(queue));
+        let pulls = Arc::new(WaitingPulls::default());
+        let queue = TopicQueue::new(TopicId(1), QueueId(0));
+        let first = pulls.register(queue);
+        let second = pulls.register(queue);
         // The first waiter has released the lock but not yet its reference when the second ends.
         let _reference = first.arrived.clone();
         drop(first);

@@ -161,7 +161,8 @@ impl Dispatchers {
         let applied = raft.applied().position.map_or(0, |position| position.index);
         // A nonce is derived from the log index of the command that issued it.
         let is_unapplied = |receipt: &&wire::Receipt| receipt.nonce / COMMANDS_MAX as u64 > applied;
-        let (mut unrenewed, mut tracked) = (Vec::new(), Vec::new());
+        let mut unrenewed = Vec::new();
+        let mut tracked = Vec::new();
         for _ in 0..16 {
             let next: Vec<_> = {
                 let mut awaiting_renewal = self.awaiting_renewal.lock();
@@ -282,10 +283,8 @@ mod tests {
     #[tokio::test]
     async fn filter_evaluation_of_a_busy_group_does_not_starve_others() {
         let dispatchers = Dispatchers::default();
-        let (busy, other) = (
-            dispatchers.get_or_create(1, GroupTopic::new(GroupId(1), TopicId(1))),
-            dispatchers.get_or_create(1, GroupTopic::new(GroupId(2), TopicId(1))),
-        );
+        let busy = dispatchers.get_or_create(1, GroupTopic::new(GroupId(1), TopicId(1)));
+        let other = dispatchers.get_or_create(1, GroupTopic::new(GroupId(2), TopicId(1)));
         let permits = dispatchers.acquire_filter_permits(&busy, None, false).await;
         let mut waiting: Vec<_> = (0..3)
             .map(|_| Box::pin(dispatchers.acquire_filter_permits(&busy, None, false)))

@@ -40,7 +40,8 @@ impl Lag {
     /// because a topic may have millions of lite topics, each with its own queue.
     /// A group that has not received in this broker group lags from its start position.
     pub fn compute(node: &Node, ids: GroupTopic) -> Option<Self> {
-        let (mut lag, mut from) = (Self::default(), QueueId(0));
+        let mut lag = Self::default();
+        let mut from = QueueId(0);
         if let Some(cursors) = node.start_cursors(ids) {
             for (queue_id, queue, cursor) in &cursors {
                 lag.add(*queue_id, cursor, queue);
@@ -53,8 +54,8 @@ impl Lag {
         let term = node.leading_term().unwrap_or_default();
         loop {
             let state = node.state.read();
-            let (consumer_state, topic) =
-                (state.consumer_states.get(&ids)?, state.topics.get(&ids.topic)?);
+            let consumer_state = state.consumer_states.get(&ids)?;
+            let topic = state.topics.get(&ids.topic)?;
             let is_complete =
                 state.step(consumer_state.cursors_from(from), |(queue_id, cursor)| {
                     from = queue_id.next();
@@ -109,7 +110,8 @@ pub(super) fn write(node: &Node, page: &mut MetricsPage) {
     let now_ms = now_ms();
     let all = node.consumed_ids();
     let is_within_limit = all.len() <= SERIES_MAX;
-    let (mut written, mut is_truncated) = (0, false);
+    let mut written = 0;
+    let mut is_truncated = false;
     for ids in all {
         let Some(lag) = Lag::compute(node, ids) else { continue };
         let is_included = is_within_limit || lag.ready + lag.inflight > 0;

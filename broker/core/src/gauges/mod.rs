@@ -73,8 +73,8 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
     page.add_gauge("raftmq_raft_snapshot_index", &[], status.snapshot_index);
     let members = node.raft.members();
     let voters = members.iter().filter(|member| member.voter);
-    let (voters, reachable) =
-        (voters.clone().count(), voters.filter(|member| !member.unreachable).count());
+    let reachable = voters.filter(|member| !member.unreachable).count();
+    let voters = voters.clone().count();
     page.add_gauge("raftmq_raft_voters", &[], voters as u64);
     if node.leading_term().is_some() {
         let survivable = reachable.saturating_sub(voters / 2 + 1);
@@ -117,7 +117,8 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     }
     page.add_gauge("rocketmq_topic_number", &[], topic_count as u64);
     page.add_gauge("rocketmq_consumer_group_number", &[], group_count as u64);
-    let (log, local) = (node.raft.log(), [("storage_type", "local"), ("storage_medium", "disk")]);
+    let log = node.raft.log();
+    let local = [("storage_type", "local"), ("storage_medium", "disk")];
     let unapplied_bytes = log.bytes_after(status.applied_index) as u64;
     let age_ms = if oldest_ms > 0 { now_ms().saturating_sub(oldest_ms) } else { 0 };
     page.add_gauge("rocketmq_storage_size_bytes", &local, status.log_bytes);

@@ -44,7 +44,8 @@ struct PendingCounts {
 }
 
 pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage) {
-    let (now_ms, next_due_ms) = (now_ms(), node.state.read().next_due_ms);
+    let now_ms = now_ms();
+    let next_due_ms = node.state.read().next_due_ms;
     page.add_gauge("raftmq_timer_lag_seconds", &[], now_ms.saturating_sub(next_due_ms) / 1000);
     let cached = timers.0.take().filter(|counts| Instant::now() < counts.valid_until);
     let counts = timers.0.insert(cached.unwrap_or_else(|| scan_timers(node, next_due_ms)));
@@ -65,7 +66,8 @@ pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage
 
 fn scan_timers(node: &Node, next_due_ms: u64) -> Counts {
     let started = Instant::now();
-    let (mut topics, mut count) = (BTreeMap::<TopicId, PendingCounts>::new(), 0);
+    let mut topics = BTreeMap::<TopicId, PendingCounts>::new();
+    let mut count = 0;
     state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
         count += 1;
         if timer.newest.is_some() {

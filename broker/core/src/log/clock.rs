@@ -33,7 +33,8 @@ pub fn now_ms() -> u64 {
 /// `earliest_ms`, such as the last timestamp in a new leader's log. Holding the time still until
 /// the wall clock catches up would stall all timers.
 pub fn not_before(earliest_ms: u64) -> u64 {
-    let (since_boot, wall_us) = (time::since_boot(), wall_us());
+    let since_boot = time::since_boot();
+    let wall_us = wall_us();
     let ahead_us = raftmq_raft_store::clock_ahead_ms().saturating_mul(1000) as i64;
     let earliest_us = i64::try_from(earliest_ms.saturating_mul(1000)).unwrap_or(i64::MAX);
     CLOCK.with(|clock| {
@@ -138,7 +139,8 @@ mod tests {
     /// delayed messages would be delivered early.
     #[test]
     fn slewing_does_not_undo_the_skew_correction() {
-        let (mut clock, ahead_us) = (clock(), HOUR_US / 2);
+        let mut clock = clock();
+        let ahead_us = HOUR_US / 2;
         clock.correct_skew(ahead_us);
         clock.advance(HOUR_US, 2 * HOUR_US);
         assert_eq!(clock.time_us, 2 * HOUR_US - ahead_us);

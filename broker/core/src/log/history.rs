@@ -50,7 +50,8 @@ pub(crate) fn sent_back_id(
 /// Returns the position in an ID that [`sent_back_id`] has created.
 pub(crate) fn sent_back_from(id: &[u8]) -> Option<(TopicId, QueueId, QueueOffset)> {
     let mut parts = str::from_utf8(id).ok()?.split('-');
-    let (topic_id, queue_id) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    let topic_id = parts.next()?.parse().ok()?;
+    let queue_id = parts.next()?.parse().ok()?;
     Some((TopicId(topic_id), QueueId(queue_id), QueueOffset(parts.next()?.parse().ok()?)))
 }
 
@@ -326,7 +327,8 @@ impl History {
     /// are discarded (`dropped`), deliveries repeated after a lost response (`reread`), deliveries
     /// of expired or deferred messages (`again`), and finally new messages at the cursor.
     fn pop_queue(&mut self, nonce: u64, pop: &wire::Pop, part: &wire::QueuePop, index: usize) {
-        let (time_ms, offset) = (self.time_ms, self.positions[index].offset.get());
+        let time_ms = self.time_ms;
+        let offset = self.positions[index].offset.get();
         let state = self.group_states.entry((index, pop.group_id())).or_default();
         let mut events = Vec::new();
         let context = PopContext::new(pop, nonce, time_ms);
@@ -412,7 +414,8 @@ impl History {
     }
 
     fn ack(&mut self, ack: &wire::Ack) {
-        let (receipt, time_ms) = (&ack.receipt.unwrap_or_default(), self.time_ms);
+        let receipt = &ack.receipt.unwrap_or_default();
+        let time_ms = self.time_ms;
         let Some((index, state)) = self.state_for_receipt(receipt) else { return };
         // Without a delivery, this is a duplicate acknowledgement, which succeeds with no effect.
         let Some(delivery) = &state.delivery else { return };
@@ -592,7 +595,8 @@ impl History {
         kind: Kind,
         attempt: u32,
     ) -> &mut wire::HistoryEvent {
-        let (group, event) = (self.names.group(group_id), self.event(kind, &self.positions[index]));
+        let group = self.names.group(group_id);
+        let event = self.event(kind, &self.positions[index]);
         self.events.push(wire::HistoryEvent { group, attempt, ..event });
         self.events.last_mut().expect("an event was just added")
     }
@@ -726,8 +730,8 @@ mod tests {
     fn receipt_proves_a_delivery_that_the_replay_had_rejected() {
         let ack = Command::Ack(wire::Ack { receipt: Some(receipt(12)), filtered: false });
         // The first pop was stale, which the replay cannot know.
-        let (stale, real) =
-            (pop(first_delivery(4, 8), 200, ""), pop(first_delivery(3, 8), 200, ""));
+        let stale = pop(first_delivery(4, 8), 200, "");
+        let real = pop(first_delivery(3, 8), 200, "");
         let events = replay(vec![(100, stale), (100, real), (101, ack)]);
         assert_eq!(events.last(), Some(&(Kind::Acked, 1)));
     }
@@ -742,18 +746,21 @@ mod tests {
     #[test]
     fn commits_are_distinguished_from_starts_and_resets() {
         let queues = |offset| vec![wire::QueueOffset { queue_id: 0, offset }];
-        let (group_id, topic_id) = (IDS.group.get(), IDS.topic.get());
+        let group_id = IDS.group.get();
+        let topic_id = IDS.topic.get();
         let commit = |offset, reset_index, is_start| {
             let queues = queues(offset);
             let commit = wire::CommitOffsets { group_id, topic_id, queues, reset_index, is_start };
             (1, Command::CommitOffsets(commit))
         };
         let reset = |offset| {
-            let (queues, is_reset) = (queues(offset), true);
+            let queues = queues(offset);
+            let is_reset = true;
             let set = wire::SetOffsets { group_id, topic_id, queues, is_reset, reset_index: None };
             (1, Command::SetOffsets(set))
         };
-        let (started, was_reset) = ((Kind::StartedAfter, 0), (Kind::OffsetReset, 0));
+        let started = (Kind::StartedAfter, 0);
+        let was_reset = (Kind::OffsetReset, 0);
         assert_eq!(replay(vec![commit(6, 0, true), commit(9, 0, false)]), [started]);
         // A commit has no effect until it confirms the reset in entry 12.
         let unconfirmed = || vec![commit(6, 0, true), reset(0), commit(9, 0, false)];

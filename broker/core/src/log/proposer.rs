@@ -134,7 +134,8 @@ impl Arrivals {
         if active < GATHER_COMMANDS_MIN {
             return;
         }
-        let (awaited, reached) = (proposed + active * 3 / 4, self.reached.notified());
+        let awaited = proposed + active * 3 / 4;
+        let reached = self.reached.notified();
         self.awaited.store(awaited, Ordering::SeqCst);
         if self.count.load(Ordering::SeqCst) < awaited {
             let _ = tokio::time::timeout(GATHER_TIME_MAX, reached).await;
@@ -225,7 +226,8 @@ impl Slot {
         let (reply, receiver) = oneshot::channel();
         match self.raft.require_feature_level(command.feature_level()) {
             Ok(()) => {
-                let (_slot_permit, _bytes_permit) = (self.permit, bytes_permit);
+                let _slot_permit = self.permit;
+                let _bytes_permit = bytes_permit;
                 let proposal =
                     Proposal { client, command, is_urgent, reply, _slot_permit, _bytes_permit };
                 // A failed send drops `reply`, so the receiver reports that the proposer has
@@ -332,7 +334,8 @@ async fn run(
     let mut is_oldest_minor = false;
     let mut last_ms = 0;
     // The number of urgent commands in all entries, and in the last one unless it was pipelined.
-    let (mut proposed, mut last_count) = (0, 0);
+    let mut proposed = 0;
+    let mut last_count = 0;
     loop {
         let counted = inflight.len() - usize::from(is_oldest_minor);
         let can_propose = counted < batcher.inflight_max;
@@ -751,11 +754,13 @@ mod tests {
     #[test]
     fn acknowledgements_join_the_entry_of_the_next_send_only_while_sends_are_frequent() {
         let pop = || proposal(command::encode(&Command::Pop(wire::Pop::default())));
-        let (frequent, rare) = (1, 10);
+        let frequent = 1;
+        let rare = 10;
         for (is_send, interval_ms, waits) in
             [(true, frequent, true), (true, rare, false), (false, frequent, false)]
         {
-            let (mut batcher, mut now) = (idle_batcher(), Instant::now());
+            let mut batcher = idle_batcher();
+            let mut now = Instant::now();
             for _ in 0..20 {
                 now += Duration::from_millis(interval_ms);
                 batcher.fill(if is_send { send() } else { pop() });

@@ -163,7 +163,8 @@ mod tests {
 
     /// Renders the counters against a state that has a single topic, `t`, with ID 1.
     fn page(counters: &Counters) -> String {
-        let (state, mut page) = (SharedState::default(), MetricsPage::new(&[], &[]));
+        let state = SharedState::default();
+        let mut page = MetricsPage::new(&[], &[]);
         let record = TopicRecord { id: 1, name: "t".to_owned(), ..Default::default() };
         let topic = Topic {
             record: record.into(),

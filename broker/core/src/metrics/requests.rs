@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn labels_are_built_once_per_series() {
-        let (latencies, mut built) = (RequestLatencies::default(), Vec::new());
+        let latencies = RequestLatencies::default();
+        let mut built = Vec::new();
         for response in ["ok", "ok", "error", "ok"] {
             let node_labels = || {
                 built.push(response);

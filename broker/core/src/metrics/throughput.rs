@@ -160,7 +160,8 @@ impl Throughput {
         // Lock before reading the counters, so that no sample is newer than the values read.
         let samples = self.samples.lock();
         let now = self.snapshot();
-        let (mut inbound, mut outbound) = ([0.0; 3], [0.0; 3]);
+        let mut inbound = [0.0; 3];
+        let mut outbound = [0.0; 3];
         for (index, period) in PERIODS.into_iter().enumerate() {
             let Some(baseline) = now.baseline(&samples, period) else { break };
             let seconds = (now.at - baseline.at).as_secs_f64().max(1.0);

@@ -33,11 +33,12 @@ pub async fn assemble(
     let limits = MemoryLimits::new(config.memory_limit_bytes);
     raftmq_state::set_deduplication_bytes_max(limits.deduplication_bytes);
     let state = Arc::new(SharedState::default());
-    let (dispatchers, pulls) =
-        (Arc::new(Dispatchers::default()), Arc::new(WaitingPulls::default()));
+    let dispatchers = Arc::new(Dispatchers::default());
+    let pulls = Arc::new(WaitingPulls::default());
     let applier =
         Applier::new(state.clone(), waker(state.clone(), dispatchers.clone(), pulls.clone()));
-    let (metadata, next_due) = (applier.metadata(), applier.next_due());
+    let metadata = applier.metadata();
+    let next_due = applier.next_due();
     let acl = applier.acl();
     let raft_config = raft_config(&config, &limits, on_fatal);
     let raft = RaftGroup::start(raft_config, state_machine(applier)).await?;
@@ -103,8 +104,9 @@ fn waker(
         if !lite_topics.is_empty() {
             // Use a separate task, so that applying the log does not wait: `wake_lite` needs a lock
             // that a receive holds while it scans for messages.
-            let (state, dispatchers, lite_topics) =
-                (state.clone(), dispatchers.clone(), lite_topics.to_vec());
+            let state = state.clone();
+            let dispatchers = dispatchers.clone();
+            let lite_topics = lite_topics.to_vec();
             runtime.spawn(async move { dispatchers.wake_lite(&state, &lite_topics) });
         }
     })

@@ -216,9 +216,10 @@ impl Node {
 
     async fn name_server_status(&self, address: &str) -> Result<wire::NameServerStatus, String> {
         let channel = self.peers.name_server_channel(address).ok_or("the address is invalid")?;
-        let (cluster, started_at) = (&self.config.cluster, Instant::now());
-        let (mut registry, mut discovery) =
-            (NameServerClient::new(channel.clone()), DiscoveryClient::new(channel));
+        let cluster = &self.config.cluster;
+        let started_at = Instant::now();
+        let mut registry = NameServerClient::new(channel.clone());
+        let mut discovery = DiscoveryClient::new(channel);
         let request = wire::ListClusterRequest { cluster: cluster.clone(), ..Default::default() };
         let responses =
             try_join(registry.list_cluster(request), discovery.discover(wire::DiscoverRequest {}));
@@ -226,7 +227,8 @@ impl Node {
             .await
             .map_err(|_| format!("no response within {} ms", NAME_SERVER_TIMEOUT.as_millis()))?
             .map_err(|status| status_text(&status).to_owned())?;
-        let (listed, mut nodes) = (listed.into_inner(), discovered.into_inner().nodes);
+        let listed = listed.into_inner();
+        let mut nodes = discovered.into_inner().nodes;
         nodes.retain(|node| node.cluster == *cluster);
         Ok(wire::NameServerStatus {
             version: listed.version,
@@ -513,7 +515,8 @@ mod tests {
         let (node, _raft, _directory) = single_node_fixture().await;
         let broker_group =
             |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
-        let (own, other) = (broker_group(&node.config.broker_group), broker_group("broker-b"));
+        let own = broker_group(&node.config.broker_group);
+        let other = broker_group("broker-b");
         let responses = [vec![vec![]], vec![vec![own]], vec![vec![other.clone()]]];
         let name_servers = futures::future::join_all(responses.map(serve)).await;
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
@@ -530,7 +533,8 @@ mod tests {
         let name_servers = vec![serve(vec![vec![leaderless]; 2]).await];
         let config = Config { name_servers, auto_create_topics: true, ..(*node.config).clone() };
         let node = Node { config: Arc::new(config), ..node };
-        let (service, context) = (Service::new(node.clone()), RequestContext::for_test(&node));
+        let service = Service::new(node.clone());
+        let context = RequestContext::for_test(&node);
         let created = service.ensure_exists(&context, Resources::topic("t")).await;
         assert!(matches!(created, Err(RequestError::Unavailable(_))), "{created:?}");
         let created = service.create_from_template(&context, "t", 4).await;
@@ -630,7 +634,8 @@ mod tests {
         let (node, _raft, _directory) = single_node_fixture().await;
         let broker_group =
             |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
-        let (own, other) = (broker_group(&node.config.broker_group), broker_group("broker-b"));
+        let own = broker_group(&node.config.broker_group);
+        let other = broker_group("broker-b");
         let name_servers = vec![serve(vec![vec![], vec![own], vec![other.clone()]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };

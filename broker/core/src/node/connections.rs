@@ -112,7 +112,8 @@ impl Node {
     /// Returns the ID of each member with the page of its clients that `filter` selects, or with
     /// `None` if it does not respond.
     pub async fn list_clients(&self, filter: ClientFilter) -> Vec<(u64, Option<ClientPage>)> {
-        let (query, members) = (&ConnectionQuery::Clients(filter), self.raft.members());
+        let query = &ConnectionQuery::Clients(filter);
+        let members = self.raft.members();
         let pages = members.into_iter().map(|member| async move {
             let timeout = if member.unreachable { QUERY_TIMEOUT } else { LISTING_TIMEOUT };
             match self.query_connections(&member, query, timeout).await {
@@ -202,8 +203,8 @@ impl Node {
         node_id: u64,
         attempts: Vec<(SendAttempt, Duration)>,
     ) -> Option<Vec<ResponseState>> {
-        let (member, query) =
-            (self.reachable_member(node_id)?, ConnectionQuery::Responses(attempts));
+        let member = self.reachable_member(node_id)?;
+        let query = ConnectionQuery::Responses(attempts);
         let reported = async {
             loop {
                 let report = self.query_connections(&member, &query, RESPONSES_QUERY_TIMEOUT).await;
@@ -242,7 +243,8 @@ impl Node {
         client_id: &str,
         group: &str,
     ) -> Option<u64> {
-        let (client_id, group) = (client_id.to_owned(), group.to_owned());
+        let client_id = client_id.to_owned();
+        let group = group.to_owned();
         let query = ConnectionQuery::ConsumerStart { connection, client_id, group };
         let member = self.reachable_member(node_id)?;
         match self.query_connections(&member, &query, QUERY_TIMEOUT).await? {

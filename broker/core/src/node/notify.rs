@@ -232,7 +232,8 @@ mod tests {
             node.clients.stream_opened(user, stream);
             receiver
         };
-        let (mut unauthorized, mut authorized) = (connect("other"), connect("app"));
+        let mut unauthorized = connect("other");
+        let mut authorized = connect("app");
         let message = wire::Message { topic: "t".to_owned(), ..Default::default() };
         let message = Box::new(Record::new(message));
         let check =

@@ -57,7 +57,8 @@ impl Node {
         let lock = self.cluster_view.remote_consumers.next_refresh_at.clone();
         let refresh = Box::pin(async {
             let mut next_refresh_at = lock.lock_owned().await;
-            let (node, started_at) = (self.clone(), Instant::now());
+            let node = self.clone();
+            let started_at = Instant::now();
             if next_refresh_at.is_some_and(|at| started_at < at) {
                 return;
             }
@@ -138,7 +139,8 @@ impl Node {
             if state.consumer_states.get(&ids).is_some() {
                 return None;
             }
-            let (group, topic) = (state.groups.get(&ids.group)?, state.topics.get(&ids.topic)?);
+            let group = state.groups.get(&ids.group)?;
+            let topic = state.topics.get(&ids.topic)?;
             let start = group.start.filter(|_| !is_newer_topic(group, &topic.record));
             // A lite topic's cursor is created when a client subscribes to it.
             let queues = if topic.is_lite() { Vec::new() } else { topic.queues.clone() };

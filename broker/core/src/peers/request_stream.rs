@@ -116,7 +116,8 @@ impl Call<'_> {
         &mut self,
         request: wire::ForwardedRequest,
     ) -> Result<wire::ForwardedResponse, Status> {
-        let (number, (reply, receiver)) = (self.number, oneshot::channel());
+        let number = self.number;
+        let (reply, receiver) = oneshot::channel();
         self.stream.update(move |calls| {
             calls.awaited.insert(number, reply);
             calls.unsent.insert(number, wire::ForwardedRequest { number, ..request });

@@ -88,9 +88,11 @@ pub(super) async fn store_rest(
     while !pending.is_empty() {
         let examined: Vec<&Record> = pending.iter().map(|(index, _)| &records[*index]).collect();
         let verdicts = examine(node, topic_id, &examined).await;
-        let (mut proposed, mut messages) = (Vec::new(), Vec::new());
+        let mut proposed = Vec::new();
+        let mut messages = Vec::new();
         for ((index, mut message), verdict) in pending.into_iter().zip(verdicts) {
-            let (record, mut new_id) = (&records[index], String::new());
+            let record = &records[index];
+            let mut new_id = String::new();
             match verdict {
                 Verdict::Duplicate(outcome) => {
                     outcomes.insert(index, outcome);
@@ -129,7 +131,9 @@ async fn examine(node: &Node, topic_id: TopicId, records: &[&Record]) -> Vec<Ver
             .collect::<Vec<_>>()
     };
     let found = node.raft.query_state(find).await;
-    let (mut verdicts, mut candidates, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut verdicts = Vec::new();
+    let mut candidates = Vec::new();
+    let mut seen = BTreeSet::new();
     for (index, (record, found)) in records.iter().zip(found).enumerate() {
         // Only one message of a request can be the retry of the latest message with an ID.
         let is_first_use = seen.insert(record.message_id.as_str());
@@ -334,7 +338,8 @@ mod tests {
     }
 
     fn message(id: &str, body: &'static str, send_id: u64) -> wire::Message {
-        let (topic, message_id) = ("t".to_owned(), id.to_owned());
+        let topic = "t".to_owned();
+        let message_id = id.to_owned();
         wire::Message { topic, message_id, body: body.into(), send_id, ..Default::default() }
     }
 

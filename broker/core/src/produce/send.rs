@@ -190,7 +190,8 @@ impl SendMessages {
         let message_type =
             self.messages.first().map_or("", |message| message.message_type().as_str_name());
         let counted = SeriesKey::topic(topic_id).with_label("message_type", message_type);
-        let (count, bytes) = (sizes.len() as u64 - duplicates, sizes.iter().sum::<usize>() as u64);
+        let count = sizes.len() as u64 - duplicates;
+        let bytes = sizes.iter().sum::<usize>() as u64;
         let counts =
             [("rocketmq_messages_in_total", count), ("rocketmq_throughput_in_total", bytes)];
         node.counters.add(counted, &counts);
@@ -308,7 +309,8 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
         });
     }
     send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
-    let (topic_id, rate_max) = (topic.id(), topic.record.send_rate_max);
+    let topic_id = topic.id();
+    let rate_max = topic.record.send_rate_max;
     if send.queue_id.is_none()
         && !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len())
     {
@@ -344,7 +346,8 @@ fn check_message(
     if message.message_id.len() > MESSAGE_ID_BYTES_MAX {
         return Err(InvalidMessage::LongId(message.message_id.len()));
     }
-    let (seconds, seconds_max) = (message.check_after_ms.div_ceil(1000), CHECK_AFTER_MAX.as_secs());
+    let seconds = message.check_after_ms.div_ceil(1000);
+    let seconds_max = CHECK_AFTER_MAX.as_secs();
     if seconds > seconds_max {
         return Err(InvalidMessage::RecoveryDuration { seconds, seconds_max });
     }

@@ -81,7 +81,8 @@ impl EndTransaction {
             Outcome::GivenUp => "rolled back (no producer responded to the last check)",
             Outcome::Unknown => "ended",
         };
-        let (transaction_id, how) = (self.transaction_id.clone(), how.to_owned());
+        let transaction_id = self.transaction_id.clone();
+        let how = how.to_owned();
         Err(RequestError::TransactionEnded { transaction_id, how, ended_ms: ended.ended_ms }.into())
     }
 }

@@ -92,7 +92,8 @@ async fn measure_on_worker(
         let text = "timed out validating large compressed messages; retry with fewer at a time";
         RequestError::Unavailable(text.to_owned())
     })?;
-    let (encoding, body) = (record.body_encoding(), record.body.clone());
+    let encoding = record.body_encoding();
+    let body = record.body.clone();
     let memory = node.memory.clone();
     let measure = move || {
         let attempt = |bytes_max| {
@@ -155,7 +156,8 @@ impl Conversion {
             total.record_bytes += record.bytes().len();
             total.extra_bytes += record.decoded_bytes();
             total.has_expansion |= record.expansion_bytes() > 0;
-            let (encoding, bytes) = (record.body_encoding(), record.uncompressed_bytes as usize);
+            let encoding = record.body_encoding();
+            let bytes = record.uncompressed_bytes as usize;
             if !is_compressed(record)
                 || (encoding == Encoding::Gzip) == (protocol == Protocol::Grpc)
             {
@@ -209,7 +211,9 @@ impl Conversion {
         if self.cost_bytes == 0 {
             return Ok(convert());
         }
-        let (requester, permit, memory) = (permit.requester(), permit.clone(), node.memory.clone());
+        let requester = permit.requester();
+        let permit = permit.clone();
+        let memory = node.memory.clone();
         let work = move || {
             // A worker continues if the request is cancelled, so it holds the response's permit. The
             // converted bodies are copied once, when they are encoded.
@@ -360,7 +364,8 @@ mod tests {
         let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(&vec![7; length]).unwrap();
         let body = encoder.finish().unwrap().into();
-        let (body_encoding, uncompressed_bytes) = (Encoding::Zlib.into(), length as u32);
+        let body_encoding = Encoding::Zlib.into();
+        let uncompressed_bytes = length as u32;
         Message { body, body_encoding, uncompressed_bytes, ..Default::default() }
     }
 
@@ -403,7 +408,8 @@ mod tests {
             let stored = |record: &Record| Record::decode(record.bytes().clone()).unwrap();
             Ok(records.iter().map(|record| stored(record).uncompressed_bytes).collect::<Vec<_>>())
         };
-        let (small, large) = (zlib(100), zlib(1 << 20));
+        let small = zlib(100);
+        let large = zlib(1 << 20);
         assert_eq!(
             check(&[small.clone(), large, small.clone()]).await,
             Ok(vec![100, 1 << 20, 100])

@@ -45,7 +45,8 @@ pub fn decode_with_issuer(handle: &str) -> Option<(Receipt, u64)> {
 
 /// Encodes the recall handle for a delayed message.
 pub fn encode_recall(topic_id: TopicId, timer: &Timer) -> String {
-    let (topic_id, Timer { due_ms, log_index, offset }) = (topic_id.get(), timer);
+    let topic_id = topic_id.get();
+    let Timer { due_ms, log_index, offset } = timer;
     append_checksum(format!("r{topic_id:x}-{due_ms:x}-{log_index:x}-{offset:x}"))
 }
 

@@ -73,7 +73,8 @@ impl Node {
             None => Err(RequestError::NotSigned),
         };
         let user = user.inspect_err(|error| self.audit_denial(&access, error))?;
-        let (revision, key_hash) = (user.revision, key_hash(&user));
+        let revision = user.revision;
+        let key_hash = key_hash(&user);
         Ok(AuthContext { user: Some(user.name.as_str().into()), revision, key_hash, ..access })
     }
 
@@ -82,7 +83,8 @@ impl Node {
         signed: &SignedRequest<'_>,
         connection: Option<&ConnectionInfo>,
     ) -> Result<Arc<wire::UserRecord>, RequestError> {
-        let (failures, user_id) = (&self.failed_authentications, UserId::new(signed.access_key));
+        let failures = &self.failed_authentications;
+        let user_id = UserId::new(signed.access_key);
         let unverified = connection.filter(|connection| connection.user() != Some(user_id));
         let verify = async {
             let verified = if signed.content_bytes() < LARGE_CONTENT_BYTES {
@@ -344,7 +346,8 @@ impl Node {
         metrics::counter!("raftmq_requests_rejected_total", "cause" => "access").increment(1);
         if self.may_audit(access) {
             let AuthContext { user, from, request, .. } = access;
-            let (user, reason) = (user.as_deref(), error.to_string());
+            let user = user.as_deref();
+            let reason = error.to_string();
             let reason = audit::truncate(&reason);
             tracing::warn!(target: "audit", user, %from, %request, reason, "refused");
         }

@@ -114,7 +114,8 @@ impl Service {
     /// Returns a creation request for the resources that this node does not have, if any.
     fn find_missing(&self, resources: Resources<'_>) -> Option<AutoCreate> {
         let Resources { topic, group } = missing_resources(&self.node, resources);
-        let (topic, group) = (topic.map(str::to_owned), group.map(str::to_owned));
+        let topic = topic.map(str::to_owned);
+        let group = group.map(str::to_owned);
         let missing = AutoCreate { topic, group, queue_count: None };
         (missing.topic.is_some() || missing.group.is_some()).then_some(missing)
     }
@@ -261,8 +262,8 @@ mod tests {
         let (node, raft, _directory) =
             single_node_fixture_with(|config| config.auto_create_topics = true).await;
         node.wait_for_leadership().await;
-        let (filler, bytes) =
-            (Item::LiteTopics(Default::default()), node.memory.limits.state_bytes);
+        let filler = Item::LiteTopics(Default::default());
+        let bytes = node.memory.limits.state_bytes;
         node.memory
             .state
             .reserve(&node.state.read(), "", filler, bytes - 10 * GROUP_BYTES)

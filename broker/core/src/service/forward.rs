@@ -362,7 +362,8 @@ impl ForwardedCalls {
             // A long poll would otherwise keep the connection's whole read buffer allocated.
             request.call = Bytes::copy_from_slice(&request.call);
         }
-        let (number, node) = (request.number, self.node.clone());
+        let number = request.number;
+        let node = self.node.clone();
         let abandon_guard = request.awaited_request_id.map(|request_id| AbandonGuard {
             node: node.clone(),
             runtime: task::Handle::current(),
@@ -578,7 +579,8 @@ mod tests {
     async fn large_forwarded_requests_are_rejected_when_over_budget() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let (leader, group_id) = (serve(&raft, peer_routes(&node)), node.raft.broker_group_id());
+        let leader = serve(&raft, peer_routes(&node));
+        let group_id = node.raft.broker_group_id();
         let stream = node.peers.request_stream(&leader, group_id, Purpose::ForwardLarge);
         let is_over_budget = async |bytes| {
             let call = Bytes::from(vec![0_u8; bytes]);
@@ -601,8 +603,10 @@ mod tests {
     async fn request_for_another_broker_group_is_rejected() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let (leader, other) = (serve(&raft, peer_routes(&node)), !node.raft.broker_group_id());
-        let (context, request) = (RequestContext::for_test(&node), ack("t"));
+        let leader = serve(&raft, peer_routes(&node));
+        let other = !node.raft.broker_group_id();
+        let context = RequestContext::for_test(&node);
+        let request = ack("t");
         let status = forward(&node, &leader, other, &context, &request).await.unwrap_err();
         assert!(status.message().contains("addressed to") && status.source().is_none(), "{status}");
         raft.shutdown().await;
@@ -618,7 +622,8 @@ mod tests {
     async fn multiplexed_requests_receive_matching_responses() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let (leader, context) = (serve(&raft, peer_routes(&node)), RequestContext::for_test(&node));
+        let leader = serve(&raft, peer_routes(&node));
+        let context = RequestContext::for_test(&node);
         let requests = (0..1000).map(async |number| {
             let name = format!("n{number}n");
             let outcome = forward_to_leader(&node, &leader, &context, &ack(&name)).await;
@@ -633,7 +638,8 @@ mod tests {
     async fn multiplexed_request_keeps_the_memory_charge_of_its_caller() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let (leader, context) = (serve(&raft, peer_routes(&node)), RequestContext::for_test(&node));
+        let leader = serve(&raft, peer_routes(&node));
+        let context = RequestContext::for_test(&node);
         context.response_permit.resize(1 << 20);
         assert!(forward_to_leader(&node, &leader, &context, &ack("t")).await.is_ok());
         assert_eq!(node.memory.response_bytes(), 1 << 20);
@@ -647,7 +653,8 @@ mod tests {
         let group_id = node.raft.broker_group_id();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let leader = listener.local_addr().unwrap().to_string();
-        let (context, request) = (RequestContext::for_test(&node), ack("t"));
+        let context = RequestContext::for_test(&node);
+        let request = ack("t");
         for _ in 0..2 {
             let requests = (0..500).map(|_| forward_to_leader(&node, &leader, &context, &request));
             let drop_connections = async {
@@ -695,7 +702,8 @@ mod tests {
     async fn large_response_is_sent_on_request_and_freed_by_a_cancellation() {
         let (node, _raft, _directory) = single_node_fixture().await;
         let mut calls = ForwardedCalls::new(node.clone(), Purpose::ForwardGeneral);
-        let (permit, bytes) = (node.memory.response_permit("c", ""), 3 * CHUNK_BYTES_MAX);
+        let permit = node.memory.response_permit("c", "");
+        let bytes = 3 * CHUNK_BYTES_MAX;
         permit.resize(bytes);
         let bytes = vec![0; bytes].into();
         let response = EncodedResponse { bytes, receipt_handles: Vec::new(), _permit: permit };
@@ -721,10 +729,8 @@ mod tests {
         let unread = node.memory.response_permit("lazy", "10.0.0.1:1");
         unread.resize(32 << 20);
         let response_permit = node.memory.response_permit("lazy", "10.0.0.1:1");
-        let (stalled, other) = (
-            RequestContext { response_permit, ..RequestContext::for_test(&node) },
-            RequestContext::for_test(&node),
-        );
+        let stalled = RequestContext { response_permit, ..RequestContext::for_test(&node) };
+        let other = RequestContext::for_test(&node);
         let short_deadline =
             RequestContext { deadline: Instant::now() + Duration::from_secs(1), ..stalled.clone() };
         let recall = Recall { topic: "t".to_owned(), recall_handle: String::new() };
@@ -771,7 +777,8 @@ mod tests {
         let wait = Duration::from_secs(20);
         let context = RequestContext::new(&node, ClientKey::new(None, "c"), String::new(), wait);
         let context = RequestContext { awaited_request_id: Some(7), ..context };
-        let (leader, pull) = (serve(&raft, peer_routes(&node)), Pull::for_test(0, wait));
+        let leader = serve(&raft, peer_routes(&node));
+        let pull = Pull::for_test(0, wait);
         let mut call = Box::pin(forward_to_leader(&node, &leader, &context, &pull));
         // The leader charges the request to its budget when it receives it.
         while node.memory.request_bytes() == 0 {

@@ -97,7 +97,8 @@ impl Service {
         context: &RequestContext,
         profile: Profile,
     ) -> Result<(), RequestError> {
-        let (clients, profile) = (&self.node.clients, with_owner(context, profile));
+        let clients = &self.node.clients;
+        let profile = with_owner(context, profile);
         self.after_registration(context, clients.register(&context.client_key, profile, None)?);
         Ok(())
     }
@@ -116,7 +117,8 @@ impl Service {
         profile: Profile,
         open_stream: impl FnOnce(),
     ) -> Result<(), RequestError> {
-        let (clients, profile) = (&self.node.clients, with_owner(context, profile));
+        let clients = &self.node.clients;
+        let profile = with_owner(context, profile);
         if self.node.leading_term().is_none() {
             clients.clear_peer_sources(&context.client_key);
         }
@@ -145,7 +147,8 @@ impl Service {
         context: &RequestContext,
         profile: Profile,
     ) -> Result<(), RequestError> {
-        let (clients, profile) = (&self.node.clients, with_owner(context, profile));
+        let clients = &self.node.clients;
+        let profile = with_owner(context, profile);
         clients.mark_changed(clients.register(&context.client_key, profile.clone(), None)?);
         evict_if_revoked(&self.node, &context.client_key);
         let context =
@@ -175,7 +178,8 @@ impl Service {
         }
         let Ok(permit) = self.acquire_permit(context, false) else { return };
         pending.insert(context.client_key.to_string(), None);
-        let (service, mut update) = (self.clone(), Some((context.clone(), profile)));
+        let service = self.clone();
+        let mut update = Some((context.clone(), profile));
         raftmq_env::task::spawn(async move {
             let _permit = permit;
             while let Some((context, profile)) = update {
@@ -334,7 +338,8 @@ async fn send_client_list(service: &Service) {
     let report_client = |client_id: String| async move {
         // If the client has disconnected since, the leader is notified separately.
         let Some(profile) = node.clients.profile(&client_id) else { return };
-        let (context, reported) = (client_context(node, &client_id, &profile), Some(profile));
+        let context = client_context(node, &client_id, &profile);
+        let reported = Some(profile);
         service.report_to_leader(&context, reported.clone()).await;
         let is_connected = node.clients.is_connected(&client_id);
         let current = node.clients.profile(&client_id).filter(|_| is_connected);
@@ -362,7 +367,8 @@ async fn send_client_list(service: &Service) {
 
 /// Returns a request context for acting on behalf of a client.
 fn client_context(node: &Node, client_id: &str, profile: &Profile) -> RequestContext {
-    let (client_key, address) = (ClientKey::from_encoded(client_id), profile.address.clone());
+    let client_key = ClientKey::from_encoded(client_id);
+    let address = profile.address.clone();
     let context = RequestContext::new(node, client_key, address, NEW_LEADER_TIMEOUT);
     RequestContext { language: profile.language.clone(), ..context }
 }
@@ -393,7 +399,8 @@ impl BrokerRequest for RegisterClient {
             // The local registry is already up to date for this node's clients.
             return Ok(());
         }
-        let (id, via_node) = (&context.client_key, Some(self.node_id));
+        let id = &context.client_key;
+        let via_node = Some(self.node_id);
         if let Some(term) = node.leading_term() {
             node.clients.begin_client_lists(term);
         }
@@ -503,7 +510,8 @@ impl BrokerRequest for ListGroupClients {
 
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
         node.wait_for_client_lists().await?;
-        let (clients, group) = (&node.clients, &self.group);
+        let clients = &node.clients;
+        let group = &self.group;
         let all = if self.producers { clients.producers(group) } else { clients.consumers(group) };
         Ok(all.into_iter().map(|(key, profile)| (ClientKey::id_of(&key).into(), profile)).collect())
     }
@@ -633,8 +641,8 @@ mod tests {
         let peer_address = "127.0.0.1:1".to_owned();
         let before = Leadership::Remote { term: 1, node_id: 2, peer_address };
         let (leaders, leadership) = watch::channel(before);
-        let (service, stop) =
-            (Service::new(Node { leadership, ..node.clone() }), CancellationToken::new());
+        let service = Service::new(Node { leadership, ..node.clone() });
+        let stop = CancellationToken::new();
         let mut sending = Box::pin(send_client_lists(&service, &stop));
         assert!(sending.as_mut().now_or_never().is_none());
         leaders.send_replace(Leadership::Local { term: 2 });

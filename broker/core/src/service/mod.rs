@@ -440,7 +440,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn long_polls_return_empty_when_the_node_stops() {
         let (node, raft, _directory) = single_node_fixture().await;
-        let (context, stop) = (RequestContext::for_test(&node), node.stop.clone());
+        let context = RequestContext::for_test(&node);
+        let stop = node.stop.clone();
         let (_leaders, leadership) = watch::channel(Leadership::None);
         let service = Service::new(Node { leadership, ..node });
         let wait = Duration::from_secs(9);
@@ -471,13 +472,15 @@ mod tests {
         use crate::log::Record;
         use crate::produce::SendMessages;
         let (node, raft, _directory) = single_node_fixture().await;
-        let (context, service) = (RequestContext::for_test(&node), Service::new(node.clone()));
+        let context = RequestContext::for_test(&node);
+        let service = Service::new(node.clone());
         let other_requests = node.memory.request_permit(None);
         other_requests.add(64 << 20);
         let tags: Vec<_> = (0..2500).map(|tag| tag.to_string()).collect();
         let filter = Filter::parse(wire::FilterType::Tag, &tags.join("||")).unwrap();
         let pull = Pull { filter, ..Pull::for_test(0, Duration::ZERO) };
-        let (topic, message_id) = ("t".to_owned(), "id".to_owned());
+        let topic = "t".to_owned();
+        let message_id = "id".to_owned();
         let message =
             wire::Message { topic, message_id, keys: tags, body: "x".into(), ..Default::default() };
         let send = SendMessages::new("t".to_owned(), vec![Record::new(message)], Some(QueueId(0)));

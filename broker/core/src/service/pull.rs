@@ -143,8 +143,8 @@ mod tests {
         fill(&node, false, (0..33).map(message).collect()).await;
         let remote = Leadership::Remote { term: 1, node_id: 2, peer_address: String::new() };
         let (_leaders, leadership) = tokio::sync::watch::channel(remote);
-        let (follower, context) =
-            (Node { leadership, ..node.clone() }, RequestContext::for_test(&node));
+        let follower = Node { leadership, ..node.clone() };
+        let context = RequestContext::for_test(&node);
         let read = async |offset| {
             let pull = Pull::for_test(offset, Duration::ZERO);
             let (pulled, report) = pull.read_at_follower(&follower, &context).await?;
@@ -152,7 +152,8 @@ mod tests {
             Some(report)
         };
         assert!(read(1).await.is_none(), "only the leader can confirm the end of the queue");
-        let (service, late) = (Service::new(node.clone()), read(0).await.unwrap());
+        let service = Service::new(node.clone());
+        let late = read(0).await.unwrap();
         for _ in 0..3 {
             assert!(service.acquire_read_lease(&context, read(0).await.unwrap()).await);
         }

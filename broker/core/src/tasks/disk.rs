@@ -79,7 +79,8 @@ async fn check_disks(node: &Node, last: &mut Option<FollowerDisks>) {
         _ => follower_disks(node).await,
     };
     // This many followers form a quorum with this node.
-    let (followers, needed) = (measured.disks.clone(), measured.voter_count / 2);
+    let followers = measured.disks.clone();
+    let needed = measured.voter_count / 2;
     *last = Some(measured);
     let successor = choose_successor(&local, &followers, needed);
     let fullest = fullest_in_quorum(local, followers, needed);
@@ -100,7 +101,8 @@ async fn check_disks(node: &Node, last: &mut Option<FollowerDisks>) {
 
 /// Requests the disk usage of the other voters.
 async fn follower_disks(node: &Node) -> FollowerDisks {
-    let (applied, measured_at) = (node.raft.applied().position, Instant::now());
+    let applied = node.raft.applied().position;
+    let measured_at = Instant::now();
     let voters: Vec<MemberInfo> =
         node.raft.members().into_iter().filter(|member| member.voter).collect();
     let others = voters.iter().filter(|member| member.node_id != node.config.node_id);

@@ -74,14 +74,16 @@ fn report(node: &Node, others: &[OtherBrokerGroup], outages: &mut OutageLog) {
 /// ID of each one that has been logged.
 fn report_data_loss(node: &Node, others: &[OtherBrokerGroup], warned: &mut BTreeMap<String, u64>) {
     for other in others.iter().filter(|other| other.is_listed) {
-        let (name, id) = (&other.route.name, other.route.broker_group_id);
+        let name = &other.route.name;
+        let id = other.route.broker_group_id;
         let Some(lost_id) = node.lost_id_of(other) else {
             if warned.remove(name).is_some() {
                 node.set_data_loss_warning(name, String::new());
             }
             continue;
         };
-        let (old_id, new_id) = (format!("{lost_id:016x}"), format!("{id:016x}"));
+        let old_id = format!("{lost_id:016x}");
+        let new_id = format!("{id:016x}");
         let remedy = format!(
             "stop its nodes and run `raftmq backup restore LOCATION --broker-group {old_id} \
              --data-dir DIRECTORY` (docs/guides/backup.md#restore), or accept the loss with \

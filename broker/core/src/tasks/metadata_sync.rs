@@ -455,7 +455,8 @@ async fn delete_moved(node: &Node, remote: &wire::MetadataEntry) -> Result<(), P
 }
 
 async fn merge_one(node: &Node, definition: &wire::MetadataEntry) -> Result<(), ProposeError> {
-    let (kind, name) = (definition.kind(), definition.name.clone());
+    let kind = definition.kind();
+    let name = definition.name.clone();
     if kind == Kind::User && !shares_users(node) {
         return Ok(());
     }
@@ -518,7 +519,8 @@ async fn restore(
     remote: &wire::TopicRecord,
     version: &wire::MetadataVersion,
 ) -> Result<(), ProposeError> {
-    let (id, created_ms) = (version.id, version.created_ms);
+    let id = version.id;
+    let created_ms = version.created_ms;
     let exists = node.state.read().topic(&remote.name).is_some();
     if exists || id == 0 {
         return Ok(());
@@ -748,7 +750,8 @@ impl Definitions for MetadataSyncService {
 }
 
 fn list_page(node: &Node, request: &wire::ListMetadataRequest) -> wire::ListMetadataResponse {
-    let (mut definitions, mut bytes) = (Vec::new(), 0);
+    let mut definitions = Vec::new();
+    let mut bytes = 0;
     let mut last = (request.after_kind(), request.after_name.clone());
     let version = Some(node.state.read().catalog.version());
     loop {

@@ -185,7 +185,8 @@ async fn recount_state(node: &Node) {
 }
 
 async fn sweep(node: &Node) {
-    let (mut leading, mut reported) = ((0, Instant::now()), 0);
+    let mut leading = (0, Instant::now());
+    let mut reported = 0;
     loop {
         sleep_aligned(SWEEP_INTERVAL).await;
         node.clients.mark_changed(node.clients.sweep());
@@ -535,14 +536,17 @@ pub(crate) mod tests {
             other => panic!("{other:?}"),
         };
         let last = popped.last().unwrap();
-        let (queue_id, offset, nonce) = (last.queue_id, last.offset.get(), last.nonce);
+        let queue_id = last.queue_id;
+        let offset = last.offset.get();
+        let nonce = last.nonce;
         wire::Receipt { group_id: 1, topic_id: 1, queue_id: queue_id.get(), offset, nonce }
     }
 
     /// Creates topic 1 and consumer group 1. Returns the leader's term.
     pub(crate) async fn create(node: &Node, max_attempts: u32) -> u64 {
         let term = node.wait_for_leadership().await;
-        let (topic, group) = ("t".to_owned(), "g".to_owned());
+        let topic = "t".to_owned();
+        let group = "g".to_owned();
         let topic = Command::CreateTopic(wire::CreateTopic { name: topic, ..Default::default() });
         let group = wire::CreateGroup { name: group, max_attempts, ..Default::default() };
         for command in [topic, Command::CreateGroup(group)] {

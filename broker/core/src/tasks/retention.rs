@@ -77,7 +77,8 @@ const QUEUE_SCAN_MAX: usize = 500;
 
 /// Runs retention periodically, one round at a time, until `stop` is cancelled.
 pub async fn run(node: Node, stop: CancellationToken) {
-    let (mut has_more, mut pending) = (false, PendingBytes::default());
+    let mut has_more = false;
+    let mut pending = PendingBytes::default();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -117,7 +118,8 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
     let has_time_limit = !node.config.retention.is_zero();
     let age_limit_ms =
         has_time_limit.then(|| now_ms.saturating_sub(node.config.retention.as_millis() as u64));
-    let (expired_ms, cached) = (age_limit_ms.unwrap_or(0), *pending);
+    let expired_ms = age_limit_ms.unwrap_or(0);
+    let cached = *pending;
     let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms, cached));
     let Some((cutoffs, recounted)) = computed.await else { return false };
     *pending = recounted;
@@ -131,7 +133,8 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
         stored_before_ms,
         held_since_ms: pinned_since_ms,
     };
-    let (mut before_log_index, mut has_more) = (LogIndex(0), false);
+    let mut before_log_index = LogIndex(0);
+    let mut has_more = false;
     if before > LogIndex(0) {
         has_more = relocate(node, LogIndex(0)..before, RELOCATE_ROUND_BYTES_MAX, true).await;
         let in_use =
@@ -204,7 +207,8 @@ fn next_queues(
     last: &mut (LogIndex, TopicId, QueueId),
 ) -> Vec<wire::QueueId> {
     let state = node.state.read();
-    let (mut queues, mut changes) = (Vec::new(), 0);
+    let mut queues = Vec::new();
+    let mut changes = 0;
     for (index, topic_id, queue_id) in state.queues_older_than(before, *last) {
         changes +=
             QUEUE_TRIM_COST + state.consumer_states.for_topic(topic_id).take(CHANGES_MAX).count();
@@ -315,13 +319,15 @@ impl PendingBytes {
     fn count(node: &Node, log_bytes: u64) -> Self {
         let started = time::Instant::now();
         let topic_ids = BTreeSet::from_iter(node.state.filter_map_topics(|topic| Some(topic.id())));
-        let (mut deleted_ids, mut deleted_bytes) = (BTreeSet::new(), 0);
+        let mut deleted_ids = BTreeSet::new();
+        let mut deleted_bytes = 0;
         for (topic_id, topic) in &node.state.read().deleted_topics {
             deleted_ids.insert(*topic_id);
             deleted_bytes +=
                 topic.queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>();
         }
-        let (next_due_ms, mut bytes) = (node.state.read().next_due_ms, 0);
+        let next_due_ms = node.state.read().next_due_ms;
+        let mut bytes = 0;
         state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
             // Messages of compacted topics are counted separately.
             if timer.newest.is_none() && topic_ids.contains(&timer.topic_id()) {
@@ -375,7 +381,8 @@ fn compute_cutoffs(
     expired_ms: Option<u64>,
     mut pending: PendingBytes,
 ) -> (Cutoffs, PendingBytes) {
-    let (config, manifest) = (&node.config, node.raft.store().manifest());
+    let config = &node.config;
+    let manifest = node.raft.store().manifest();
     let mut expired = LogIndex(0);
     manifest.scan(0, |segment| {
         let is_too_old = Some(segment.time_ms) <= expired_ms;
@@ -472,7 +479,8 @@ fn first_enqueued(
     mut before: LogIndex,
     find: impl Fn(TopicId, QueueId) -> Option<Range<QueueOffset>>,
 ) -> LogIndex {
-    let (store, mut last) = (node.raft.store(), Default::default());
+    let store = node.raft.store();
+    let mut last = Default::default();
     loop {
         let queues: Vec<_> =
             node.state.read().queues_older_than(before, last).take(QUEUE_SCAN_MAX).collect();
@@ -515,7 +523,8 @@ pub(super) async fn relocate(
     let bytes_max = node.disk_budget.relocation_bytes_max().min(bytes_max);
     let mut bytes = 0;
     loop {
-        let (has_budget, remaining) = (bytes < bytes_max, entries.clone());
+        let has_budget = bytes < bytes_max;
+        let remaining = entries.clone();
         let find =
             move |node: &Node| next_relocation_batch(node, remaining, has_budget, with_compacted);
         let Some(timers) = node.spawn_blocking(find).await else { return false };
@@ -561,7 +570,8 @@ fn next_relocation_batch(
     with_compacted: bool,
 ) -> Vec<(wire::Timer, RecordLocation)> {
     let store = node.raft.store();
-    let (mut timers, mut bytes) = (Vec::new(), 0);
+    let mut timers = Vec::new();
+    let mut bytes = 0;
     state::timers_in_log(store, entries, |timer| {
         if timers.len() >= RELOCATE_MAX || bytes >= RELOCATE_BYTES_MAX {
             return false;
@@ -650,7 +660,8 @@ fn first_pinned_by_group(
 /// stop retention entirely.
 async fn expire_segments(node: &Node) {
     let find = |node: &Node| {
-        let (store, manifest) = (node.raft.store(), node.raft.store().manifest());
+        let store = node.raft.store();
+        let manifest = node.raft.store().manifest();
         let expire_before = node.state.read().first_needed_index(store).get();
         let oldest = manifest.find(0, |segment| segment.state() != manifest::State::Expired)?;
         (oldest.next_index <= expire_before).then_some(expire_before)
@@ -687,7 +698,8 @@ mod tests {
         // The second consumer group never receives a message.
         let idle = wire::Subscribe { group_id: 2, topic_id: 1, ..Default::default() };
         let send = |number: u8| {
-            let (message_id, record) = (vec![number].into(), vec![number; 50 << 10].into());
+            let message_id = vec![number].into();
+            let record = vec![number; 50 << 10].into();
             let message = NewMessage { message_id, record, ..Default::default() };
             Command::Send(Send { topic_id: TopicId(1), messages: vec![message] })
         };
@@ -720,7 +732,8 @@ mod tests {
     async fn continuously_expiring_messages_need_one_trim_per_round() {
         let (node, raft, _directory) = single_node_fixture_with(|_| ()).await;
         node.wait_for_leadership().await;
-        let (name, retention_ms) = ("t".to_owned(), 300);
+        let name = "t".to_owned();
+        let retention_ms = 300;
         let topic = wire::CreateTopic { name, queue_count: 1, retention_ms, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         let mut until_ms = u64::MAX;
@@ -747,7 +760,8 @@ mod tests {
     async fn entry_that_wrote_to_many_queues_is_trimmed_in_batches() {
         let (node, raft, _directory) = single_node_fixture_with(|_| ()).await;
         node.wait_for_leadership().await;
-        let (name, queue_count) = ("t".to_owned(), 120);
+        let name = "t".to_owned();
+        let queue_count = 120;
         let topic = wire::CreateTopic { name, queue_count, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         let message = |queue_id: QueueId| {

@@ -47,8 +47,10 @@ pub async fn run(node: Node, stop: CancellationToken) {
 }
 
 async fn follow_changes(node: &Node) {
-    let (mut acl, mut leadership) = (node.acl.clone(), node.leadership.clone());
-    let (mut previous, mut replaced_keys) = (Arc::<AccessControl>::default(), ReplacedKeys::new());
+    let mut acl = node.acl.clone();
+    let mut leadership = node.leadership.clone();
+    let mut previous = Arc::<AccessControl>::default();
+    let mut replaced_keys = ReplacedKeys::new();
     let mut extra_pass_at = None;
     loop {
         let extra_pass = tokio::time::sleep_until(extra_pass_at.unwrap_or_else(Instant::now));
@@ -148,7 +150,9 @@ fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
             names.map(|(group, topic)| (group.name.clone(), topic.record.name.clone()))
         };
         let Some((group, topic)) = names else { continue };
-        let (users, by_user, by_client) = (&users, HashMap::new(), HashMap::new());
+        let users = &users;
+        let by_user = HashMap::new();
+        let by_client = HashMap::new();
         let mut search = Search {
             restricted_clients: &restricted_clients,
             node,

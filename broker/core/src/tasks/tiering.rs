@@ -138,7 +138,8 @@ fn inherited_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
 fn due_segments(node: &Node, from: u64) -> Vec<SegmentRecord> {
     let config = &node.config;
     let (first, mut due) = inherited_segments(node, from);
-    let (mut usage, now_ms) = (Usage::from_manifest(node, LogIndex(first)), now_ms());
+    let mut usage = Usage::from_manifest(node, LogIndex(first));
+    let now_ms = now_ms();
     for segment in std::mem::take(&mut usage.local) {
         let is_old =
             Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.local_retention;

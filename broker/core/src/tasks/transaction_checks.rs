@@ -77,7 +77,8 @@ pub(super) async fn run(node: &Node, mut due: mpsc::Receiver<TransactionCheck>) 
 
 /// Sends due checks and repeats undelivered ones, until `due` is closed.
 async fn send_checks(node: &Node, due: &mut mpsc::Receiver<TransactionCheck>) {
-    let (mut waiting, mut retry_at) = (Waiting::default(), Instant::now());
+    let mut waiting = Waiting::default();
+    let mut retry_at = Instant::now();
     loop {
         let mut checks = Vec::new();
         tokio::select! {
@@ -141,7 +142,8 @@ impl Waiting {
             let transaction_ids = self.by_producers.remove(&producers).unwrap_or_default();
             attempts.push(send_waiting(node, producers, transaction_ids));
         }
-        let (mut delivered, mut undelivered_bytes) = (Vec::new(), 0);
+        let mut delivered = Vec::new();
+        let mut undelivered_bytes = 0;
         for attempt in join_all(attempts).await {
             for key in attempt.delivered.iter().chain(&attempt.ended) {
                 self.keys.remove(key);
@@ -172,7 +174,9 @@ struct Attempt {
 /// Sends up to `CHANGES_MAX` checks, and stops at the first that reaches no producer.
 async fn send_waiting(node: &Node, producers: Producers, mut remaining: Vec<Bytes>) -> Attempt {
     let topic_id = producers.topic_id;
-    let (mut delivered, mut ended, mut undelivered_bytes) = (Vec::new(), Vec::new(), 0);
+    let mut delivered = Vec::new();
+    let mut ended = Vec::new();
+    let mut undelivered_bytes = 0;
     for transaction_id in remaining.iter().take(CHANGES_MAX) {
         let key = (topic_id, transaction_id.clone());
         let current = read_pending(node, key.clone()).await;
@@ -235,7 +239,8 @@ async fn notify(
         Some(group) => Recipient::ProducerIn(group.clone()),
         None => Recipient::ProducerOf(topic),
     };
-    let (topic_id, id) = (producers.topic_id, transaction_id.to_vec());
+    let topic_id = producers.topic_id;
+    let id = transaction_id.to_vec();
     let find = move |store: &StateStore| key_index::half_message(store, topic_id, &id);
     let number = node.raft.query_state(find).await.map_or(0, |half| half.checks).saturating_add(1);
     let transaction_id = String::from_utf8_lossy(transaction_id).into_owned();

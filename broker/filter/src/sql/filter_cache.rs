@@ -29,7 +29,8 @@ pub(super) fn get_or_parse<E>(
         return Ok(tree.clone());
     }
     // Declared before the lock guard, so that evicted trees are dropped after the lock is released.
-    let (tree, mut evicted) = (parse()?, Vec::new());
+    let tree = parse()?;
+    let mut evicted = Vec::new();
     let (trees, bytes) = &mut *TREE_CACHE.lock();
     if trees.put(source.into(), tree.clone()).is_none() {
         *bytes += source.len();

@@ -79,7 +79,9 @@ impl Tree {
             }
             Self::Between([value, low, high], negated) => {
                 let [value, low, high] = [value, low, high].map(|tree| tree.evaluate(properties));
-                let (value, low, high) = (value?, low?, high?);
+                let value = value?;
+                let low = low?;
+                let high = high?;
                 if *negated {
                     any_of([binary("<", value.clone(), low), binary(">", value, high)].into_iter())
                 } else {
@@ -196,7 +198,8 @@ fn binary(operator: &str, left: NaiveValue, right: NaiveValue) -> Outcome {
         (NaiveValue::Integer(left), NaiveValue::Float(right)) => (*left as f64) < *right,
         other => panic!("{other:?}"),
     };
-    let (below, above) = (less(&left, &right), less(&right, &left));
+    let below = less(&left, &right);
+    let above = less(&right, &left);
     Ok(NaiveValue::Truth(match operator {
         "=" => !below && !above,
         "<>" => below || above,

@@ -253,7 +253,8 @@ impl Parser<'_> {
     }
 
     fn parenthesized(&mut self) -> Result<Operand, Box<ParseError>> {
-        let (offset, depth) = (self.next.start, self.depth);
+        let offset = self.next.start;
+        let depth = self.depth;
         self.enter_nested()?;
         self.advance()?;
         let operand = self.disjunction()?;

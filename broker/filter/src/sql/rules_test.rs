@@ -196,7 +196,8 @@ fn boolean_operators_follow_three_valued_logic() {
     for (left, left_outcome) in value {
         check(&[(&format!("NOT {left}"), by_rank[2 - rank(left_outcome)])]);
         for (right, right_outcome) in value {
-            let (l, r) = (rank(left_outcome), rank(right_outcome));
+            let l = rank(left_outcome);
+            let r = rank(right_outcome);
             check(&[
                 (&format!("{left} AND {right}"), by_rank[l.min(r)]),
                 (&format!("{left} OR {right}"), by_rank[l.max(r)]),

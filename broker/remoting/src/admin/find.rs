@@ -28,7 +28,8 @@ const SCAN_BYTES_MAX: usize = 64 << 20;
 /// broker name's queues, because the tools query every broker name and merge the results.
 pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let target = TargetBroker::from_request(request)?;
-    let (topic, key) = (request.field("topic"), request.field("key").to_owned());
+    let topic = request.field("topic");
+    let key = request.field("key").to_owned();
     // A query by ID ignores the time range. The tools derive the range from the ID, but gRPC
     // clients use a different ID format.
     let is_id = request.bool_field("_UNIQUE_KEY_QUERY");
@@ -95,7 +96,8 @@ async fn find_retry(node: &Node, topic: &str, id: &str) -> Option<(QueueId, Queu
         // A retry topic has a single queue.
         (topic.id(), topic.queues.first().copied()?)
     };
-    let (begin, mut bytes) = (queue.max.saturating_sub(SCAN_MESSAGES_MAX).max(queue.min), 0);
+    let begin = queue.max.saturating_sub(SCAN_MESSAGES_MAX).max(queue.min);
+    let mut bytes = 0;
     for offset in QueueOffset::range(begin..queue.max).rev() {
         let Some(entry) = node.index_entry(topic_id, QueueId(0), offset).await else { continue };
         bytes += entry.length as usize;
@@ -131,7 +133,8 @@ async fn find_pending(node: &Node, topic: &str, id: &str) -> Option<(TopicId, Qu
 pub(crate) async fn earliest_store_time(
     request: &ClientRequest<'_>,
 ) -> Result<Frame, RemotingError> {
-    let (node, name) = (request.node(), request.field("topic"));
+    let node = request.node();
+    let name = request.field("topic");
     let queue_id = request.queue()?.queue_id();
     let found = node.state.read().topic(name).and_then(|topic| {
         let queue = topic.queues.get(queue_id.index()).filter(|queue| queue.min < queue.max)?;

@@ -62,7 +62,8 @@ impl SubscriptionGroupConfig {
         let retries = u32::try_from(self.retry_max_times).ok();
         retries.filter(|retries| *retries < ATTEMPTS_MAX).map(|retries| retries + 1).ok_or_else(
             || {
-                let (retries, max) = (self.retry_max_times, ATTEMPTS_MAX - 1);
+                let retries = self.retry_max_times;
+                let max = ATTEMPTS_MAX - 1;
                 bad_request(format!("retryMaxTimes {retries} is out of range: expected 0 to {max}"))
             },
         )
@@ -190,7 +191,8 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         },
     };
     if existing.fifo != config.consume_message_orderly {
-        let (name, fifo) = (config.group_name, existing.fifo);
+        let name = config.group_name;
+        let fifo = existing.fifo;
         return Err(bad_request(format!(
             "consumer group {name} already exists, and consumeMessageOrderly cannot be changed; \
              set it to {fifo} (-o {fifo})"
@@ -233,7 +235,8 @@ pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, Remot
         let revision = node.state.read().revision;
         let groups = node.state.map_groups(Clone::clone);
         let groups = groups.iter().map(|group| (json!(group.name), group_config_json(group)));
-        let (version, groups) = (data_version(revision), object_keyed_map(groups));
+        let version = data_version(revision);
+        let groups = object_keyed_map(groups);
         Ok(format!(
             r#"{{"dataVersion":{version},"forbiddenTable":{{}},"subscriptionGroupTable":{groups}}}"#
         ))
@@ -243,7 +246,8 @@ pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, Remot
 
 /// Handles `GET_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupConfig`.
 pub(super) fn config(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let (state, name) = (request.node().state.read(), request.field("group"));
+    let state = request.node().state.read();
+    let name = request.field("group");
     let group = state.group(name).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))?;
     Ok(group_config_json(group).to_string())
 }
@@ -311,7 +315,8 @@ pub(super) async fn progress(
     // The rate of several named topics is approximated by the group's total rate.
     let only_topic = topics.first().copied().filter(|_| topics.len() == 1);
     let throughput = consumed(request, group, only_topic.unwrap_or("")).await?;
-    let (target, group) = (target.clone(), group.to_owned());
+    let target = target.clone();
+    let group = group.to_owned();
     let topics: Vec<String> = topics.into_iter().map(str::to_owned).collect();
     let read = run_blocking(request.node(), move |node| {
         Ok(consume_stats_json(node, &throughput, &queue_progress(node, &target, &group, &topics)))
@@ -325,7 +330,8 @@ pub(super) async fn time_spans(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let (group, topic) = (request.field("group").to_owned(), request.field("topic").to_owned());
+    let group = request.field("group").to_owned();
+    let topic = request.field("topic").to_owned();
     request.node().topic_id(&topic)?;
     let target = target.clone();
     let read = run_blocking(request.node(), move |node| {
@@ -333,7 +339,8 @@ pub(super) async fn time_spans(
             let QueueProgress { topic_id, topic, queue_id, queue, offset } = row;
             // Returns the store time of the first message at or after `from`.
             let stored_ms = |from: QueueOffset| {
-                let (store, from) = (node.raft.store(), from.max(queue.min));
+                let store = node.raft.store();
+                let from = from.max(queue.min);
                 let first = state::first_index_entry(store, topic_id, queue_id, from, queue.max);
                 first.map(|(_, entry)| entry.stored_ms)
             };
@@ -391,9 +398,12 @@ pub(super) async fn all_progress(
     let groups = request.node().state.map_groups(|group| group.name.clone());
     let query = GetConsumed { groups, topic: None };
     let throughputs = request.call(&query).await?;
-    let (target, address) = (target.clone(), json!(request.session.local_address.to_string()));
+    let target = target.clone();
+    let address = json!(request.session.local_address.to_string());
     let read = run_blocking(request.node(), move |node| {
-        let (mut all, mut total_lag, mut bytes) = (Vec::new(), 0, 0);
+        let mut all = Vec::new();
+        let mut total_lag = 0;
+        let mut bytes = 0;
         for (group, throughput) in query.groups.into_iter().zip(throughputs) {
             if bytes > ALL_STATS_BYTES_MAX {
                 return Ok(None);
@@ -472,8 +482,9 @@ fn consumed_topic_names(node: &Node, group: &str) -> Result<Vec<String>, Request
 /// `srcGroup` to `destGroup`, in one topic or in all topics except the retry topic of `srcGroup`.
 /// A request to any broker name copies the offsets in the queues of all names.
 pub(super) async fn clone_offsets(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let (node, source, group) =
-        (request.node(), request.field("srcGroup"), request.field("destGroup"));
+    let node = request.node();
+    let source = request.field("srcGroup");
+    let group = request.field("destGroup");
     node.authorize(&request.caller.access, Resources::group(group))?;
     let mut topics = consumed_topic_names(node, source)?;
     match request.field("topic") {
@@ -716,7 +727,8 @@ pub(super) async fn consumers(request: &ClientRequest<'_>) -> Result<String, Rem
 /// Handles `QUERY_SUBSCRIPTION_BY_CONSUMER` and returns a `QuerySubscriptionResponseBody`, which has
 /// no `subscriptionData` if no member subscribes to the topic.
 pub(super) async fn subscription(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let (group, topic) = (request.field("group"), request.field("topic"));
+    let group = request.field("group");
+    let topic = request.field("topic");
     let clients =
         request.call(&ListGroupClients { group: group.to_owned(), producers: false }).await?;
     let members = clients.iter().filter_map(|(_, profile)| profile.groups.get(group));

@@ -74,7 +74,8 @@ pub(super) async fn runtime(
     let mut table: serde_json::Map<String, Value> =
         PLACEHOLDER_STATS.iter().map(|name| ((*name).to_owned(), json!("0"))).collect();
     let node = request.node().raft.status();
-    let (free, total) = (node.disk_free_bytes, node.disk_total_bytes.max(1));
+    let free = node.disk_free_bytes;
+    let total = node.disk_total_bytes.max(1);
     let started_ms = request.node().clients.started_ms();
     let oldest_ms = {
         let node = request.node();
@@ -120,8 +121,10 @@ pub(super) async fn runtime(
 
 /// Formats an uptime in the format of RocketMQ's `runtime` statistic.
 fn uptime(seconds: u64) -> String {
-    let (days, hours) = (seconds / 86_400, seconds / 3_600 % 24);
-    let (minutes, seconds) = (seconds / 60 % 60, seconds % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3_600 % 24;
+    let minutes = seconds / 60 % 60;
+    let seconds = seconds % 60;
     format!("[ {days} days, {hours} hours, {minutes} minutes, {seconds} seconds ]")
 }
 
@@ -165,7 +168,8 @@ pub(super) async fn rates(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let (name, key) = (request.field("statsName"), request.field("statsKey"));
+    let name = request.field("statsName");
+    let key = request.field("statsKey");
     let share = |sum: f64| target.share(sum.round() as u64) as f64;
     let (topic, group) = match (name, key.split_once('@')) {
         ("BROKER_PUT_NUMS" | "BROKER_GET_NUMS", _) => {
@@ -276,7 +280,8 @@ async fn count_send_backs(node: &Node, topic: &str, group: &str, period: Duratio
     let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
     let read_entries = move |store: &StateStore| {
         let begin = state::offset_at(store, topic_id, QueueId(0), queue, since_ms);
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         state::index_entries(store, topic_id, QueueId(0), begin, queue.max, |_, entry| {
             bytes += entry.length as usize;
             entries.push(entry);

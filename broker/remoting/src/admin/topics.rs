@@ -157,7 +157,8 @@ async fn set_permission(
     requested: TopicPermission,
 ) -> Result<String, RemotingError> {
     if requested != current {
-        let (name, permission) = (name.to_owned(), Some(requested.into()));
+        let name = name.to_owned();
+        let permission = Some(requested.into());
         let update = wire::UpdateTopicRequest { name, permission, ..Default::default() };
         admin_service(request).update_topic(request_for(owner, update)).await?;
     }
@@ -191,7 +192,8 @@ fn check_supported(request: &Frame) -> Result<(), RemotingError> {
 
 /// Returns the number of queues that a request asks for at each broker name.
 fn parse_queue_count(request: &Frame) -> Result<u32, RemotingError> {
-    let (read, write) = (request.int_field("readQueueNums"), request.int_field("writeQueueNums"));
+    let read = request.int_field("readQueueNums");
+    let write = request.int_field("writeQueueNums");
     let write = write.or(read).unwrap_or(QUEUES_DEFAULT);
     let read = read.unwrap_or(write);
     // Routes list one writable queue at a broker name that has no queue, and tools copy that.
@@ -265,7 +267,8 @@ pub(super) async fn configs(
         let configs = topics
             .iter()
             .map(|(topic, count)| (json!(topic.name), topic_config_json(topic, *count)));
-        let (version, configs) = (data_version(revision), object_keyed_map(configs));
+        let version = data_version(revision);
+        let configs = object_keyed_map(configs);
         Ok(format!(r#"{{"dataVersion":{version},"topicConfigTable":{configs}}}"#))
     });
     Ok(body.await?)
@@ -288,7 +291,8 @@ pub(super) fn config(
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
     let broker_group_id = request.node().raft.broker_group_id();
-    let (state, name) = (request.node().state.read(), request.field("topic"));
+    let state = request.node().state.read();
+    let name = request.field("topic");
     let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
     let mut config = topic_config_json(&topic.record, target.queues(topic).count());
     // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
@@ -358,7 +362,8 @@ pub(super) async fn stats(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let (node, name) = (request.node(), request.field("topic").to_owned());
+    let node = request.node();
+    let name = request.field("topic").to_owned();
     let (topic_id, queues) = {
         let state = node.state.read();
         let is_group = |group| state.group(group).is_some();

@@ -107,7 +107,8 @@ fn parse(request: &Frame) -> Result<UserInfo, RemotingError> {
 /// request also succeeds if an identical user exists.
 pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let mut user = parse(request)?;
-    let (name, secret) = (request.field("username").to_owned(), user.secret());
+    let name = request.field("username").to_owned();
+    let secret = user.secret();
     let is_super = user.is_super()?.unwrap_or(false);
     let disabled = user.is_disabled()?.unwrap_or(false);
     let create =
@@ -219,7 +220,8 @@ pub(super) async fn delete_policies(request: &ClientRequest<'_>) -> Result<Strin
         resource => vec![resource.to_owned()],
     };
     for resource in removed {
-        let (user, removed) = (user.clone(), vec![resource]);
+        let user = user.clone();
+        let removed = vec![resource];
         let update = wire::UpdatePoliciesRequest { user, removed, added: Vec::new() };
         ignore_not_found(admin_service(request).update_policies(Request::new(update)).await)?;
     }
@@ -236,7 +238,8 @@ pub(super) fn policies(request: &ClientRequest<'_>) -> Result<String, RemotingEr
 /// Handles `AUTH_LIST_ACL` (`ListAclsRequestHeader`).
 pub(super) fn all_policies(request: &ClientRequest<'_>) -> String {
     let rules = rules(request);
-    let (subject, resource) = (request.field("subjectFilter"), request.field("resourceFilter"));
+    let subject = request.field("subjectFilter");
+    let resource = request.field("resourceFilter");
     let matches_filters = |user: &&Arc<wire::UserRecord>| {
         format!("{SUBJECT_PREFIX}{}", user.name).contains(subject)
             && user.policies.iter().any(|policy| policy.resource.contains(resource))

@@ -40,7 +40,8 @@ pub(super) fn hold(
     let mut topics = session.held_sends.topics.lock();
     let channel = topics.entry(topic.clone()).or_insert_with(|| {
         let (channel, arrivals) = mpsc::unbounded_channel();
-        let (session, responses) = (session.clone(), responses.clone());
+        let session = session.clone();
+        let responses = responses.clone();
         let task =
             TopicTask { session, topic: topic.clone(), responses, scheduled: VecDeque::new() };
         tokio::spawn(task.run(arrivals));
@@ -61,7 +62,8 @@ pub(super) fn hold(
         }
         let error =
             RequestError::over_limit(Limit::SendRate { topic: topic.clone(), max: rate_max });
-        let (session, responses) = (session.clone(), responses.clone());
+        let session = session.clone();
+        let responses = responses.clone();
         tokio::spawn(async move {
             reject(&session, &request, error.into(), &responses).await;
             drop((in_flight, memory));
@@ -115,7 +117,8 @@ impl TopicTask {
 
     /// Charges new sends to the rate limit, and schedules or rejects each of them.
     async fn schedule(&mut self, arrived: Vec<HeldSend>) {
-        let (mut authorized, mut caller) = (Vec::new(), None);
+        let mut authorized = Vec::new();
+        let mut caller = None;
         for send in arrived {
             // An unauthorized send must not use up the topic's capacity.
             let mut context = self.session.context(send.deadline);
@@ -148,7 +151,8 @@ impl TopicTask {
     async fn store_due(&mut self) {
         let now = Instant::now();
         let due = self.scheduled.iter().take(SENDS_MAX).take_while(|(due, _)| *due <= now).count();
-        let (mut runs, mut bytes) = (Vec::<Vec<HeldSend>>::new(), 0);
+        let mut runs = Vec::<Vec<HeldSend>>::new();
+        let mut bytes = 0;
         for (_, send) in self.scheduled.drain(..due) {
             let send_bytes = forwarded_bytes(&send.request);
             bytes += send_bytes;

@@ -10,7 +10,9 @@ use crate::Topic;
 impl ApplyContext<'_> {
     pub(super) fn dead_letter(&mut self, command: &wire::DeadLetter) -> ApplyResult {
         let receipt = command.receipt.unwrap_or_default();
-        let (ids, queue_id, offset) = (receipt.ids(), receipt.queue_id(), receipt.offset());
+        let ids = receipt.ids();
+        let queue_id = receipt.queue_id();
+        let offset = receipt.offset();
         let group = self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?.clone();
         let should_dead_letter = if command.exhausted {
             // The message may have been redelivered since the leader proposed this command.
@@ -45,7 +47,8 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn redrive(&mut self, command: &wire::Redrive) -> ApplyResult {
-        let (topic_id, mut count) = (command.topic_id(), 0);
+        let topic_id = command.topic_id();
+        let mut count = 0;
         for redriven in &command.messages {
             let target = self.state.topics.get(&redriven.to_topic_id());
             let is_lite = crate::is_lite(redriven.to_queue_id());
@@ -70,7 +73,8 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn discard(&mut self, command: &wire::Discard) -> ApplyResult {
-        let (topic_id, mut count) = (command.topic_id(), 0);
+        let topic_id = command.topic_id();
+        let mut count = 0;
         for position in &command.messages {
             self.state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
             let removed = self.remove_message(topic_id, position.queue_id(), position.offset());

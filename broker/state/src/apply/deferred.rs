@@ -51,7 +51,8 @@ impl ApplyContext<'_> {
             return false;
         }
         let key = |offset| keys::blocked_key(ids, queue_id, message_group_hash, offset);
-        let (mut trimmed, mut next) = (Vec::new(), None);
+        let mut trimmed = Vec::new();
+        let mut next = None;
         self.scan(&key(offset + 1), &key(QueueOffset::MAX), |key| {
             match keys::blocked_key_offset(key) {
                 blocked if blocked < min => trimmed.push(blocked),
@@ -73,7 +74,9 @@ impl ApplyContext<'_> {
     /// Returns whether the message of a receipt is blocked. A delivered message becomes blocked if
     /// an offset reset rewinds the cursor and the message is then deferred.
     pub(super) fn is_blocked(&self, receipt: &wire::Receipt) -> bool {
-        let (ids, queue_id, offset) = (receipt.ids(), receipt.queue_id(), receipt.offset());
+        let ids = receipt.ids();
+        let queue_id = receipt.queue_id();
+        let offset = receipt.offset();
         if self.state.cursor(ids, queue_id).is_none_or(|cursor| cursor.blocked_count == 0) {
             return false;
         }

@@ -32,7 +32,8 @@ impl ApplyContext<'_> {
 
     pub(super) fn change_invisible(&mut self, command: &wire::ChangeInvisible) -> ApplyResult {
         let receipt = command.receipt.unwrap_or_default();
-        let (nonce, time_ms) = (self.nonce(), self.time_ms);
+        let nonce = self.nonce();
+        let time_ms = self.time_ms;
         let delivery = self.state.delivery(&receipt);
         let record =
             delivery.and_then(|delivery| delivery.change_invisible(command, nonce, time_ms));

@@ -114,7 +114,8 @@ impl ApplyContext<'_> {
     /// command that did so was skipped.
     fn resolve_topic(&mut self, gaps: &mut Gaps, send: &mut command::Send) {
         let Some(first) = send.messages.first() else { return };
-        let (record, logged_id) = (decode_record(first), send.topic_id);
+        let record = decode_record(first);
+        let logged_id = send.topic_id;
         let known_id = gaps.current_id(logged_id);
         let candidate_id = known_id.unwrap_or(logged_id);
         // A record that a consumer sent back to a retry or dead-letter topic (whose names start

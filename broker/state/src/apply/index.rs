@@ -110,7 +110,8 @@ impl ApplyContext<'_> {
         queue_id: QueueId,
         offset: QueueOffset,
     ) -> Option<IndexEntry> {
-        let (ids, writes) = (TopicQueue::new(topic_id, queue_id), &self.index_writes);
+        let ids = TopicQueue::new(topic_id, queue_id);
+        let writes = &self.index_writes;
         if !self.is_in_queue(ids, offset) {
             return None;
         }
@@ -182,7 +183,8 @@ impl ApplyContext<'_> {
         if offsets.is_empty() {
             return;
         }
-        let (first, kept) = (block_start(offsets.start), block_start(offsets.end));
+        let first = block_start(offsets.start);
+        let kept = block_start(offsets.end);
         let writes = &mut self.index_writes;
         writes.rewritten.extract_if((ids, first)..(ids, kept), |_, _| true).for_each(drop);
         let range = block_key(ids, first).to_vec()..block_key(ids, kept).to_vec();

@@ -19,7 +19,8 @@ impl ApplyContext<'_> {
     }
 
     fn lock_queue(&mut self, command: &wire::LockQueues, queue: wire::QueueId) -> bool {
-        let (topic_id, queue_id) = (queue.topic_id(), queue.queue_id());
+        let topic_id = queue.topic_id();
+        let queue_id = queue.queue_id();
         if !self.state.has_queue(topic_id, queue_id) {
             return false;
         }

@@ -52,7 +52,8 @@ impl ApplyContext<'_> {
         let exists = self.state.contains(key.0, &key.1);
         let now_ms = self.time_ms.max(last_modified_ms(&stored).saturating_add(1));
         let or_now = |time_ms: u64| if time_ms == 0 { now_ms } else { time_ms };
-        let (created_ms, changed_ms) = (or_now(incoming.created_ms), or_now(incoming.changed_ms));
+        let created_ms = or_now(incoming.created_ms);
+        let changed_ms = or_now(incoming.changed_ms);
         // Detects that another broker group has independently created an object with the same name.
         let is_name_conflict =
             incoming.created_ms > 0 && incoming.id != stored.id && is_update(&command);

@@ -353,7 +353,8 @@ impl ApplyContext<'_> {
         topic_id: TopicId,
         mut message: NewMessage,
     ) -> Result<Option<Sent>, ApplyError> {
-        let (id_rule, mut reused) = (message.id_rule, None);
+        let id_rule = message.id_rule;
+        let mut reused = None;
         if let IdRule::Reused(send_id) = id_rule {
             let id =
                 command::replacement_id(&String::from_utf8_lossy(&message.message_id), send_id);
@@ -529,7 +530,8 @@ impl ApplyContext<'_> {
         let queue_id =
             if is_lite { queue_id } else { QueueId(queue_id.get() % topic.queues.len() as u32) };
         let queue = topic.queue_mut(queue_id)?;
-        let (offset, was_empty) = (queue.max, queue.min == queue.max);
+        let offset = queue.max;
+        let was_empty = queue.min == queue.max;
         queue.max += 1;
         let ids = TopicQueue::new(topic_id, queue_id);
         if self.index_writes.append(ids, offset, entry) {

@@ -66,7 +66,8 @@ impl ApplyContext<'_> {
 
     pub(super) fn move_cursor(&mut self, ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) {
         let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
-        let (previous_offset, had_in_flight) = (cursor.next_offset, !cursor.inflight.is_empty());
+        let previous_offset = cursor.next_offset;
+        let had_in_flight = !cursor.inflight.is_empty();
         let key = |offset| keys::offset_key(table::INFLIGHT, (ids, queue_id), offset);
         let inflight = cursor.inflight.keys().copied().map(key);
         delete_keys(self.batch, inflight, key(QueueOffset(0))..key(QueueOffset::MAX));

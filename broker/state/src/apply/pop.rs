@@ -208,7 +208,8 @@ impl ApplyContext<'_> {
         record: Inflight,
         popped: &mut Vec<Popped>,
     ) {
-        let (attempt, nonce) = (record.attempt, record.nonce);
+        let attempt = record.attempt;
+        let nonce = record.nonce;
         popped.push(Popped { queue_id, offset, attempt, nonce });
         let previous = self.state.consumer_state(ids).delivery(queue_id, offset);
         let was_deferred = previous.is_some_and(Delivery::is_deferred);

@@ -201,7 +201,8 @@ impl ApplyContext<'_> {
     /// deleted if the hour ended by `before_ms` and at least `window_ms` ago.
     fn delete_old_buckets(&mut self, table: u8, before_ms: u64, window_ms: u64) {
         let bucket = before_ms.min(self.time_ms.saturating_sub(window_ms)) / keys::BUCKET_MS;
-        let (from, to) = ([table], keys::key(table, bucket as u32));
+        let from = [table];
+        let to = keys::key(table, bucket as u32);
         let mut is_empty = true;
         self.scan(&from, &to, |_| {
             is_empty = false;
@@ -285,7 +286,8 @@ impl ApplyContext<'_> {
             }
             !is_live && stale.len() < REQUEUED_SCAN_MAX
         });
-        let (count, range) = (stale.len(), stale.first()?.clone()..keys::prefix_end(stale.last()?));
+        let count = stale.len();
+        let range = stale.first()?.clone()..keys::prefix_end(stale.last()?);
         delete_keys(self.batch, stale.into_iter(), range);
         (count == REQUEUED_SCAN_MAX).then_some(count as u64)
     }
@@ -351,7 +353,8 @@ fn first_retained_offset(
     let is_retained = |entry: &IndexEntry| entry.enqueued_index() >= before;
     // Scan a few entries before resorting to binary search: when many queues are trimmed, each
     // loses only a few messages.
-    let (mut min, mut count) = (queue.min, 0);
+    let mut min = queue.min;
+    let mut count = 0;
     read(queue.min, queue.max, &mut |offset, entry| {
         if is_retained(&entry) {
             return false;
@@ -525,7 +528,8 @@ pub(super) fn prefetch_trim(
 /// Shortens the cuts so that they remove at most about `max` deliveries, the per-group records of
 /// unacknowledged messages. Returns the number of deliveries to remove if any cut was shortened.
 fn limit_cuts(state: &State, cuts: &mut Cuts, max: usize) -> Option<u64> {
-    let (mut count, mut is_complete) = (0, true);
+    let mut count = 0;
+    let mut is_complete = true;
     for (ids, min) in cuts {
         let budget = max.saturating_sub(count);
         let (limit, removed) = state.consumer_states.limit_trim(ids.topic, ids.queue, *min, budget);
@@ -555,7 +559,9 @@ mod tests {
     #[test]
     fn queue_with_a_pinned_first_message_is_not_a_trim_candidate() {
         let mut state = State::default();
-        let (id, queue_count, retention_ms) = (TopicId(1), 2, 10);
+        let id = TopicId(1);
+        let queue_count = 2;
+        let retention_ms = 10;
         let record =
             wire::TopicRecord { id: id.get(), queue_count, retention_ms, ..Default::default() };
         state.insert_topic(record);

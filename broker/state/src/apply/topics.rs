@@ -177,7 +177,8 @@ impl ApplyContext<'_> {
 
     /// Restores a deleted topic under the given name, with the messages that retention has kept.
     pub(super) fn undelete_topic(&mut self, command: wire::UndeleteTopic) -> ApplyResult {
-        let (id, name) = (command.topic_id(), command.name);
+        let id = command.topic_id();
+        let name = command.name;
         if self.state.topic_ids.contains_key(&name) {
             return Err(ApplyError::Exists(format!("topic {name}")));
         }

@@ -71,7 +71,8 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn end_transaction(&mut self, command: &wire::EndTransaction) -> ApplyResult {
-        let (topic_id, transaction_id) = (command.topic_id(), &command.transaction_id);
+        let topic_id = command.topic_id();
+        let transaction_id = &command.transaction_id;
         if !self.state.topics.contains_key(&topic_id) {
             return Err(ApplyError::TopicNotFound);
         }
@@ -137,7 +138,8 @@ impl ApplyContext<'_> {
         entry: IndexEntry,
         fired: &mut FiredTimers,
     ) {
-        let (topic_id, transaction_id) = (record.topic_id(), &record.message_id);
+        let topic_id = record.topic_id();
+        let transaction_id = &record.message_id;
         if self.state.topic_including_deleted(topic_id).is_none() {
             // The topic was permanently removed, together with its half messages. If the current
             // log entry removed it, the state store does not reflect that yet.

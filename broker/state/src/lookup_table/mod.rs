@@ -133,7 +133,8 @@ impl Generation {
 
     /// Returns the stored generations from the hour of `time_ms` on, oldest first.
     fn read_since(store: &StateStore, kind: Kind, time_ms: u64) -> Vec<Self> {
-        let (from, mut all) = (keys::key(kind.generations(), keys::bucket(time_ms)), Vec::new());
+        let from = keys::key(kind.generations(), keys::bucket(time_ms));
+        let mut all = Vec::new();
         store.scan(&from, &[kind.generations() + 1], |key, value| {
             all.push(Self {
                 kind,
@@ -182,7 +183,8 @@ impl Generation {
     /// Calls `visit` for each row in the pages of a shard, oldest first, until it returns `false`.
     fn scan(&self, store: &StateStore, shard: usize, mut visit: impl FnMut(Row<'_>) -> bool) {
         if self.spill_count > 0 {
-            let (from, to) = (self.page_key(shard, 0), self.page_key(shard, self.spill_count));
+            let from = self.page_key(shard, 0);
+            let to = self.page_key(shard, self.spill_count);
             store.scan(&from, &to, |_, page| rows(page).all(&mut visit));
         }
     }
@@ -396,7 +398,8 @@ impl LookupTable {
             self.open(batch, Generation::new(self.kind, hour, 0, seed));
         }
         let open = self.residents.back_mut().expect("a generation is open");
-        let (bytes, start) = (&mut self.new_rows, open.generation.start_ms());
+        let bytes = &mut self.new_rows;
+        let start = open.generation.start_ms();
         let row_start = bytes.len();
         keys::put_varint(bytes, 2 * name.len() as u64 + u64::from(replaces));
         bytes.extend_from_slice(name);
@@ -595,7 +598,8 @@ mod tests {
     #[test]
     fn rows_are_found_after_spills_new_generations_and_restarts() {
         const STEP: usize = 25_000;
-        let (mut steady, mut restarting) = (Fixture::new(), Fixture::new());
+        let mut steady = Fixture::new();
+        let mut restarting = Fixture::new();
         for step in 0..14 {
             for fixture in [&mut steady, &mut restarting] {
                 // The first generation is full after step 10, and step 12 is in the next hour.

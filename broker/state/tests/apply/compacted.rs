@@ -148,7 +148,9 @@ proptest! {
     #[test]
     fn each_key_keeps_its_newest_message(steps in prop::collection::vec((0..9u8, 0..3u8), 1..60)) {
         let mut replica = compacted_replica(commands::group("g", 3));
-        let (mut expected, mut time_ms, mut next) = (Expected::new(), 1, 0);
+        let mut expected = Expected::new();
+        let mut time_ms = 1;
+        let mut next = 0;
         for (step, (kind, key)) in steps.into_iter().enumerate() {
             time_ms += 1;
             match kind {

@@ -303,7 +303,8 @@ fn deduplication_expires_after_window() {
 /// replica that restarted before a trim diverged from one that did not.
 #[test]
 fn group_start_offset_survives_restart_before_trim() {
-    let (mut steady, mut restarting) = (Replica::new(), Replica::new());
+    let mut steady = Replica::new();
+    let mut restarting = Replica::new();
     let part = wire::QueuePop { queue_id: 1, ..Default::default() };
     let entries = [
         vec![simple::topic("t", 2)],

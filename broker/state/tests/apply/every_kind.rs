@@ -150,7 +150,8 @@ impl Writer {
             expression: tag.to_owned(),
         };
         let subscribe = |tag: &str| {
-            let (subscription, from_first) = (Some(filter(tag)), true);
+            let subscription = Some(filter(tag));
+            let from_first = true;
             Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
         };
         let subscription = Some(filter("gone"));
@@ -255,7 +256,8 @@ impl Writer {
         let topic_id = self.create(simple::lite_parent("lite", 3)).await;
         let names = vec!["kept".to_owned(), "idle".to_owned()];
         self.write_one(Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names })).await;
-        let (client_id, added) = ("member".to_owned(), vec!["kept".to_owned()]);
+        let client_id = "member".to_owned();
+        let added = vec!["kept".to_owned()];
         let subscribe =
             wire::SubscribeLite { group_id, topic_id, client_id, added, ..Default::default() };
         self.write_one(Command::SubscribeLite(subscribe)).await;

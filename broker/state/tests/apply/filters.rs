@@ -14,7 +14,8 @@ fn subscription(tag: &str) -> Option<wire::Subscription> {
 }
 
 fn subscribe(tag: &str) -> Command {
-    let (subscription, from_first) = (subscription(tag), false);
+    let subscription = subscription(tag);
+    let from_first = false;
     Command::Subscribe(wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first })
 }
 

@@ -46,7 +46,8 @@ fn message_takes_at_most_50_bytes_and_a_fraction_of_a_key() {
         let message = commands::message(&format!("01ABCDEF{number:026X}"));
         replica.apply(1_800_000_000_000 + number as u64, &[commands::send(vec![message])]);
     }
-    let (mut keys, mut bytes) = (0, 0);
+    let mut keys = 0;
+    let mut bytes = 0;
     replica.store.scan(&[1], &[u8::MAX], |key, value| {
         (keys, bytes) = (keys + 1, bytes + key.len() + value.len());
         true
@@ -81,7 +82,8 @@ fn removals_and_appends_share_blocks_in_any_grouping_into_log_entries() {
             replica.reload();
         }
         let first = |from| {
-            let (from, to) = (QueueOffset(from), QueueOffset::MAX);
+            let from = QueueOffset(from);
+            let to = QueueOffset::MAX;
             raftmq_state::first_index_entry(&replica.store, TopicId(1), QueueId(0), from, to)
         };
         assert_eq!([0, 128].map(|from| first(from).unwrap().0.get()), [70, 192]);

@@ -27,7 +27,8 @@ fn with_id(id: u64, command: Command) -> Command {
 }
 
 fn update(max_attempts: u32) -> Command {
-    let (name, max_attempts) = ("g".to_owned(), Some(max_attempts));
+    let name = "g".to_owned();
+    let max_attempts = Some(max_attempts);
     Command::UpdateGroup(wire::UpdateGroup { name, max_attempts, ..Default::default() })
 }
 
@@ -125,7 +126,8 @@ fn send_that_follows_a_permission_change_in_the_log_obeys_it() {
     for (permission, is_rejected) in
         [(wire::TopicPermission::ReadOnly, true), (wire::TopicPermission::WriteOnly, false)]
     {
-        let (name, permission) = ("t".to_owned(), Some(permission.into()));
+        let name = "t".to_owned();
+        let permission = Some(permission.into());
         let update = wire::UpdateTopic { name, permission, ..Default::default() };
         setup::apply_one(&mut replica, 10, Command::UpdateTopic(update));
         let reply = setup::apply_one(&mut replica, 10, commands::send_many(1));
@@ -169,7 +171,8 @@ fn queues_are_added_in_batches_and_last_batch_records_version() {
         replica.apply(100, &[group, Command::Pop(first_pop)]);
     }
     let mut queues_after = |queue_count: u32, changed_ms: u64| {
-        let (name, queue_count) = ("t".to_owned(), Some(queue_count));
+        let name = "t".to_owned();
+        let queue_count = Some(queue_count);
         let update = wire::UpdateTopic { name, queue_count, ..Default::default() };
         match setup::apply_one(
             &mut replica,

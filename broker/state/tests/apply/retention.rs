@@ -106,7 +106,8 @@ fn record_requeued_after_trim_was_proposed_is_retained() {
     for in_one_entry in [false, true] {
         let (mut replica, next) = replica_with_dead_letter();
         let stored_at = next - 3;
-        let (redrive, trim) = (commands::redrive(DLQ_TOPIC_ID, &[0]), commands::trim(next));
+        let redrive = commands::redrive(DLQ_TOPIC_ID, &[0]);
+        let trim = commands::trim(next);
         if in_one_entry {
             replica.apply(5, &[redrive, trim]);
         } else {
@@ -191,7 +192,8 @@ fn stale_requeued_entry_does_not_pin_log() {
         setup::apply_one(&mut replica, 10, send_delayed(100));
         setup::apply_one(&mut replica, 20, commands::fire_timers(20));
         let next = replica.next_index();
-        let (fire, trim) = (commands::fire_timers(30), commands::trim(next));
+        let fire = commands::fire_timers(30);
+        let trim = commands::trim(next);
         if in_one_entry {
             replica.apply(30, &[fire, trim]);
         } else {

@@ -112,8 +112,8 @@ fn firing_timers_repeatedly_in_one_entry_delivers_each_message_once() {
 #[test]
 fn recall_distinguishes_pending_delivered_and_unknown_messages() {
     let mut replica = new_replica();
-    let (pending, delivered) =
-        (send_delayed(&mut replica, 10, "a", 1_000), send_delayed(&mut replica, 10, "b", 100));
+    let pending = send_delayed(&mut replica, 10, "a", 1_000);
+    let delivered = send_delayed(&mut replica, 10, "b", 100);
     setup::apply_one(&mut replica, 100, commands::fire_timers(100));
     assert_eq!(setup::apply_one(&mut replica, 200, commands::recall(&pending)), recalled("a"));
     assert_eq!(
@@ -182,8 +182,8 @@ fn reply_to_late_recall_does_not_depend_on_trim() {
 #[test]
 fn relocation_preserves_timer_and_recall_handle() {
     let mut replica = new_replica();
-    let (a, b) =
-        (send_delayed(&mut replica, 10, "a", 1_000), send_delayed(&mut replica, 11, "b", 1_000));
+    let a = send_delayed(&mut replica, 10, "a", 1_000);
+    let b = send_delayed(&mut replica, 11, "b", 1_000);
     let first_index = replica.next_index();
     replica.apply(20, &[relocate(a, "a"), relocate(b, "b")]);
     // A timer with a very long delay is relocated more than once.
@@ -217,8 +217,8 @@ fn relocation_preserves_timer_and_recall_handle() {
 #[test]
 fn relocate_and_fire_in_one_entry_deliver_each_message_once() {
     let mut replica = new_replica();
-    let (a, b) =
-        (send_delayed(&mut replica, 10, "a", 100), send_delayed(&mut replica, 10, "b", 100));
+    let a = send_delayed(&mut replica, 10, "a", 100);
+    let b = send_delayed(&mut replica, 10, "b", 100);
     replica.apply(
         200,
         &[

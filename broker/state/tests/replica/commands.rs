@@ -60,7 +60,8 @@ pub fn user(name: &str, replaces: u64) -> Command {
 }
 
 pub fn fifo_group(name: &str, max_attempts: u32) -> Command {
-    let (name, fifo) = (name.to_owned(), true);
+    let name = name.to_owned();
+    let fifo = true;
     Command::CreateGroup(wire::CreateGroup { name, max_attempts, fifo, ..Default::default() })
 }
 

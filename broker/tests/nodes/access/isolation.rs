@@ -104,7 +104,8 @@ async fn receive(cluster: &Cluster, node: usize, user: &str, auto_renew: bool) -
         ..Default::default()
     };
     let parts = cluster.client(node).await.receive_message(signed_by(user, receive)).await;
-    let (mut parts, mut attempt) = (parts.unwrap().into_inner(), None);
+    let mut parts = parts.unwrap().into_inner();
+    let mut attempt = None;
     while let Some(part) = parts.message().await.unwrap() {
         if let Some(Content::Message(message)) = part.content {
             attempt = message.system_properties.unwrap().delivery_attempt;
@@ -128,7 +129,8 @@ async fn messages_of_a_revoked_consumer_are_released_without_using_an_attempt() 
         assert_eq!(receive(&cluster, leader, "other", false).await, None);
 
         allow(&cluster, "app", revoked, None).await;
-        let (revoked_at, mut attempt) = (Instant::now(), None);
+        let revoked_at = Instant::now();
+        let mut attempt = None;
         wait_for(async || {
             attempt = receive(&cluster, leader, "other", false).await;
             attempt.is_some()

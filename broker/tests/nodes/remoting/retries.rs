@@ -162,7 +162,8 @@ async fn history_includes_a_consumers_rewind_after_a_restart() {
 }
 
 async fn receive_dead_letter(cluster: &Cluster) -> v2::Message {
-    let (started, wait) = (Instant::now(), Duration::from_secs(1));
+    let started = Instant::now();
+    let wait = Duration::from_secs(1);
     let mut client = cluster.client(cluster.leader().await).await;
     loop {
         if let Some(letter) = cluster::receive(&mut client, "%DLQ%g", "other", wait).await.pop() {

@@ -57,7 +57,8 @@ impl Consumer {
             self.client.receive_with(&self.topic, &self.filter, count, invisible).await?;
         let mut received = self.received.lock().expect("lock poisoned");
         let told = messages.into_iter().map(|message| {
-            let (mut told, handle) = (describe(&message), message.receipt_handle());
+            let mut told = describe(&message);
+            let handle = message.receipt_handle();
             told["handle"] = handle.as_str().into();
             received.insert(handle, Arc::new(message));
             told

@@ -23,10 +23,12 @@ pub struct Sender {
 
 impl Sender {
     pub async fn start(command: &Value) -> Result<Self, ClientError> {
-        let (decisions, mut option) = (Decisions::default(), ProducerOption::default());
+        let decisions = Decisions::default();
+        let mut option = ProducerOption::default();
         option.set_topics(vec![text(command, "topic")]);
         let mut producer = if command["transactions"] == true {
-            let (id, known) = (text(command, "id").to_owned(), Arc::clone(&decisions));
+            let id = text(command, "id").to_owned();
+            let known = Arc::clone(&decisions);
             let check = move |_: String, message: MessageView| {
                 let mut event = describe(&message);
                 event["id"] = id.as_str().into();

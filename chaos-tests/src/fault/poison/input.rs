@@ -80,7 +80,8 @@ fn tls_garbage(random: &mut ChaCha8Rng) -> Vec<u8> {
 fn frames(random: &mut ChaCha8Rng) -> Vec<u8> {
     let mut bytes = http2::opening();
     for _ in 0..random.random_range(1..20) {
-        let (kind, flags) = (random.random_range(0..12), random.random());
+        let kind = random.random_range(0..12);
+        let flags = random.random();
         let stream = random.random_range(0..5);
         if random.random_bool(0.2) {
             let length = random.random_range(0..1 << 24);

@@ -93,9 +93,11 @@ pub(super) async fn poison(
 ) -> anyhow::Result<Effect> {
     let addresses = port.addresses(&testbed.cluster);
     testbed.record_start_with(addresses.clone(), json!({}));
-    let (inventory, term) = (testbed.cluster.inventory().await?, testbed.cluster.term().await?);
+    let inventory = testbed.cluster.inventory().await?;
+    let term = testbed.cluster.term().await?;
     let memory = MemoryWatch::start(testbed.cluster.pids());
-    let (tally, stop) = (Arc::new(Tally::default()), CancellationToken::new());
+    let tally = Arc::new(Tally::default());
+    let stop = CancellationToken::new();
     let mut workers = JoinSet::new();
     for _ in 0..WORKERS {
         let worker = Worker {
@@ -116,7 +118,8 @@ pub(super) async fn poison(
 
     let grown_bytes = memory.growth_bytes().await?;
     testbed.cluster.ensure_alive()?;
-    let (limit, grown) = (GROWTH_BYTES_MAX >> 20, grown_bytes >> 20);
+    let limit = GROWTH_BYTES_MAX >> 20;
+    let grown = grown_bytes >> 20;
     must!(grown_bytes < GROWTH_BYTES_MAX, "server memory grew by {grown} MiB (limit {limit} MiB)");
     let after = testbed.cluster.inventory().await?;
     must!(inventory == after, "metadata changed from {inventory:?} to {after:?}");
@@ -128,7 +131,8 @@ pub(super) async fn poison(
 
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let Tally { sent, responded, closed, kept_open, refused } = &*tally;
-    let (responded, closed) = (count(responded), count(closed));
+    let responded = count(responded);
+    let closed = count(closed);
     let evidence = format!(
         "{} inputs: {responded} connections got a response, {closed} were closed by the server, {} \
          kept open, {} refused; server memory grew by at most {grown} MiB",
@@ -195,7 +199,8 @@ impl Worker {
 
     /// Reads until the server closes the connection or a read times out.
     async fn read_response(&self, mut stream: TcpStream) {
-        let (mut bytes, mut responded) = ([0; 4096], false);
+        let mut bytes = [0; 4096];
+        let mut responded = false;
         let closed = loop {
             match tokio::time::timeout(IO_TIMEOUT, stream.read(&mut bytes)).await {
                 Ok(Ok(0)) => break true,

@@ -234,7 +234,8 @@ mod tests {
     #[test]
     fn topic_without_consumers_suggests_a_remedy() {
         let blocker = |consumer_group: &str| {
-            let (consumer_group, topic) = (consumer_group.to_owned(), "logs".to_owned());
+            let consumer_group = consumer_group.to_owned();
+            let topic = "logs".to_owned();
             let backlogs = vec![Backlog { consumer_group, topic, count: 7 }];
             let remaining =
                 DrainBrokerGroupResponse { backlogs, ..DrainBrokerGroupResponse::default() };

@@ -107,7 +107,8 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     survivors.sort_by_key(|survivor| {
         (Reverse(survivor.last), may_have_lost_tail(survivor), survivor.corruptions.len())
     });
-    let (best, broker_group_id) = (&survivors[0], format!("{:016x}", survivors[0].group_id));
+    let best = &survivors[0];
+    let broker_group_id = format!("{:016x}", survivors[0].group_id);
     if let Some(other) = survivors.iter().find(|other| other.group_id != best.group_id) {
         let text = format!(
             "the data directories belong to different broker groups: {broker_group_id} and {:016x}",
@@ -178,7 +179,8 @@ async fn merge(
     target: &Target,
     output: OutputArgs,
 ) -> Result<Report, Failure> {
-    let (mut recovery, group_id) = (Recovery::default(), survivors[0].group_id);
+    let mut recovery = Recovery::default();
+    let group_id = survivors[0].group_id;
     recovery.is_dry_run = !args.execute;
     survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
     let mut bytes = survivors.iter().map(|survivor| survivor.bytes).sum();

@@ -207,7 +207,8 @@ async fn sweep_cluster(
                 return Err(error.into());
             }
             Err(error) if covers_several => {
-                let (name, reason) = (broker_group.to_owned(), error.to_string());
+                let name = broker_group.to_owned();
+                let reason = error.to_string();
                 swept.missing.push(MissingBrokerGroup { name, reason });
             }
             Err(error) => return Err(swept.interrupted(error)),
@@ -255,12 +256,14 @@ async fn sweep(
     output: OutputArgs,
     swept: &mut SweptView,
 ) -> Result<(), AdminError> {
-    let (first, end) = (queue.min_offset, queue.max_offset);
+    let first = queue.min_offset;
+    let end = queue.max_offset;
     let action = swept.action;
     let mut progress = Progress::new(output, end - first);
     let mut next = Some(first);
     while let Some(from_offset) = next.filter(|next| *next < end) {
-        let (to_offset, count) = (Some(end), throttle.page_size());
+        let to_offset = Some(end);
+        let count = throttle.page_size();
         let request =
             DeadLettersRequest { from_offset, to_offset, count, ..request(args, swept.executed) };
         let page = action.process_page(admin, request).await?;
@@ -394,7 +397,8 @@ mod tests {
         assert_eq!(throttle(Some(1_000_000)).page_size(), PAGE_MAX);
         assert_eq!(throttle(None).pause(1_000), Duration::ZERO);
         let limited = throttle(Some(100));
-        let (pause, wanted) = (limited.pause(200), Duration::from_secs(2));
+        let pause = limited.pause(200);
+        let wanted = Duration::from_secs(2);
         assert!(pause <= wanted && pause + limited.started.elapsed() >= wanted, "{pause:?}");
     }
 

@@ -159,7 +159,8 @@ fn text(reset: &ResetView) -> String {
         changed.len(),
         output::plural(reset.queues.len(), "queue"),
     );
-    let (group, topic) = (&reset.group, &reset.topic);
+    let group = &reset.group;
+    let topic = &reset.topic;
     let time = reset.time.as_ref().map(|time| format!(" to {time}")).unwrap_or_default();
     let subject = format!("the offsets of consumer group {group} in topic {topic}");
     if reset.executed {

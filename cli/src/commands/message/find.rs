@@ -168,7 +168,8 @@ impl FindArgs {
 pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
     let admin = args.read.scoped_admin(&args.admin.admin()).await?;
     if args.follow {
-        let (signal, closed) = (pin!(stop::requested()?), pin!(output::closed()));
+        let signal = pin!(stop::requested()?);
+        let closed = pin!(output::closed());
         return tokio::select! {
             () = signal => Ok(()),
             () = closed => Ok(()),
@@ -205,8 +206,8 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
 
 /// Describes how far a scan has come, and how to continue it.
 fn extent(scan: &ScanProgress, is_cut: bool) -> String {
-    let (count, bytes) =
-        (output::plural(scan.scanned_count, "message"), output::bytes(scan.scanned_bytes));
+    let count = output::plural(scan.scanned_count, "message");
+    let bytes = output::bytes(scan.scanned_bytes);
     if scan.remaining_count == 0 {
         return format!("scanned {count} ({bytes}); the scan is complete");
     }
@@ -221,7 +222,8 @@ fn extent(scan: &ScanProgress, is_cut: bool) -> String {
 /// Prints the newest matches and then every new one. It continues through outages, because the
 /// cursor is valid on any leader.
 async fn follow(admin: &Admin, args: &FindArgs, output: OutputArgs) -> Result<(), Failure> {
-    let (mut scan, mut warned) = (args.scan(), BTreeSet::new());
+    let mut scan = args.scan();
+    let mut warned = BTreeSet::new();
     loop {
         let is_first = !scan.oldest_first;
         let count = if is_first { args.count } else { FOLLOW_COUNT };
@@ -274,7 +276,8 @@ async fn add_history(admin: &Admin, args: &FindArgs, found: &mut FoundView) -> R
     else {
         return Ok(());
     };
-    let (topic, local) = (args.topic.clone(), args.read.local);
+    let topic = args.topic.clone();
+    let local = args.read.local;
     let request = MessageHistoryRequest { topic, queue_id, offset, local };
     let admin = admin.for_listed_group(&found.broker_group);
     let mut response = admin.call(request, AdminClient::message_history).await?;

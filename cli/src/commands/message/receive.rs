@@ -140,7 +140,8 @@ async fn follow(
     args: &ReceiveArgs,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    let (mut signal, mut closed) = (pin!(stop::requested()?), pin!(output::closed()));
+    let mut signal = pin!(stop::requested()?);
+    let mut closed = pin!(output::closed());
     let options = ReceiveOptions {
         count_max: BATCH_MAX as u32,
         wait: POLL_MIN,
@@ -162,8 +163,10 @@ async fn follow(
     };
     // Each broker group has either a long poll or an acknowledgement in progress. They run
     // concurrently, so that an unhealthy broker group delays no other.
-    let (mut polls, mut acks) = (FuturesUnordered::new(), FuturesUnordered::new());
-    let (mut busy_groups, mut last_warning) = (BTreeSet::new(), None::<Instant>);
+    let mut polls = FuturesUnordered::new();
+    let mut acks = FuturesUnordered::new();
+    let mut busy_groups = BTreeSet::new();
+    let mut last_warning = None::<Instant>;
     loop {
         for route in consumer.route().by_broker_group() {
             if busy_groups.insert(route.broker_group().to_owned()) {
@@ -192,7 +195,8 @@ async fn follow(
             }
             Err(error) => return Err(error.into()),
         };
-        let (arrived, mut printed) = (SystemTime::now(), 0);
+        let arrived = SystemTime::now();
+        let mut printed = 0;
         for delivery in &deliveries {
             let view = DeliveryView::new(delivery, &address, arrived);
             if !output.try_print(&view, |view| text(view, args.no_ack))? {

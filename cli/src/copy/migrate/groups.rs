@@ -28,7 +28,8 @@ pub async fn copy(
     topic: &str,
     queues: &[Arc<MigratedQueue>],
 ) -> Result<usize, RemotingError> {
-    let (mut groups, mut failure) = (Vec::new(), None);
+    let mut groups = Vec::new();
+    let mut failure = None;
     let brokers: BTreeSet<&String> =
         queues.iter().map(|queue| &queue.copier.source.queue.broker).collect();
     for broker in brokers {

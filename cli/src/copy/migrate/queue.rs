@@ -145,7 +145,8 @@ impl MigratedQueue {
         while from > begin && (is_mixed || end - from < RESUME_SCAN_MAX) {
             let until = from;
             from = (from - PULL_MAX).max(begin);
-            let (mut next, mut last) = (from, None);
+            let mut next = from;
+            let mut last = None;
             // A response contains fewer messages than requested if they are large.
             while next < until {
                 let batch = copier.read_target(next).await?;

@@ -95,7 +95,8 @@ fn unreachable_node_is_reported_once() {
 fn only_old_transactions_are_reported() {
     let problems = |pending_ms| {
         problems_after(|observations| {
-            let (topic, transaction_id) = ("orders".to_owned(), "A1".to_owned());
+            let topic = "orders".to_owned();
+            let transaction_id = "A1".to_owned();
             let oldest = Transaction { topic, transaction_id, pending_ms, ..Default::default() };
             observations.oldest_transactions = vec![oldest];
         })
@@ -107,7 +108,8 @@ fn only_old_transactions_are_reported() {
 #[test]
 fn different_filters_in_a_group_are_reported() {
     let problems = problems_after(|observations| {
-        let (group, topic) = ("readers".to_owned(), "orders".to_owned());
+        let group = "readers".to_owned();
+        let topic = "orders".to_owned();
         let expressions = vec!["a".to_owned(), "a||b".to_owned()];
         observations.filter_conflicts = vec![FilterConflict { group, topic, expressions }];
     });
@@ -117,7 +119,8 @@ fn different_filters_in_a_group_are_reported() {
 #[test]
 fn shared_client_id_is_reported() {
     let problems = problems_after(|observations| {
-        let (group, client_id) = ("readers".to_owned(), "172.17.0.2@1".to_owned());
+        let group = "readers".to_owned();
+        let client_id = "172.17.0.2@1".to_owned();
         let process_addresses = vec!["a:1".to_owned(), "b:1".to_owned()];
         observations.shared_client_ids =
             vec![SharedClientId { group, client_id, process_addresses }];

@@ -343,7 +343,8 @@ struct Scenario {
 impl Scenario {
     /// Creates a scenario and starts only its name server.
     fn new(nodes: u64) -> Self {
-        let (mut cluster, mut name_server) = (Cluster::new(nodes), Cluster::new(1));
+        let mut cluster = Cluster::new(nodes);
+        let mut name_server = Cluster::new(1);
         name_server.run_name_server(0);
         cluster.name_server = name_server.nodes[0].client();
         Self { clients: Vec::new(), cluster, name_server }

@@ -44,7 +44,8 @@ impl Generator {
         for method in self.methods("raftmq.v1.Admin") {
             for fields in subject.variants(&method.input()) {
                 for target in [None, Some(other_broker_group.to_owned())] {
-                    let (method, message) = (method.clone(), message(&method, &fields));
+                    let message = message(&method, &fields);
+                    let method = method.clone();
                     requests.push(Request::Admin { method, message, target });
                 }
             }

@@ -158,7 +158,8 @@ async fn call<R: prost::Message + prost::Name + Default + 'static>(
     client.ready().await.unwrap();
     let codec = Codec::<DynamicMessage, R>::default();
     let response = client.server_streaming(request, path.parse().unwrap(), codec).await?;
-    let (mut stream, mut responses) = (response.into_inner(), Vec::new());
+    let mut stream = response.into_inner();
+    let mut responses = Vec::new();
     while let Some(response) = stream.message().await? {
         responses.push(response);
         // A backup stays open for as long as the client reads it.
@@ -218,8 +219,8 @@ pub async fn http(node: &Node, user: &str, line: &str, headers: &str, body: &str
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    let (mut stream, mut response) =
-        (TcpStream::connect(node.http()).await.unwrap(), String::new());
+    let mut stream = TcpStream::connect(node.http()).await.unwrap();
+    let mut response = String::new();
     stream.write_all(request.as_bytes()).await.unwrap();
     stream.read_to_string(&mut response).await.unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -247,7 +248,8 @@ fn endpoint(address: &str) -> Endpoint {
 fn tls_channel(address: String, connector: &TlsConnector) -> Channel {
     let connector = connector.clone();
     endpoint(&address).connect_with_connector_lazy(tower::service_fn(move |_| {
-        let (address, connector) = (address.clone(), connector.clone());
+        let address = address.clone();
+        let connector = connector.clone();
         async move {
             let tcp = TcpStream::connect(address).await?;
             connector.connect(NODE_NAME.try_into().unwrap(), tcp).await.map(TokioIo::new)

@@ -88,7 +88,8 @@ async fn compare(
     agreement: &mut Option<Agreement>,
 ) -> Option<(String, Vec<String>)> {
     let membership = member.server_metrics().membership_config;
-    let (own_id, group_id) = (member.config.node_id, member.broker_group_id());
+    let own_id = member.config.node_id;
+    let group_id = member.broker_group_id();
     let others = membership.nodes().filter(|(id, _)| **id != own_id && member.is_member());
     let requests = others.filter_map(|(id, _)| member.address_book.get(*id)).map(async |node| {
         let mut client = member.segments.peers.client(&node.peer_address);

@@ -66,7 +66,8 @@ impl PeerService {
     ) {
         // The listener's connection limit bounds the number of these tasks.
         while let Some(connection) = connections.recv().await {
-            let (service, forwarding) = (self.clone(), forwarding.clone());
+            let service = self.clone();
+            let forwarding = forwarding.clone();
             task::spawn(async move {
                 let Err(error) = service.dispatch(connection, forwarding).await;
                 tracing::debug!(%error, "a peer connection closed");

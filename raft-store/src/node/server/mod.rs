@@ -165,7 +165,8 @@ impl Peer for PeerService {
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
-        let (join, config) = (request.get_ref(), &self.member.config);
+        let join = request.get_ref();
+        let config = &self.member.config;
         // Prevent eviction of the connection, because a node with a new volume waits for its reply.
         if (&join.cluster, &join.broker_group) == (&config.cluster, &config.group) {
             net::protect_connection(&request);

@@ -73,7 +73,8 @@ impl Member {
             self.snapshots.find_pinned(snapshot_id).filter(|snapshot| snapshot.has_file(name));
         let absent = || Status::not_found(format!("no file {name} in snapshot {snapshot_id}"));
         let snapshot = snapshot.ok_or_else(absent)?;
-        let (path, throttle) = (snapshot.path_of(name), self.segments.throttle.clone());
+        let path = snapshot.path_of(name);
+        let throttle = self.segments.throttle.clone();
         Ok(spawn_stream(move |chunks| async move {
             let open = move || File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
             let (length, mut file) = task::spawn_blocking(open).await??;

@@ -60,7 +60,9 @@ impl PopAttempt<'_> {
         let (read, is_wait_over) = self.read_messages(&found).await;
         let issuer = node.raft.broker_group_id();
         let mut messages = Vec::with_capacity(found.len());
-        let (mut undelivered, mut postponed, mut unavailable) = (Vec::new(), Vec::new(), None);
+        let mut undelivered = Vec::new();
+        let mut postponed = Vec::new();
+        let mut unavailable = None;
         for ((grant, entry), message) in found.into_iter().zip(read) {
             let receipt =
                 wire::Receipt::new(self.target.ids, grant.queue_id, grant.offset, grant.nonce);

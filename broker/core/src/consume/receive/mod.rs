@@ -244,7 +244,8 @@ impl Receive {
         caller: &RequestContext,
         subscription: &wire::Subscription,
     ) -> Result<ReceiveTarget, RequestError> {
-        let (topic, group) = (&self.topic, &self.group);
+        let topic = &self.topic;
+        let group = &self.group;
         let state = node.state.read();
         let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.clone()))?;
         let group = state.group(group).ok_or_else(|| RequestError::GroupNotFound(group.clone()))?;
@@ -529,8 +530,8 @@ pub(super) mod tests {
             node.proposer.propose(&Command::CreateGroup(create)).await.unwrap();
             node.clients.register(group, test_profile(kind, &[]), None).unwrap();
             let receive = Receive { group: group.to_owned(), ..receive(32) };
-            let (client_key, language) =
-                (raftmq_proto::ClientKey::new(None, group), language.to_owned());
+            let client_key = raftmq_proto::ClientKey::new(None, group);
+            let language = language.to_owned();
             let caller = RequestContext { client_key, language, ..RequestContext::for_test(&node) };
             let received = receive.handle(&node, &caller).await.unwrap();
             let offsets: Vec<_> =
@@ -608,7 +609,8 @@ pub(super) mod tests {
         fill(node, false, vec![NewMessage { message_id: "0".into(), ..Default::default() }]).await;
         let group = wire::CreateGroup { name: "h".to_owned(), ..Default::default() };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
-        let (wait, invisible) = (Duration::from_secs(60), Duration::from_secs(600));
+        let wait = Duration::from_secs(60);
+        let invisible = Duration::from_secs(600);
         let receives = ["g", "h"].map(|group| Receive {
             group: group.to_owned(),
             wait,
@@ -644,7 +646,8 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn waiting_receive_continues_after_a_duplicate_send() {
         let (node, raft, _directory) = single_node_fixture().await;
-        let ([receive, _], caller) = (catch_up(&node).await, RequestContext::for_test(&node));
+        let [receive, _] = catch_up(&node).await;
+        let caller = RequestContext::for_test(&node);
         let sends = async {
             send_to_waiting(&node, 1, 0).await;
             send_to_waiting(&node, 1, 1).await
@@ -657,7 +660,8 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn cancelled_long_poll_takes_no_message() {
         let (node, raft, _directory) = single_node_fixture().await;
-        let ([receive, _], caller) = (catch_up(&node).await, RequestContext::for_test(&node));
+        let [receive, _] = catch_up(&node).await;
+        let caller = RequestContext::for_test(&node);
         let registered = async {
             while node.dispatchers.early_pops.count() == 0 {
                 tokio::task::yield_now().await;
@@ -698,7 +702,8 @@ pub(super) mod tests {
             ..NewMessage::default()
         };
         fill(&node, true, (1..4).map(message).collect()).await;
-        let (receive, caller) = (receive(1), RequestContext::for_test(&node));
+        let receive = receive(1);
+        let caller = RequestContext::for_test(&node);
         // The first receive also registers the subscription.
         assert_eq!(receive.handle(&node, &caller).await.unwrap().len(), 1);
         // Block the replica thread, so that the pop cannot complete before the cancellation.
@@ -888,7 +893,8 @@ pub(super) mod tests {
     /// and returns the dispatcher.
     async fn subscribe_two(node: &Node) -> Arc<Dispatcher> {
         fill(node, false, vec![NewMessage::default()]).await;
-        let (name, message_types) = ("lite".to_owned(), vec![wire::MessageType::Lite.into()]);
+        let name = "lite".to_owned();
+        let message_types = vec![wire::MessageType::Lite.into()];
         let topic = wire::CreateTopic { name, message_types, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         {
@@ -974,7 +980,8 @@ pub(super) mod tests {
         fill(&node, false, (0..14).map(message).collect()).await;
         // Empty the in-memory index, as after a restart.
         node.state.write().index_cache = TailIndexCache::default();
-        let (receive, caller) = (receive(1), RequestContext::for_test(&node));
+        let receive = receive(1);
+        let caller = RequestContext::for_test(&node);
         let dispatcher = node.dispatchers.get_or_create(
             node.wait_for_leadership().await,
             GroupTopic::new(GroupId(1), TopicId(1)),

@@ -85,7 +85,8 @@ impl PopAttempt<'_> {
         let Self { node, caller, receive, dispatcher, selector, .. } = *self;
         let mut slot = node.proposer.slot().await?;
         let filter_hash = receive.filter.hash();
-        let (mut index_cache, mut read_permit) = (IndexCache::default(), None);
+        let mut index_cache = IndexCache::default();
+        let mut read_permit = None;
         loop {
             if !caller.response_permit.has_capacity() {
                 // Other requests exhausted the memory budget while this request was waiting.
@@ -116,7 +117,8 @@ impl PopAttempt<'_> {
                     read_permit =
                         read_permit.or_else(|| dispatcher.index_read_permit.try_acquire().ok());
                     if read_permit.is_some() {
-                        let (ids, filter) = (self.target.ids, receive.filter.clone());
+                        let ids = self.target.ids;
+                        let filter = receive.filter.clone();
                         // The read size grows with the number of entries already cached. It is at
                         // least `count + 1`, so that the cache also holds the entry at which the
                         // next selection resumes.
@@ -209,7 +211,8 @@ impl PopAttempt<'_> {
         let is_quick = is_quick(filters, messages.iter().flatten());
         let permits =
             dispatchers.acquire_filter_permits(self.dispatcher, dispatcher_permit, is_quick).await;
-        let (filter, mut results) = (self.receive.filter.clone(), std::mem::take(filter_results));
+        let filter = self.receive.filter.clone();
+        let mut results = std::mem::take(filter_results);
         let task = raftmq_env::task::spawn_blocking(move || {
             let _permits = permits;
             results.evaluate(&filter, pending_filter, &messages);

@@ -172,8 +172,11 @@ impl PopAttempt<'_> {
         ids: GroupTopic,
         candidates: Vec<Candidate>,
     ) -> Vec<(QueueOffset, IndexEntry)> {
-        let (node, filter) = (self.node, &self.receive.filter);
-        let (mut selected, mut undecided, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let node = self.node;
+        let filter = &self.receive.filter;
+        let mut selected = Vec::new();
+        let mut undecided = Vec::new();
+        let mut bytes = 0;
         for Candidate { offset, is_overdue } in candidates {
             let Some(entry) = node.index_entry(ids.topic, QUEUE, offset).await else { continue };
             if !is_overdue && !filter.may_match(entry.tag_hash) {
@@ -241,7 +244,8 @@ async fn import(node: Node, ids: GroupTopic, client_key: ClientKey, _permit: Own
 /// Imports one batch and returns the names of its original topics. Returns `None` if it must be
 /// repeated later. Messages that have no attempts left become dead letters, as do corrupt ones.
 async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> {
-    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    let group_id = ids.group.get();
+    let topic_id = ids.topic.get();
     let has_cursor = {
         let state = node.state.read();
         state.consumer_states.get(&ids).is_some_and(|consumer| consumer.cursor(QUEUE).is_some())
@@ -259,7 +263,8 @@ async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> 
     };
     let Some(Range { start, end }) = offsets else { return Some(BTreeSet::new()) };
     let find = move |store: &StateStore| {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         state::index_entries(store, ids.topic, QUEUE, start, end, |offset, entry| {
             entries.push((offset, entry));
             bytes += entry.decoded_bytes();
@@ -282,7 +287,9 @@ async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> 
         visible_at_ms: now_ms,
         ..Default::default()
     };
-    let (mut pops, mut origins, mut from) = (Vec::new(), BTreeSet::new(), start);
+    let mut pops = Vec::new();
+    let mut origins = BTreeSet::new();
+    let mut from = start;
     for ((offset, _), message) in entries.iter().zip(read) {
         let (filter_hash, imported_attempts) = match message {
             Ok(message) => {

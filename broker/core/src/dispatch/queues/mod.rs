@@ -183,7 +183,8 @@ impl QueueSelector {
         if let Some(entry) = waiters.iter().find(|entry| entry.subscription == *subscription) {
             return entry.notifier.clone();
         }
-        let (subscription, notifier) = (subscription.clone(), Arc::<Notify>::default());
+        let subscription = subscription.clone();
+        let notifier = Arc::<Notify>::default();
         waiters.push(Waiters { subscription, notifier: notifier.clone(), last_poll: None });
         notifier
     }
@@ -219,7 +220,8 @@ impl QueueSelector {
         topic: &str,
     ) -> Result<OwnedSemaphorePermit, RequestError> {
         self.waiter_permits.clone().try_acquire_owned().map_err(|_| {
-            let (group, topic) = (group.to_owned(), topic.to_owned());
+            let group = group.to_owned();
+            let topic = topic.to_owned();
             RequestError::over_limit(Limit::WaitingReceives { group, topic, max: WAITING_MAX })
         })
     }
@@ -363,7 +365,9 @@ pub(crate) mod tests {
 
     fn subscribe(filter: &Filter) -> Command {
         let subscription = Some(filter.subscription());
-        let (group_id, topic_id, from_first) = (1, 1, false);
+        let group_id = 1;
+        let topic_id = 1;
+        let from_first = false;
         Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
     }
 
@@ -456,7 +460,8 @@ pub(crate) mod tests {
         };
         let send = Command::Send(Send { topic_id: TopicId(1), messages: vec![newer] });
         node.proposer.propose(&send).await.unwrap();
-        let (selector, mut index_cache) = (new_selector(), IndexCache::default());
+        let selector = new_selector();
+        let mut index_cache = IndexCache::default();
         let SelectOutcome::NeedsIndexEntries(_, misses) =
             select_and_pop(&node, &selector, &index_cache, 1, false).await
         else {
@@ -505,8 +510,9 @@ pub(crate) mod tests {
             let pop = wire::Pop { filter_hash: filter.hash(), ..pop };
             node.proposer.propose(&Command::Pop(pop)).await.unwrap();
         }
-        let (selector, index_cache, filter_results) =
-            (new_selector(), IndexCache::default(), FilterResults::default());
+        let selector = new_selector();
+        let index_cache = IndexCache::default();
+        let filter_results = FilterResults::default();
         let outcome =
             select_and_pop_with(&node, &selector, &index_cache, 1, false, &own.0, &filter_results)
                 .await;
@@ -521,7 +527,8 @@ pub(crate) mod tests {
         // waits.
         let changed = Filter::parse(wire::FilterType::Tag, "another").unwrap();
         node.proposer.propose(&subscribe(&Filter::All)).await.unwrap();
-        let (selector, mut polls) = (new_selector(), 0);
+        let selector = new_selector();
+        let mut polls = 0;
         let notifier = selector.notifier(&changed.subscription());
         while polls == 0 || notifier.notified().now_or_never().is_some() {
             let outcome = select_and_pop_with(
@@ -562,7 +569,8 @@ pub(crate) mod tests {
             ..new_pop(vec![take_new(0, 0..3), take_new(1, 0..3)], 1)
         };
         node.proposer.propose(&Command::Pop(pop)).await.unwrap();
-        let (selector, index_cache) = (new_selector(), IndexCache::default());
+        let selector = new_selector();
+        let index_cache = IndexCache::default();
         let outcome = select_and_pop(&node, &selector, &index_cache, 1, false).await;
         assert!(matches!(outcome, SelectOutcome::Empty), "the owner may still be alive");
         let release = wire::ReleaseClient { client_id: "owner".to_owned(), visible_at_ms: 1 };
@@ -580,8 +588,9 @@ pub(crate) mod tests {
         let pop = new_pop(vec![take_new(0, 0..3)], 1);
         node.proposer.propose(&Command::Pop(pop)).await.unwrap();
         let condition = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
-        let (selector, index_cache, mut filter_results) =
-            (new_selector(), IndexCache::default(), FilterResults::default());
+        let selector = new_selector();
+        let index_cache = IndexCache::default();
+        let mut filter_results = FilterResults::default();
         let outcome = select_and_pop_with(
             &node,
             &selector,
@@ -686,8 +695,9 @@ pub(crate) mod tests {
     async fn queue_that_awaits_evaluation_is_overtaken_only_after_several_rounds() {
         let (node, raft, _directory) = single_node_fixture().await;
         let own = fill_for_tag_and_condition(&node).await;
-        let (selector, index_cache, mut results) =
-            (new_selector(), IndexCache::default(), FilterResults::default());
+        let selector = new_selector();
+        let index_cache = IndexCache::default();
+        let mut results = FilterResults::default();
         let pending = loop {
             match select_and_pop_with(&node, &selector, &index_cache, 1, false, &own, &results)
                 .await
@@ -715,8 +725,9 @@ pub(crate) mod tests {
         let deferred = wire::QueuePop { held: vec![0, 1, 2], taken: vec![], ..take_new(1, 0..3) };
         let pop = new_pop(vec![take_new(0, 0..3), deferred], 1);
         node.proposer.propose(&Command::Pop(pop)).await.unwrap();
-        let (selector, index_cache, results) =
-            (new_selector(), IndexCache::default(), FilterResults::default());
+        let selector = new_selector();
+        let index_cache = IndexCache::default();
+        let results = FilterResults::default();
         let outcome =
             select_and_pop_with(&node, &selector, &index_cache, 1, false, &own, &results).await;
         let SelectOutcome::Submitted(pending) = outcome else {
@@ -785,7 +796,8 @@ pub(crate) mod tests {
         {
             node.proposer.propose(&pop(part, visible_at_ms)).await.unwrap();
         }
-        let (selector, index_cache) = (new_selector(), IndexCache::default());
+        let selector = new_selector();
+        let index_cache = IndexCache::default();
         let notifier = selector.notifier(&Filter::All.subscription());
         let pending = loop {
             match select_and_pop(&node, &selector, &index_cache, 1, true).await {
@@ -804,7 +816,8 @@ pub(crate) mod tests {
     async fn fifo_group_has_one_pending_pop_per_queue() {
         let (node, raft, _directory) = single_node_fixture().await;
         fill(&node).await;
-        let (selector, mut queue_ids) = (new_selector(), Vec::new());
+        let selector = new_selector();
+        let mut queue_ids = Vec::new();
         while let SelectOutcome::Submitted(pending) =
             select_and_pop(&node, &selector, &IndexCache::default(), 2, true).await
         {

@@ -112,7 +112,8 @@ impl SelectContext<'_> {
         position: (QueueId, QueueOffset),
         entry: &IndexEntry,
     ) -> Option<FilterMatch> {
-        let (own_filter, other_filters) = (self.request.filter, self.other_filters);
+        let own_filter = self.request.filter;
+        let other_filters = self.other_filters;
         let matches_tag =
             |filter: &Filter| !filter.needs_properties() && filter.may_match(entry.tag_hash);
         // Other members' SQL92 filters need no evaluation if the tag hash already decides.
@@ -235,7 +236,8 @@ impl Reservations {
 
     /// Selects messages for one receive request.
     pub(super) fn select(&self, view: &SelectContext<'_>) -> Selection {
-        let (mut selection, request) = (Selection::default(), view.request);
+        let mut selection = Selection::default();
+        let request = view.request;
         let retried = view.state.positions_for_attempt(request.attempt_hash);
         // If the request is a retry, select nothing while the earlier pop with this attempt id is
         // pending, or while one of its queues is busy.
@@ -318,8 +320,9 @@ impl Reservations {
 
     /// Returns the queue ids in scan order.
     fn scan_order(&self, request: &SelectQuery<'_>) -> impl Iterator<Item = usize> + use<> {
-        let (count, first, by_priority) =
-            (self.queues.len(), self.first_queue, request.by_priority);
+        let count = self.queues.len();
+        let first = self.first_queue;
+        let by_priority = request.by_priority;
         (0..count)
             .map(move |step| if by_priority { count - 1 - step } else { (first + step) % count })
     }
@@ -458,7 +461,8 @@ impl Reservations {
     /// many.
     fn select_ready(&self, view: &SelectContext<'_>, selection: &mut Selection) {
         let from = self.ready_from(view.request.filter);
-        let (mut next, mut only_others) = (from, true);
+        let mut next = from;
+        let mut only_others = true;
         let ready = view.state.ready(from, SCANNED_MAX + 1);
         let candidates = view.state.candidates(ready.iter().map(|(_, position)| *position));
         for (index, candidate) in candidates.enumerate() {
@@ -550,7 +554,8 @@ impl Reservations {
     ) {
         let request = view.request;
         let queue = view.cursors.queues[queue_id];
-        let (from, max) = (self.queues[queue_id].next, queue.max);
+        let from = self.queues[queue_id].next;
+        let max = queue.max;
         let id = QueueId(queue_id as u32);
         let compute_counts = |cursor: &QueueCursor| {
             InflightCounts::new(cursor, from, request.now_ms, request.filter_hash)
@@ -600,7 +605,8 @@ impl QueueScan {
         scanned: &mut usize,
         selection: &mut Selection,
     ) -> wire::QueuePop {
-        let (request, queue_id) = (view.request, self.pop.queue_id());
+        let request = view.request;
+        let queue_id = self.pop.queue_id();
         // The offset of the first message that the cursor cannot pass yet.
         let mut stopped_at = None;
         for candidate in new_candidates(view.state, queue_id, offsets.clone(), cached) {
@@ -649,7 +655,8 @@ impl QueueScan {
         filter_match: FilterMatch,
         selection: &mut Selection,
     ) {
-        let (request, (queue_id, offset)) = (view.request, candidate.position());
+        let request = view.request;
+        let (queue_id, offset) = candidate.position();
         let message_group_hash = if request.fifo { entry.message_group_hash } else { 0 };
         let in_order = !selection.blocked.contains(&(queue_id, message_group_hash))
             && view.is_next_in_order(selection, candidate);
@@ -714,7 +721,8 @@ mod tests {
             redeliveries: Vec::new(),
             attempt_hash: 0,
         };
-        let (new, redelivery) = (pop(vec![QueueId(0)]), pop(Vec::new()));
+        let new = pop(vec![QueueId(0)]);
+        let redelivery = pop(Vec::new());
         let mut reservations = Reservations::default();
         reservations.sync_cursors(&cursors);
         reservations.begin(&new);

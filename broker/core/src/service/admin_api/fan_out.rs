@@ -49,7 +49,8 @@ impl<'a> BrokerGroups<'a> {
     /// selects the broker group of `node`.
     pub async fn select(node: &'a Node, method: &'static str, selected: Option<&str>) -> Self {
         let is_local = |name: &str| name.is_empty() || name == node.config.broker_group;
-        let (mut similar_name, mut absent_name) = (None, None);
+        let mut similar_name = None;
+        let mut absent_name = None;
         let others = match selected {
             None => node.all_other_broker_groups().await,
             Some(name) if is_local(name) => Vec::new(),
@@ -110,7 +111,8 @@ impl<'a> BrokerGroups<'a> {
         });
         let (local, others) = join(local, join_all(others)).await;
         let local = local.map(|result| (self.node.config.broker_group.clone(), result));
-        let (mut found, mut errors) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut errors = Vec::new();
         for (name, result) in local.into_iter().chain(others) {
             match result {
                 Ok(part) => found.push((if self.is_single() { String::new() } else { name }, part)),

@@ -411,7 +411,9 @@ fn scanned(
 ) -> Merged<wire::FindMessagesResponse> {
     // Increases in the direction of the scan.
     let rank = |time_ms: u64| if scan.oldest_first { time_ms } else { u64::MAX - time_ms };
-    let (mut messages, mut stops, mut horizon) = (Vec::new(), Vec::new(), (u64::MAX, false));
+    let mut messages = Vec::new();
+    let mut stops = Vec::new();
+    let mut horizon = (u64::MAX, false);
     for (name, part) in parts.found {
         let progress = part.scan.unwrap_or_default();
         if progress.remaining_count > 0 {
@@ -426,14 +428,15 @@ fn scanned(
         bytes += found.encoded_len();
         *index == 0 || bytes <= PAGE_BYTES_MAX
     });
-    let (fitting, in_order) =
-        (fitting.count(), messages.partition_point(|(_, found)| rank(found.since_ms) <= horizon.0));
+    let fitting = fitting.count();
+    let in_order = messages.partition_point(|(_, found)| rank(found.since_ms) <= horizon.0);
     let cut = horizon.1 && in_order <= fitting && in_order < count;
     for (part, omitted) in messages.split_off(fitting.min(in_order)).into_iter().rev() {
         let end_cursor = std::mem::take(&mut stops[part].1.end_cursor);
         stops[part].1 = wire::ScanProgress { end_cursor, ..omitted.before.unwrap_or_default() };
     }
-    let (mut cursor, mut end_cursor) = (Cursor::parse(&scan.cursor)?, Cursor::default());
+    let mut cursor = Cursor::parse(&scan.cursor)?;
+    let mut end_cursor = Cursor::default();
     let mut sum = wire::ScanProgress::default();
     for (name, stop) in &stops {
         cursor.update(name, &stop.cursor)?;
@@ -499,7 +502,8 @@ mod tests {
     #[test]
     fn pages_of_lite_topics_list_every_item_once() {
         let stored = [("a", vec!["1", "2", "3", "7"]), ("b", vec!["2", "4", "5", "6", "8"])];
-        let (mut from_name, mut listed) = (String::new(), Vec::new());
+        let mut from_name = String::new();
+        let mut listed = Vec::new();
         loop {
             let part = |(broker_group, names): &(&str, Vec<&str>)| {
                 let mut rest = names.iter().filter(|name| **name >= from_name.as_str());

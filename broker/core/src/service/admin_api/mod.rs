@@ -222,8 +222,8 @@ impl AdminService {
                 return self.with_suggestion(&access, result).await;
             }
             self.node.admit_change(&access).await;
-            let (service, description) =
-                (self.clone(), RequestJson::from_message(request.get_ref()));
+            let service = self.clone();
+            let description = RequestJson::from_message(request.get_ref());
             // A change must complete and be audited even if the client disconnects: a half-moved
             // topic accepts no messages, and no change may bypass the audit log. Remove the
             // timeout, which would make the leader abort midway.
@@ -426,7 +426,8 @@ impl AdminService {
         request: Request<R>,
         permit: Arc<ResponsePermit>,
     ) -> AdminResult<A> {
-        let (node, local_group) = (&self.node, &self.node.config.broker_group);
+        let node = &self.node;
+        let local_group = &self.node.config.broker_group;
         let selected = request.metadata().contains_key(BROKER_GROUP_HEADER);
         let selected = selected.then(|| header(request.metadata(), BROKER_GROUP_HEADER));
         let remote_group = selected.filter(|name| !name.is_empty() && name != local_group);
@@ -460,7 +461,8 @@ impl AdminService {
         if broker_groups.is_local_only() {
             return Box::pin(self.execute(spec, request, permit)).await;
         }
-        let (mut metadata, message) = (request.metadata().clone(), request.get_ref().clone());
+        let mut metadata = request.metadata().clone();
+        let message = request.get_ref().clone();
         metadata.remove(USER_REVISION_HEADER);
         let remote = |channel| {
             let leader = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -618,7 +620,8 @@ pub fn auth_status(error: &RequestError) -> Status {
 pub fn audit_change(access: &AuthContext, asked: &RequestJson, reason: Option<&str>) {
     let AuthContext { user, from, request, .. } = access;
     let user = user.as_deref().unwrap_or("nobody");
-    let (asked, reason) = (asked.as_str(), reason.map(audit::truncate));
+    let asked = asked.as_str();
+    let reason = reason.map(audit::truncate);
     match reason {
         None => tracing::info!(target: "audit", user, %from, %request, %asked, "done"),
         Some(reason) => {

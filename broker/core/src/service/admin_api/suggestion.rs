@@ -18,7 +18,8 @@ pub(super) async fn add(node: &Node, access: &AuthContext, error: Status) -> Sta
         return error;
     }
     let Some((subject, _)) = error.message().split_once(" does not exist") else { return error };
-    let (subject, access) = (subject.to_owned(), access.clone());
+    let subject = subject.to_owned();
+    let access = access.clone();
     let suggested = node.spawn_blocking(move |node| {
         let (kind, name) = subject.rsplit_once(' ')?;
         let similar = similar_name(node, &access, kind, name)?;

@@ -173,7 +173,8 @@ fn pop(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comman
                 |consumer| consumer.queues[queue_id as usize].clone(),
             )
         };
-        let (current, reserved) = (progress(applied), progress(projected));
+        let current = progress(applied);
+        let reserved = progress(projected);
         let mut part = wire::QueuePop { queue_id, ..Default::default() };
         let is_same_attempt =
             |inflight: &Inflight| attempt_hash != 0 && inflight.attempt_hash == attempt_hash;
@@ -397,7 +398,8 @@ fn subscription(rng: &mut SeededRng) -> Option<wire::Subscription> {
 
 fn subscribe(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
     let (group_id, topic_id) = ids(applied, rng)?;
-    let (subscription, from_first) = (subscription(rng), rng.below(2) == 0);
+    let subscription = subscription(rng);
+    let from_first = rng.below(2) == 0;
     Some(Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first }))
 }
 
@@ -522,7 +524,8 @@ fn create_group(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Com
 }
 
 fn update(_: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
-    let (number, rate_max) = (rng.below(4), rng.below(3) as u32);
+    let number = rng.below(4);
+    let rate_max = rng.below(3) as u32;
     Some(if rng.chance(50) {
         Command::UpdateTopic(wire::UpdateTopic {
             name: format!("topic-{number}"),

@@ -96,7 +96,8 @@ impl Harness {
         assert_eq!(restarted, expected_state, "restarting replica after {batch:#?}");
 
         let translated_for_split = self.split.begin_batch(batch);
-        let (mut rest, mut expected_rest) = (&translated_for_split[..], &expected[..]);
+        let mut rest = &translated_for_split[..];
+        let mut expected_rest = &expected[..];
         let mut split_replies = Vec::new();
         while !rest.is_empty() {
             let count = 1 + rng.below(rest.len() as u64) as usize;

@@ -137,7 +137,9 @@ fn consumer_state_from_model(
     queues: &[QueueProgress],
     subscriptions: &[wire::Subscription],
 ) -> ObservedConsumerState {
-    let (mut due, mut ready, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut due = Vec::new();
+    let mut ready = Vec::new();
+    let mut attempts = Vec::new();
     for (queue_id, progress) in QueueId::all().zip(queues) {
         for (offset, inflight) in &progress.inflight {
             if inflight.attempt > 0 {
@@ -176,7 +178,8 @@ fn consumer_state_from_model(
 pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> ObservedState {
     let state = replica.state.read();
     let view = state.view(&replica.store);
-    let (first_needed_index, next_due_ms) = (view.first_needed_index(), view.next_due_ms());
+    let first_needed_index = view.first_needed_index();
+    let next_due_ms = view.next_due_ms();
     let read = |entry: &IndexEntry| {
         assert!(entry.log_index >= first_needed_index, "{entry:?} points into the trimmed log");
         replica.read(entry)

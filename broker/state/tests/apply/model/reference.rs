@@ -280,7 +280,9 @@ impl Model {
         let topic = topics.find(|topic| topic.record.name == command.name).ok_or("no topic")?;
         let record = &mut topic.record;
         record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
-        let (id, before, count) = (record.id, record.queue_count, command.queue_count.unwrap_or(0));
+        let id = record.id;
+        let before = record.queue_count;
+        let count = command.queue_count.unwrap_or(0);
         if count > before {
             record.queue_count = count;
             if record.message_group_queue_count == 0 {
@@ -456,7 +458,8 @@ impl Model {
         self.topics.get(&ids.1).ok_or("no topic")?;
         self.groups.get(&ids.0).ok_or("no group")?;
         self.init_cursors(ids, false);
-        let (now, delivery) = (self.time_ms, self.command);
+        let now = self.time_ms;
+        let delivery = self.command;
         let mut popped = Vec::new();
         for part in &command.queues {
             let Queue { messages, has_holes, .. } =
@@ -726,7 +729,9 @@ impl Model {
         let due = self.timers.iter().filter(|timer| timer.due_ms <= until_ms).count();
         let rest = self.timers.split_off(due.min(command.count as usize));
         let due = std::mem::replace(&mut self.timers, rest);
-        let (mut delivered, mut checks, mut rolled_back) = (0, Vec::new(), Vec::new());
+        let mut delivered = 0;
+        let mut checks = Vec::new();
+        let mut rolled_back = Vec::new();
         for Timer { topic_id, queue_id, message, is_check: check, .. } in due {
             if !self.topics.contains_key(&topic_id) {
                 continue;
@@ -883,7 +888,8 @@ impl Model {
             Some(topic) => topic.record.id,
             None => {
                 let dead_letters_of = group;
-                let (queue_count, message_types) = (1, vec![1]);
+                let queue_count = 1;
+                let message_types = vec![1];
                 let record = wire::TopicRecord {
                     name,
                     queue_count,
