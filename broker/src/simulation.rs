@@ -21,7 +21,7 @@ use tonic::codec::Codec as _;
 use tonic::{Status, Streaming};
 
 use crate::broker::StartError;
-use raftmq_core::admin::losses;
+use raftmq_admin::handlers::losses;
 use raftmq_core::config::Config;
 use raftmq_core::log::proposer::ProposeResult;
 use raftmq_core::node::{Node, assemble};

@@ -34,7 +34,7 @@ use crate::Console;
 use crate::error::error_response;
 use raftmq_core::node::Node;
 use raftmq_core::request::{AuthContext, RequestName};
-use raftmq_core::service::admin_api;
+use raftmq_admin::service as admin_api;
 
 /// The lifetime of a browser session.
 const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);

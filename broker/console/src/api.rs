@@ -35,12 +35,12 @@ use crate::error::{client_code, error_response, to_status};
 use crate::handlers::{ConsoleHandler, client_key};
 use crate::routes::{HttpRoute, ROUTES, has_raw_body, method};
 use crate::{Console, access, openapi};
-use raftmq_core::admin::MESSAGE_BYTES_MAX;
+use raftmq_admin::handlers::MESSAGE_BYTES_MAX;
 use raftmq_core::admission::memory::{
     MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, parsed_json_bytes,
     request_budget_exceeded, response_budget_exceeded,
 };
-use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
+use raftmq_admin::service::{AdminOrigin, AdminService};
 
 /// The maximum size of a JSON request body. The raw body of a message to send is limited by
 /// `BODY_BYTES_MAX` instead.

@@ -15,14 +15,14 @@ use crate::error::to_status;
 use crate::part::{LEADER_TIMEOUT, PartHandler};
 use crate::series::{self, Kind, RANGE_MAX_MS, Resampled};
 use crate::{Console, clients, health, merge, stats};
-use raftmq_core::admin::{run_blocking, validate_limit};
+use raftmq_admin::handlers::{run_blocking, validate_limit};
 use raftmq_core::consume::Ack;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 use raftmq_core::request::{AuthContext, RequestContext, RequestName, Resources};
-use raftmq_core::service::admin_api;
-use raftmq_core::service::admin_api::AdminResult;
-use raftmq_core::service::admin_api::fan_out::{BrokerGroups, Part};
+use raftmq_admin::service as admin_api;
+use raftmq_admin::service::AdminResult;
+use raftmq_admin::service::fan_out::{BrokerGroups, Part};
 use raftmq_grpc as grpc;
 
 /// The default number of items in a page.

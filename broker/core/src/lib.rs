@@ -14,12 +14,11 @@
 //! | layer | modules | responsibility |
 //! |---|---|---|
 //! | service | `service` | authorizes requests and routes them to the leader |
-//! | handlers | `admin`, `api_types`, `tasks`, `produce`, `consume` | admin and messaging logic |
+//! | handlers | `api_types`, `tasks`, `produce`, `consume` | messaging logic |
 //! | context | `request`, `gauges`, `node` | what a handler receives |
 //! | components | `clients`, `peers`, `dispatch`, `admission`, `metrics` | node-local state |
 //! | base | `error`, `config`, `log` | errors, settings, and batching of commands into entries |
 
-pub mod admin;
 pub mod admission;
 pub mod api_types;
 pub mod clients;
@@ -36,7 +35,5 @@ pub mod node;
 pub mod peers;
 pub mod produce;
 pub mod request;
-#[cfg(test)]
-mod scale_test;
 pub mod service;
 pub mod tasks;

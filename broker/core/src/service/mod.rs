@@ -13,7 +13,6 @@
 //! read from this node's state calls [`Service::catch_up`] first.
 
 pub(crate) mod access;
-pub mod admin_api;
 pub(crate) mod create;
 pub mod discovery;
 mod forward;

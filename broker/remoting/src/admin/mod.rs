@@ -34,7 +34,7 @@ use crate::request::ClientRequest;
 use crate::{codes, consume};
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
+use raftmq_admin::service::{AdminOrigin, AdminService};
 use raftmq_state as state;
 use raftmq_state::{Queue, Topic};
 

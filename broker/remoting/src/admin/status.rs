@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{MINUTE, RemotingError, TargetBroker, count_recent, groups};
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
-use raftmq_core::admin::run_blocking;
+use raftmq_admin::handlers::run_blocking;
 use raftmq_core::consume::DELAY_LEVEL_SECS;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;

@@ -6,11 +6,11 @@ use raftmq_proto::raftmq::reset_offset_request::To;
 use tonic::Request;
 
 use super::{AdminResult, AdminService, MethodSpec, READ_BYTES, Target, merge};
-use crate::admin;
-use crate::admin::MESSAGE_BYTES_MAX;
-use crate::admin::backups::ResponseStream;
-use crate::admin::topics::is_update_preview;
-use crate::request::Resources;
+use crate::handlers;
+use crate::handlers::MESSAGE_BYTES_MAX;
+use crate::handlers::backups::ResponseStream;
+use crate::handlers::topics::is_update_preview;
+use raftmq_core::request::Resources;
 use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_state::metadata::Kind;
 
@@ -18,7 +18,7 @@ use raftmq_state::metadata::Kind;
 /// gRPC `Admin` trait that delegates to it.
 ///
 /// A row lists the method of `admin.proto` with its request and response types, its handler in
-/// `crate::admin`, and the node that executes it ([`Target`]). It may end with these clauses:
+/// `crate::handlers`, and the node that executes it ([`Target`]). It may end with these clauses:
 ///
 /// - `about`: the request fields that name the topic and consumer group, for access control.
 /// - `also`: a function that returns a second resource to authorize ([`MethodSpec::source`]).
@@ -58,7 +58,7 @@ macro_rules! admin_methods {
                     $(scope: merge::$scope, $(merge: merge::$merge,)?)?
                     ..MethodSpec::new(stringify!($call), prost::Message::encoded_len, |node, message, _permit| {
                         $(let $permit = _permit;)?
-                        Box::pin(admin::$file::$function(node, message $(, $permit)?))
+                        Box::pin(handlers::$file::$function(node, message $(, $permit)?))
                     })
                 }$(.with_preview({ let $asked = request.get_ref(); $is_preview }))?;
                 self.call(spec, request)
@@ -67,7 +67,7 @@ macro_rules! admin_methods {
             $(
             /// Authorizes the streaming `Admin` method of this name and runs it on this node.
             pub fn $read(&self, request: Request<wire::$read_request>) -> BoxFuture<'_, AdminResult<ResponseStream<wire::$part>>> {
-                let spec = MethodSpec::new(stringify!($read), |_| $bytes, |node, message, _| Box::pin(admin::$in_file::$reader(node, message)));
+                let spec = MethodSpec::new(stringify!($read), |_| $bytes, |node, message, _| Box::pin(handlers::$in_file::$reader(node, message)));
                 self.call(MethodSpec { target: Target::Here, reserved_bytes: $bytes, ..spec }, request)
             })*
         }

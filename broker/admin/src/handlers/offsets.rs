@@ -10,8 +10,8 @@ use raftmq_proto::raftmq::start::Kind;
 use tonic::Status;
 
 use super::{group_not_found, lite, propose, run_blocking, topic_not_found};
-use crate::clients::notification::{Notification, Recipient};
-use crate::node::Node;
+use raftmq_core::clients::notification::{Notification, Recipient};
+use raftmq_core::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::{Queue, QueueCursor};
@@ -240,7 +240,7 @@ fn validate_offset(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::test_util::single_node_fixture;
+    use raftmq_core::node::test_util::single_node_fixture;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn reset_is_rejected_after_the_topic_has_moved() {

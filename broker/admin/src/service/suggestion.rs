@@ -3,8 +3,8 @@
 use raftmq_proto::names;
 use tonic::{Code, Status};
 
-use crate::node::Node;
-use crate::request::{AuthContext, RequestName, Resources};
+use raftmq_core::node::Node;
+use raftmq_core::request::{AuthContext, RequestName, Resources};
 
 /// The maximum number of names whose edit distance is computed for one error.
 const CANDIDATES_MAX: usize = 2000;

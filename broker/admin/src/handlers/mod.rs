@@ -5,7 +5,7 @@
 //! to be applied. Reads use the state of the local node. Long reads run on the blocking thread pool
 //! through [`run_blocking`], and release the state lock between steps.
 //!
-//! `service::admin_api` authorizes each request and routes it to the right node before it calls a
+//! `service` authorizes each request and routes it to the right node before it calls a
 //! handler. `raftmq-state` defines the effect of each command.
 
 pub(crate) mod backups;
@@ -32,10 +32,10 @@ use tonic::Status;
 
 pub use self::groups::ATTEMPTS_MAX;
 pub use self::topics::topic_to_wire;
-use crate::log::{Record, clock};
-use crate::node::Node;
-use crate::request::RequestError;
-use crate::tasks::metadata_sync::new_id;
+use raftmq_core::log::{Record, clock};
+use raftmq_core::node::Node;
+use raftmq_core::request::RequestError;
+use raftmq_core::tasks::metadata_sync::new_id;
 use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply, IndexEntry, State, Topic};
 

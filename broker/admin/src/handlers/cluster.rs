@@ -7,9 +7,9 @@ use raftmq_raft_store::{ChangeError, MemberInfo};
 use tonic::Status;
 
 use super::run_blocking;
-use crate::admission::disk;
-use crate::log::clock;
-use crate::node::Node;
+use raftmq_core::admission::disk;
+use raftmq_core::log::clock;
+use raftmq_core::node::Node;
 
 /// The timeout of a status request to a member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);

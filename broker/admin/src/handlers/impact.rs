@@ -9,7 +9,7 @@ use raftmq_state::{FIRST_LITE_QUEUE_ID, Queue, QueueCursor, State, Topic};
 use tonic::Status;
 
 use super::{find_topic, group_not_found, log_time_ms};
-use crate::node::Node;
+use raftmq_core::node::Node;
 
 /// The maximum number of timers that one preview scans. The timers of all topics share one index.
 const TIMERS_MAX: usize = 200_000;

@@ -24,10 +24,10 @@ use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{propose, run_blocking};
-use crate::gauges::Lag;
-use crate::node::Node;
-use crate::node::cluster_view::TopicMoveGuard;
-use crate::tasks::metadata_sync;
+use raftmq_core::gauges::Lag;
+use raftmq_core::node::Node;
+use raftmq_core::node::cluster_view::TopicMoveGuard;
+use raftmq_core::tasks::metadata_sync;
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::metadata::Kind;
@@ -357,9 +357,9 @@ mod tests {
     use raftmq_proto::raftmq::MessageType;
 
     use super::*;
-    use crate::log::clock;
-    use crate::node::test_util::single_node_fixture;
-    use crate::service::peer_routes;
+    use raftmq_core::log::clock;
+    use raftmq_core::node::test_util::single_node_fixture;
+    use raftmq_core::service::peer_routes;
     use raftmq_state::command::{NewMessage, Send, Visibility};
     use raftmq_state::{ApplyError, CommandReply};
 

@@ -6,7 +6,7 @@ use raftmq_raft_store::LogIndex;
 use tonic::Status;
 
 use super::propose;
-use crate::node::Node;
+use raftmq_core::node::Node;
 use raftmq_state as state;
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;

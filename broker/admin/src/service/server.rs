@@ -11,7 +11,7 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
 use super::AdminService;
-use crate::admission::memory::ResponsePermit;
+use raftmq_core::admission::memory::ResponsePermit;
 
 /// Serves an [`AdminService`] over gRPC, and keeps each response charged until it has been sent.
 #[derive(Clone)]

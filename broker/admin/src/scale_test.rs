@@ -9,15 +9,15 @@ use raftmq_proto::raftmq::MessageType;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use crate::consume::lite_topics;
-use crate::gauges;
-use crate::gauges::TimerCache;
-use crate::log::clock;
-use crate::node::Node;
-use crate::node::test_util::single_node_fixture;
-use crate::service::admin_api::{AdminOrigin, AdminService};
-use crate::tasks::redelivery;
-use crate::tasks::redelivery::tests::deliver;
+use raftmq_core::consume::lite_topics;
+use raftmq_core::gauges;
+use raftmq_core::gauges::TimerCache;
+use raftmq_core::log::clock;
+use raftmq_core::node::Node;
+use raftmq_core::node::test_util::single_node_fixture;
+use crate::service::{AdminOrigin, AdminService};
+use raftmq_core::tasks::redelivery;
+use raftmq_core::tasks::redelivery::tests::deliver;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, LONG_READS};
 

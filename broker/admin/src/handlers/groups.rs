@@ -13,9 +13,9 @@ use super::{
     group_not_found, impact, invalid_argument, log_time_ms, or_not_found, propose_metadata_change,
     run_blocking, validate_limit,
 };
-use crate::clients::ClientKind;
-use crate::gauges::Lag;
-use crate::node::Node;
+use raftmq_core::clients::ClientKind;
+use raftmq_core::gauges::Lag;
+use raftmq_core::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, LITE_SUBSCRIPTIONS_DEFAULT, Queue, QueueCursor};
@@ -175,7 +175,7 @@ pub async fn list(
         Ok(wire::ListGroupsResponse {
             groups,
             lags: lags(node),
-            filter_conflicts: crate::consume::filter_conflicts(node),
+            filter_conflicts: raftmq_core::consume::filter_conflicts(node),
             shared_client_ids,
             ..Default::default()
         })

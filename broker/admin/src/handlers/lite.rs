@@ -8,7 +8,7 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::{find_topic, validate_limit};
-use crate::node::Node;
+use raftmq_core::node::Node;
 use raftmq_state::{LiteTopic, Queue, State, Topic};
 
 pub(crate) const PAGE_DEFAULT: u32 = 100;

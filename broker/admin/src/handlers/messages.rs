@@ -11,11 +11,11 @@ use super::{
     check_lost, check_response_size, find_topic, lite, read_if_present, run_blocking, unavailable,
     validate_limit,
 };
-use crate::admission::memory::ResponsePermit;
-use crate::api_types;
-use crate::consume::QueuedMessage;
-use crate::node::Node;
-use crate::request::compression::{Conversion, Protocol};
+use raftmq_core::admission::memory::ResponsePermit;
+use raftmq_core::api_types;
+use raftmq_core::consume::QueuedMessage;
+use raftmq_core::node::Node;
+use raftmq_core::request::compression::{Conversion, Protocol};
 use raftmq_state as state;
 use raftmq_state::{IndexEntry, Queue};
 

@@ -8,10 +8,10 @@ use raftmq_proto::{names, raftmq as wire};
 use tonic::{Code, Status};
 
 use super::map_transport_error;
-use crate::node::Node;
-use crate::node::broker_groups::OtherBrokerGroup;
-use crate::peers::BrokerGroupChannel;
-use crate::request::RequestName;
+use raftmq_core::node::Node;
+use raftmq_core::node::broker_groups::OtherBrokerGroup;
+use raftmq_core::peers::BrokerGroupChannel;
+use raftmq_core::request::RequestName;
 
 /// The timeout of a read in a broker group whose leader has responded to a probe. It exceeds the
 /// longest scan of a message history, and is below the admin client's timeout.

@@ -5,7 +5,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::propose;
-use crate::node::Node;
+use raftmq_core::node::Node;
 use raftmq_state::command::Command;
 
 /// A streaming response.

@@ -10,8 +10,8 @@ use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
 use super::fan_out::{Parts, combine};
-use crate::admin;
-use crate::admin::scan::{Cursor, PAGE_BYTES_MAX};
+use crate::handlers;
+use crate::handlers::scan::{Cursor, PAGE_BYTES_MAX};
 
 /// The broker groups that a request covers if its caller has not selected one.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -14,11 +14,11 @@ use tonic::Status;
 use super::{
     group_not_found, invalid_argument, propose, read_if_present, run_blocking, validate_limit,
 };
-use crate::api_types;
-use crate::consume::lite_topics;
-use crate::node::Node;
-use crate::produce;
-use crate::request::HandleError;
+use raftmq_core::api_types;
+use raftmq_core::consume::lite_topics;
+use raftmq_core::node::Node;
+use raftmq_core::produce;
+use raftmq_core::request::HandleError;
 use raftmq_filter::Filter;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command};
@@ -309,7 +309,7 @@ impl Page {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::test_util::single_node_fixture;
+    use raftmq_core::node::test_util::single_node_fixture;
     use raftmq_state::command::{NewMessage, Send};
 
     #[tokio::test(flavor = "multi_thread")]

@@ -13,11 +13,11 @@ use super::{
     find_topic, impact, invalid_argument, or_not_found, propose, propose_metadata_change,
     run_blocking, topic_not_found, validate_limit,
 };
-use crate::config::duration_text;
-use crate::node::Node;
-use crate::node::cluster_view::NAME_SERVER_TIMEOUT;
-use crate::peers::request_with_timeout;
-use crate::tasks::metadata_sync::new_id;
+use raftmq_core::config::duration_text;
+use raftmq_core::node::Node;
+use raftmq_core::node::cluster_view::NAME_SERVER_TIMEOUT;
+use raftmq_core::peers::request_with_timeout;
+use raftmq_core::tasks::metadata_sync::new_id;
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, Topic};

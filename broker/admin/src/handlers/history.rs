@@ -19,9 +19,9 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::{data_loss, find, find_topic, read_if_present, run_blocking};
-use crate::log::history::{History, Names, QueuePosition, sent_back_from};
-use crate::node::Node;
-use crate::peers::PEER_MESSAGE_BYTES_MAX;
+use raftmq_core::log::history::{History, Names, QueuePosition, sent_back_from};
+use raftmq_core::node::Node;
+use raftmq_core::peers::PEER_MESSAGE_BYTES_MAX;
 use raftmq_state as state;
 use raftmq_state::command::{Command, NewMessage, SEND, Visibility};
 use raftmq_state::{IndexEntry, command, key_index};
@@ -464,7 +464,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::node::test_util::{
+    use raftmq_core::node::test_util::{
         occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
     };
 

@@ -7,7 +7,7 @@
 //! Nodes forward requests through the `Admin` gRPC service on the peer port. Unlike client
 //! requests, admin requests are never retried.
 //!
-//! `service::permissions` defines the required permissions, and `crate::admin` implements the
+//! `service::permissions` defines the required permissions, and `crate::handlers` implements the
 //! handlers.
 
 pub mod fan_out;
@@ -34,14 +34,14 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 use self::fan_out::{BrokerGroups, Part, Parts};
 use self::merge::Scope;
 pub use self::server::AdminGrpcServer;
-use crate::admin::backups::USE_A_FOLLOWER;
-use crate::admission::audit;
-pub use crate::admission::audit::RequestJson;
-use crate::admission::memory::{ResponsePermit, response_budget_exceeded};
-use crate::node::Node;
-use crate::peers::BrokerGroupChannel;
-use crate::request::{AuthContext, RequestError, RequestName, Resources};
-use crate::tasks::metadata_sync;
+use crate::handlers::backups::USE_A_FOLLOWER;
+use raftmq_core::admission::audit;
+pub use raftmq_core::admission::audit::RequestJson;
+use raftmq_core::admission::memory::{ResponsePermit, response_budget_exceeded};
+use raftmq_core::node::Node;
+use raftmq_core::peers::BrokerGroupChannel;
+use raftmq_core::request::{AuthContext, RequestError, RequestName, Resources};
+use raftmq_core::tasks::metadata_sync;
 use raftmq_state::metadata::Kind;
 
 /// The maximum size of a forwarded response.
@@ -639,7 +639,7 @@ mod tests {
     use tonic::transport::Server;
 
     use super::*;
-    use crate::node::test_util::single_node_fixture;
+    use raftmq_core::node::test_util::single_node_fixture;
 
     #[test]
     fn node_that_cannot_authenticate_is_unavailable() {

@@ -7,7 +7,7 @@ use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
 use super::{apply_error_status, invalid_argument, propose_metadata_change};
-use crate::node::Node;
+use raftmq_core::node::Node;
 use raftmq_state::ApplyError;
 use raftmq_state::acl::{AccessControl, validate_policy, validate_resource};
 use raftmq_state::command::Command;

@@ -17,10 +17,10 @@ use tonic::Status;
 
 use super::messages::{Keep, last_entries, read_index_entries};
 use super::{data_loss, invalid_argument, read_if_present, validate_limit};
-use crate::consume::QueuedMessage;
-use crate::log::Record;
-use crate::node::Node;
-use crate::request::compression::with_decompressed_body;
+use raftmq_core::consume::QueuedMessage;
+use raftmq_core::log::Record;
+use raftmq_core::node::Node;
+use raftmq_core::request::compression::with_decompressed_body;
 use raftmq_state as state;
 use raftmq_state::{IndexEntry, Queue};
 

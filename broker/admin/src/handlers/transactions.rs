@@ -8,9 +8,9 @@ use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
 use tonic::Status;
 
 use super::{find_topic, log_time_ms, propose_error_status, run_blocking, validate_limit};
-use crate::node::Node;
-use crate::produce::EndTransaction;
-use crate::request::HandleError;
+use raftmq_core::node::Node;
+use raftmq_core::produce::EndTransaction;
+use raftmq_core::request::HandleError;
 use raftmq_state as state;
 use raftmq_state::key_index;
 
