@@ -522,8 +522,8 @@ tests:
               runbook_url: docs/guides/runbooks.md#raftmqrequestswithoutleader
   - interval: 1m
     input_series:
-      - {series: 'raftmq_connections_refused_total{job="j", instance="x", port="clients", reason="too_many_connections"}', values: '0x5 0+60x15'}
-      - {series: 'raftmq_connections_refused_total{job="j", instance="x", port="http", reason="malformed"}', values: '0+60x20'}
+      - {series: 'raftmq_connections_rejected_total{job="j", instance="x", port="clients", reason="too_many_connections"}', values: '0x5 0+60x15'}
+      - {series: 'raftmq_connections_rejected_total{job="j", instance="x", port="http", reason="malformed"}', values: '0+60x20'}
     alert_rule_test:
       - {eval_time: 5m, alertname: RaftmqConnectionsRefused, exp_alerts: []}
       - eval_time: 15m

@@ -23,7 +23,7 @@ RARE = {
     "raftmq_accept_errors_total": "file descriptor exhaustion",
     "raftmq_relocated_records_total": "a delayed message whose delay exceeds the log retention",
     "raftmq_certificate_expiry_seconds": "certificates loaded from files",
-    "raftmq_connections_refused_total": "a malformed connection, or too many connections",
+    "raftmq_connections_rejected_total": "a malformed connection, or too many connections",
     "raftmq_inflight_limit_reached_total": "a consumer that never acknowledges",
     "raftmq_log_repaired_segments_total": "a corrupt commit log",
     "raftmq_deduplicated_messages_total": "a send that is retried after a lost acknowledgement",

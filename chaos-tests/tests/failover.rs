@@ -255,7 +255,7 @@ async fn start_cluster(directory: &Path, addresses: Addresses) -> anyhow::Result
     eventually("all brokers in the routes", START_TIMEOUT, async || {
         let routes = cluster.routes().await?;
         let members = routes.iter().flatten().flat_map(|route| &route.members);
-        let reachable = members.filter(|member| !member.is_silent).count();
+        let reachable = members.filter(|member| !member.is_unavailable).count();
         ensure!(reachable == size.brokers, "{reachable} brokers are reachable");
         Ok(())
     })

@@ -253,14 +253,14 @@ impl Admin {
         let nodes = self.nodes().await.unwrap_or_default().into_iter();
         // A broker group that has never formed holds no data. Name servers still list the silent
         // nodes of a broker group that the cluster was told to forget.
-        let formed =
-            nodes.filter(|node| node.broker_group_id != 0 && (listed.is_err() || !node.is_silent));
+        let formed = nodes
+            .filter(|node| node.broker_group_id != 0 && (listed.is_err() || !node.is_unavailable));
         let mut names: BTreeSet<_> = formed.map(|node| node.broker_group).collect();
         match listed {
             Ok(listed) => {
                 names
                     .extend(listed.broker_groups.into_iter().map(|broker_group| broker_group.name));
-                names.extend(listed.silent_broker_groups);
+                names.extend(listed.unreachable_broker_groups);
                 Ok((names, listed.incomplete))
             }
             Err(
@@ -313,7 +313,7 @@ impl Admin {
             // Nodes of other broker groups can still forward most requests.
             let is_selected =
                 |node: &DiscoveredNode| Some(&*node.broker_group) == self.broker_group();
-            nodes.sort_by_key(|node| (node.is_silent, !is_selected(node)));
+            nodes.sort_by_key(|node| (node.is_unavailable, !is_selected(node)));
             nodes.into_iter().map(|node| (node.admin_address.clone(), Some(node))).collect()
         };
         let unresponsive = self.unresponsive.lock();

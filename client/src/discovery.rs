@@ -129,7 +129,7 @@ fn merge(mut own: Vec<DiscoveredNode>, mut listed: Vec<DiscoveredNode>) -> Vec<D
     if let Some(cluster) = own.first().map(|node| node.cluster.clone()) {
         listed.retain(|node| node.cluster == cluster);
     }
-    listed.sort_by_key(|node| (node.is_silent, !node.is_serving));
+    listed.sort_by_key(|node| (node.is_unavailable, !node.is_serving));
     let key = |node: &DiscoveredNode| (node.broker_group.clone(), node.node_id);
     let contacted: BTreeSet<_> = own.iter().map(key).collect();
     own.append(&mut listed);
@@ -137,7 +137,7 @@ fn merge(mut own: Vec<DiscoveredNode>, mut listed: Vec<DiscoveredNode>) -> Vec<D
     own.retain(|node| seen.insert(key(node)));
     own.sort_by_key(|node| {
         let is_listed = !contacted.contains(&key(node));
-        (node.is_silent, !node.is_serving, !node.has_leader, is_listed, key(node))
+        (node.is_unavailable, !node.is_serving, !node.has_leader, is_listed, key(node))
     });
     own
 }

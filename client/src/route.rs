@@ -106,7 +106,7 @@ mod tests {
             node_id,
             broker_name: format!("a-{node_id}"),
             client_address: format!("[::1]:{}", 8081 + node_id),
-            is_silent: false,
+            is_unavailable: false,
             remoting_port: 0,
         };
         let broker_group = GroupRoute {

@@ -37,7 +37,7 @@ pub(crate) fn remoting_query(request: i32, response: i32) {
 
 /// Counts a registration that was rejected because the peer has no broker certificate.
 pub(crate) fn unauthenticated_registration() {
-    metrics::counter!(REGISTRATIONS, "result" => "refused_stranger").increment(1);
+    metrics::counter!(REGISTRATIONS, "result" => "rejected_unauthorized").increment(1);
 }
 
 pub(crate) fn registration(result: &Result<Accepted, RegisterError>) {
@@ -45,15 +45,15 @@ pub(crate) fn registration(result: &Result<Accepted, RegisterError>) {
         Ok(Accepted::Changed | Accepted::NewTopics) => "changed",
         Ok(Accepted::Renewed) => "renewed",
         Err(RegisterError::OlderTerm { .. } | RegisterError::OtherLeader { .. }) => {
-            "refused_deposed"
+            "rejected_stale_term"
         }
-        Err(RegisterError::OlderRevision { .. }) => "refused_overtaken",
+        Err(RegisterError::OlderRevision { .. }) => "rejected_stale_revision",
         Err(RegisterError::NameTaken { .. } | RegisterError::DuplicateGroup { .. }) => {
-            "refused_name_taken"
+            "rejected_name_taken"
         }
-        Err(RegisterError::OtherCluster { .. }) => "refused_other_cluster",
+        Err(RegisterError::OtherCluster { .. }) => "rejected_other_cluster",
         Err(RegisterError::NeedsTopics) => "needs_topics",
-        Err(RegisterError::TooMany(_) | RegisterError::Malformed(_)) => "refused_invalid",
+        Err(RegisterError::TooMany(_) | RegisterError::Malformed(_)) => "rejected_invalid",
     };
     metrics::counter!(REGISTRATIONS, "result" => result).increment(1);
 }

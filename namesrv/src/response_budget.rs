@@ -95,7 +95,8 @@ fn add(permit: &ResponsePermit, bytes: usize) -> bool {
     let has_capacity = permit.add(bytes);
     if !has_capacity {
         permit.clear();
-        metrics::counter!("raftmq_requests_rejected_total", "cause" => "answers").increment(1);
+        metrics::counter!("raftmq_requests_rejected_total", "cause" => "response_bytes")
+            .increment(1);
     }
     has_capacity
 }

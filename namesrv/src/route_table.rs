@@ -135,7 +135,7 @@ pub struct RouteSnapshot {
     topics: Arc<Topics>,
     expires_in_ms: u64,
     /// The leader of a group that was recently rejected for claiming this group's name, or empty.
-    refused: String,
+    name_conflict: String,
 }
 
 impl RouteSnapshot {
@@ -147,9 +147,9 @@ impl RouteSnapshot {
 
 impl From<RouteSnapshot> for ListedRoute {
     fn from(snapshot: RouteSnapshot) -> Self {
-        let RouteSnapshot { route, topics, expires_in_ms, refused } = snapshot;
+        let RouteSnapshot { route, topics, expires_in_ms, name_conflict } = snapshot;
         let route = Some(GroupRoute { topics: topics.all.clone(), ..route });
-        Self { route, expires_in_ms, refused }
+        Self { route, expires_in_ms, name_conflict }
     }
 }
 
@@ -473,7 +473,7 @@ impl RouteTable {
         let grace_period_end = *self.grace_period_end.get_or_insert(now + STARTUP_GRACE_PERIOD);
         let is_live = self.is_live(&route.broker_group, now);
         let Some(owner) = self.owners.get_mut(&route.broker_group) else {
-            if !route.was_refused || now >= grace_period_end {
+            if !route.was_rejected || now >= grace_period_end {
                 return Ok(());
             }
             let leader = "a node that has not registered since this name server started".to_owned();
@@ -666,10 +666,10 @@ impl RouteTable {
                 && (request.ordered_topic.is_empty()
                     || entry.topics.has_ordered(&request.ordered_topic))
                 && request
-                    .unlike
+                    .differing_from
                     .is_none_or(|own| may_have_newer_metadata(entry.route.definitions, own))
         };
-        let count = if request.unlike.is_some() { SYNC_SOURCES_MAX } else { GROUPS_MAX };
+        let count = if request.differing_from.is_some() { SYNC_SOURCES_MAX } else { GROUPS_MAX };
         let groups = self.live(now).filter(is_match).take(count).map(|entry| BrokerGroup {
             name: entry.route.broker_group.clone(),
             broker_group_id: entry.route.broker_group_id,
@@ -705,7 +705,7 @@ impl RouteTable {
                 route: entry.route.clone(),
                 topics: entry.topics.clone(),
                 expires_in_ms: entry.expires.duration_since(now).as_millis() as u64,
-                refused: conflict(&entry.route.broker_group).unwrap_or_default(),
+                name_conflict: conflict(&entry.route.broker_group).unwrap_or_default(),
             })
             .collect()
     }

@@ -16,7 +16,7 @@ fn group(name: &str, term: u64, leader_id: u64, revision: u64) -> GroupRoute {
         node_id,
         broker_name: format!("{name}-{node_id}"),
         client_address: format!("127.0.0.1:{}", 8081 + 100 * node_id),
-        is_silent: false,
+        is_unavailable: false,
         remoting_port: 0,
     };
     GroupRoute {
@@ -300,9 +300,10 @@ fn cluster_listing_returns_groups_with_newer_metadata() {
         table.register(route, TTL, now).unwrap();
     }
     table.register(group("earlier-version", 1, 1, 1), TTL, now).unwrap();
-    let names = |cluster: &str, unlike| {
+    let names = |cluster: &str, differing_from| {
         let cluster = cluster.to_owned();
-        let request = ListClusterRequest { cluster, unlike, ..ListClusterRequest::default() };
+        let request =
+            ListClusterRequest { cluster, differing_from, ..ListClusterRequest::default() };
         table.cluster(&request, now).into_iter().map(|group| group.name).collect::<Vec<_>>()
     };
     let own = DefinitionsVersion { hash: 1, newest_ms: 5 };
@@ -328,10 +329,14 @@ fn group_name_belongs_to_the_first_group_that_registers_it() {
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     let error = table.register(conflicting_group(5), TTL, now).unwrap_err().to_string();
     assert!(error.contains("node 1 at 127.0.0.1:8181, cluster DefaultCluster"), "{error}");
-    assert_eq!(table.list(now)[0].refused, "node 1 at other-1:8081, cluster DefaultCluster");
+    assert_eq!(table.list(now)[0].name_conflict, "node 1 at other-1:8081, cluster DefaultCluster");
     let after_grace = now + STARTUP_GRACE_PERIOD;
     table.register(group("a", 1, 1, 1), TTL, after_grace).unwrap();
-    assert_eq!(table.list(after_grace)[0].refused, "", "the conflict must no longer be listed");
+    assert_eq!(
+        table.list(after_grace)[0].name_conflict,
+        "",
+        "the conflict must no longer be listed"
+    );
     // The owner keeps the name after its route expires, because it may only be leaderless.
     let later = after_grace + TTL;
     table.expire(later);
@@ -399,7 +404,7 @@ fn older_group_wins_name_after_restart_in_any_order() {
     // restart cannot claim the name until the startup grace period ends, so that the owner can
     // register first.
     let mut table = RouteTable::default();
-    let rejected = GroupRoute { was_refused: true, ..conflicting_group(5) };
+    let rejected = GroupRoute { was_rejected: true, ..conflicting_group(5) };
     assert!(table.register(rejected.clone(), TTL, now).is_err());
     assert_eq!(
         table.register(rejected, TTL, now + STARTUP_GRACE_PERIOD),

@@ -35,7 +35,7 @@ async fn registered_routes_are_served_to_clients() {
 
     let register = RegisterRequest { route: Some(route()), ttl_ms: 60_000 };
     let response = leaders.register(register.clone()).await.unwrap().into_inner();
-    assert_eq!(response.refusal, "");
+    assert_eq!(response.rejection, "");
 
     let (code, _, queues) = query(&mut clients, "demo").await;
     assert_eq!((code, queues), (Code::Ok, 8));
@@ -48,7 +48,7 @@ async fn registered_routes_are_served_to_clients() {
     let mut deposed = register;
     deposed.route.as_mut().unwrap().term = 1;
     let response = leaders.register(deposed).await.unwrap().into_inner();
-    assert_eq!(response.refusal, "term 1 is older than term 2, led by node 1");
+    assert_eq!(response.rejection, "term 1 is older than term 2, led by node 1");
 
     let listed = leaders.list_routes(ListRoutesRequest {}).await.unwrap().into_inner().routes;
     assert_eq!(listed[0].route, Some(route()));
@@ -206,7 +206,7 @@ async fn request_that_crashes_brokers_is_tried_only_twice() {
         route.members[0].broker_name = format!("broker-{number}-1");
         route.members[0].client_address = broker.local_addr().unwrap().to_string();
         let register = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
-        assert_eq!(registry.register(register).await.unwrap().into_inner().refusal, "");
+        assert_eq!(registry.register(register).await.unwrap().into_inner().rejection, "");
         dying.spawn(async move {
             let (mut connection, _) = broker.accept().await.unwrap();
             // Read part of the request body, which follows about 300 bytes of headers.
@@ -259,7 +259,7 @@ async fn hung_groups_do_not_block_a_broadcast() {
         route.members[0].broker_name = format!("broker-{number}-1");
         route.members[0].client_address = broker.local_addr().unwrap().to_string();
         let register = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
-        assert_eq!(registry.register(register).await.unwrap().into_inner().refusal, "");
+        assert_eq!(registry.register(register).await.unwrap().into_inner().rejection, "");
         brokers.push(broker);
     }
     let mut clients = MessagingServiceClient::new(channel);
@@ -397,7 +397,7 @@ fn route() -> GroupRoute {
         node_id: 1,
         broker_name: "broker-a-1".to_owned(),
         client_address: "127.0.0.1:8181".to_owned(),
-        is_silent: false,
+        is_unavailable: false,
         remoting_port: 0,
     };
     GroupRoute {

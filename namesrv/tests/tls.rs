@@ -65,7 +65,7 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     let anonymous = endpoint.connect_lazy();
     let rejected = NameServerClient::new(anonymous.clone()).register(register()).await.unwrap_err();
     assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected}");
-    let counted = r#"raftmq_namesrv_registrations_total{result="refused_stranger"} 1"#;
+    let counted = r#"raftmq_namesrv_registrations_total{result="rejected_unauthorized"} 1"#;
     assert!(metrics.render().contains(counted), "{}", metrics.render());
     let node = || DiscoveredNode { broker_group: "a".to_owned(), ..DiscoveredNode::default() };
     let rejected = NameServerClient::new(anonymous.clone()).announce_node(node()).await;
@@ -89,7 +89,7 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     let identity = Some((path("client.crt"), path("client.key")));
     init_operator_tls(path("ca.crt"), identity, None).unwrap();
     let mut broker = NameServerClient::new(raftmq_transport::channel(&endpoint));
-    assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
+    assert_eq!(broker.register(register()).await.unwrap().into_inner().rejection, "");
     broker.announce_node(node()).await.unwrap();
 
     // Limits also apply to authenticated brokers, and a rejected group does not affect others.
@@ -99,10 +99,10 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
         (GroupRoute { broker_group: "greedy".to_owned(), topics, ..route.clone() }, "topic limit"),
     ] {
         let request = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
-        let refusal = broker.register(request).await.unwrap().into_inner().refusal;
-        assert!(refusal.contains(expected), "{refusal}");
+        let rejection = broker.register(request).await.unwrap().into_inner().rejection;
+        assert!(rejection.contains(expected), "{rejection}");
     }
-    assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
+    assert_eq!(broker.register(register()).await.unwrap().into_inner().rejection, "");
 
     // With a flow control window of 0, this client never reads its responses. Together they exceed
     // the server's per-connection memory limit for responses. Other connections must still be
@@ -117,7 +117,10 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
         unread.spawn(async move { client.query_route(query).await.is_ok() });
     }
     let full = async {
-        while !metrics.render().contains(r#"raftmq_requests_rejected_total{cause="answers"}"#) {
+        while !metrics
+            .render()
+            .contains(r#"raftmq_requests_rejected_total{cause="response_bytes"}"#)
+        {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

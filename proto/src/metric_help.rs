@@ -34,7 +34,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_commands_per_entry", "Commands batched per log entry."),
     ("raftmq_connections", "Open connections, by port and transport."),
     (
-        "raftmq_connections_refused_total",
+        "raftmq_connections_rejected_total",
         "Connections rejected or evicted because of a limit, a timeout or a failed handshake.",
     ),
     (

@@ -139,7 +139,7 @@ pub fn message_queues(
     shape: Shape,
 ) -> impl Iterator<Item = MessageQueue> {
     let mut members = route.members_leader_first();
-    let reachable = members.iter().filter(|member| !member.is_silent).count();
+    let reachable = members.iter().filter(|member| !member.is_unavailable).count();
     // A retry on another broker may not be enough: FIFO sends never switch brokers, and a route
     // that omits an unreachable node has fewer brokers to retry on.
     let needs_fallback = has_message_groups(topic) || reachable < members.len();
@@ -148,7 +148,7 @@ pub fn message_queues(
     // frozen node only when the addresses change. At least two nodes stay listed, because clients
     // cache a route for 30 s and need an alternative when a node stops.
     if reachable > 1 {
-        members.retain(|member| !member.is_silent);
+        members.retain(|member| !member.is_unavailable);
     }
     // A send that is tried on only one queue avoids the leader: after a leader failure, it would
     // fail until the next route refresh. A follower holds the send until a new leader is elected.
@@ -285,7 +285,7 @@ mod tests {
             node_id,
             broker_name: format!("broker-a-{node_id}"),
             client_address: format!("127.0.0.1:{}", 8081 + node_id),
-            is_silent: false,
+            is_unavailable: false,
             remoting_port: 0,
         };
         GroupRoute {
@@ -398,7 +398,7 @@ mod tests {
         // With one follower unreachable, the leader stays listed, so that clients still have two
         // nodes.
         let mut smaller = route(2);
-        smaller.members[2].is_silent = true;
+        smaller.members[2].is_unavailable = true;
         let remaining = ["127.0.0.1:8083", "127.0.0.1:8082"];
         assert_eq!(brokers(&smaller, &fifo(), Shape::OneAddress), remaining);
     }
@@ -427,7 +427,7 @@ mod tests {
             route.members.push(RouteMember { node_id, client_address, ..Default::default() });
         }
         for silent in 0..=2 {
-            route.members[5 - silent..].iter_mut().for_each(|member| member.is_silent = true);
+            route.members[5 - silent..].iter_mut().for_each(|member| member.is_unavailable = true);
             for broker in brokers(&route, &fifo(), JAVA) {
                 assert_eq!(broker.split(' ').count(), 3, "{broker}");
             }
@@ -442,10 +442,10 @@ mod tests {
             let names = queues.into_iter().filter_map(|queue| Some(queue.broker?.name));
             names.collect::<std::collections::BTreeSet<_>>().into_iter().collect::<Vec<_>>()
         };
-        route.members[2].is_silent = true;
+        route.members[2].is_unavailable = true;
         assert_eq!(names(&route), ["broker-a-1", "broker-a-2"]);
         // A new leader has not received a response from any follower yet.
-        route.members[0].is_silent = true;
+        route.members[0].is_unavailable = true;
         assert_eq!(names(&route), ["broker-a-1", "broker-a-2", "broker-a-3"]);
     }
 
@@ -453,7 +453,7 @@ mod tests {
     #[test]
     fn address_lists_omit_unreachable_nodes() {
         let mut route = route(3);
-        route.members[0].is_silent = true;
+        route.members[0].is_unavailable = true;
         for shape in [JAVA, PYTHON, Shape::Go, Shape::Node] {
             for broker in brokers(&route, &topic(), shape) {
                 let lists = ["8082", "8083", "8084"].map(|port| broker.contains(port));
@@ -502,7 +502,7 @@ mod tests {
     fn assignments_do_not_change_in_a_failover() {
         for (before, mut after) in [(route(1), route(3)), (named(1), named(3))] {
             after.term += 1;
-            after.members[0].is_silent = true;
+            after.members[0].is_unavailable = true;
             for shape in [Shape::OneAddress, JAVA, PYTHON, Shape::Go, Shape::Node] {
                 assert_eq!(assigned(&before, &fifo(), shape), assigned(&after, &fifo(), shape));
             }

@@ -12,7 +12,7 @@ use crate::handshake::TlsCause;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 const CONNECTIONS: &str = "raftmq_connections";
-const REJECTED: &str = "raftmq_connections_refused_total";
+const REJECTED: &str = "raftmq_connections_rejected_total";
 const ACCEPT_ERRORS: &str = "raftmq_accept_errors_total";
 
 /// The reason why a port closed a connection.

@@ -9,13 +9,13 @@ use raftmq_proto::raftmq::MessageType;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
+use crate::service::{AdminOrigin, AdminService};
 use raftmq_core::consume::lite_topics;
 use raftmq_core::gauges;
 use raftmq_core::gauges::TimerCache;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
 use raftmq_core::node::test_util::single_node_fixture;
-use crate::service::{AdminOrigin, AdminService};
 use raftmq_core::tasks::redelivery;
 use raftmq_core::tasks::redelivery::tests::deliver;
 use raftmq_state::command::Command;

@@ -148,10 +148,10 @@ const highest = (items, value) => items.reduce((most, it) => Math.max(most, valu
 const lagOf = (progress) => ({ lag_count: sum(progress, queueLag), lag_ms: highest(progress, (it) => it.lag_ms) });
 const oldest = ({ lag_ms }) => (lag_ms ? duration(lag_ms) : NONE);
 
-function summary({ group, progress, clients, filters, refused, expired, unreadable_topics }) {
+function summary({ group, progress, clients, filters, block_reason, expired, unreadable_topics }) {
   const [lag, connected] = [lagOf(progress), clients.filter((it) => it.alive).length];
   return [
-    refused && notice(refused, 'danger'),
+    block_reason && notice(block_reason, 'danger'),
     expired.map(({ topic, count, last_ms_ago }) => notice([
       t('Messages of {0} that expired before this group consumed them: {1}, most recently {2}.', topic, number(count), ago(last_ms_ago)), ' ',
       link(t('Increase the retention'), 'topics', topic)], 'danger')),

@@ -11,12 +11,12 @@ import { history, outcomeBadges } from './message-history.js';
 import { badge, button, copyButton, errorNotice, keyValues, loading, notice, tabs } from './ui.js';
 
 /** The text, tone and explanation for a message that is in no queue. */
-export const WHEREABOUTS = {
+export const MESSAGE_STATES = {
   DELAYED: [t('Delayed'), 'info', t('The message enters a queue when it is due.')],
   HALF: [t('In a transaction'), 'info', t('The message enters a queue if its transaction commits.')],
   RECALLED: [t('Recalled'), 'warning', t('The message was recalled before it was due, and was never delivered.')],
   ROLLED_BACK: [t('Rolled back'), 'warning', t('The transaction was rolled back, so the message was never delivered.')],
-  GIVEN_UP: [t('Rolled back'), 'warning', t('The transaction was rolled back, because no producer responded to its checks.')],
+  CHECKS_EXHAUSTED: [t('Rolled back'), 'warning', t('The transaction was rolled back, because no producer responded to its checks.')],
   GONE: [t('Deleted'), 'warning', t('The message was replaced by compaction, removed by an operator, or lost.')],
   EXPIRED: [t('Expired'), 'warning', t('Retention has deleted the message and its history.')],
 };
@@ -29,7 +29,7 @@ const mono = (text) => h('span', { class: 'mono' }, text);
 /** Returns the position that `openMessage` has stored in a URL, if there is one. */
 export function linkedMessage(topic, query) {
   const [, broker_group, queue_id, offset] = /^(?:(.*):)?(\d+):(\d+)$/.exec(query.get('open') ?? '') ?? [];
-  return offset && { topic, broker_group, queue_id: Number(queue_id), offset: Number(offset), lite_topic: query.get('open_lite') ?? '', whereabouts: 'IN_QUEUE' };
+  return offset && { topic, broker_group, queue_id: Number(queue_id), offset: Number(offset), lite_topic: query.get('open_lite') ?? '', message_state: 'IN_QUEUE' };
 }
 
 /** Reads the message of a row, which keeps no body. */
@@ -61,13 +61,13 @@ function historySection({ topic, broker_group, queue_id, offset }) {
 async function details(row, message) {
   const { system_properties: system, user_properties } = message;
   const [origin, properties] = [system.dead_letter_queue?.topic, Object.entries(user_properties).sort()];
-  const [body, trace] = [await bodySection(message), row.whereabouts === 'IN_QUEUE' && historySection(row)];
+  const [body, trace] = [await bodySection(message), row.message_state === 'IN_QUEUE' && historySection(row)];
   return [
     keyValues([
       trace && [t('Outcome'), trace.summary],
       [t('Message ID'), h('span', { class: 'message-id' }, mono(system.message_id), copyButton(system.message_id))],
       [origin ? t('Dead-lettered at') : t('Stored at'), time(system.store_timestamp, { millis: true })],
-      row.whereabouts === 'DELAYED' && [t('Due'), time(row.next_ms)],
+      row.message_state === 'DELAYED' && [t('Due'), time(row.next_ms)],
       origin && [t('Original topic'), link(origin, 'topics', origin)],
       system.tag && [t('Tag'), badge(system.tag)],
       system.keys.length > 0 && [t('Keys'), mono(system.keys.join(', '))],
@@ -89,7 +89,7 @@ async function details(row, message) {
 
 /** Opens the panel for a row of the message table, and links to it in the URL. `actions(row)` returns its buttons. */
 export async function openMessage(row, actions) {
-  const isQueued = row.whereabouts === 'IN_QUEUE';
+  const isQueued = row.message_state === 'IN_QUEUE';
   const [content, footer] = [h('div', { class: 'stack message-detail' }, loading()), h('div', { class: 'row' })];
   const url = () => location.href;
   drawer({
@@ -101,7 +101,7 @@ export async function openMessage(row, actions) {
   if (isQueued) setQuery({ open: `${queueName(row)}:${row.offset}`, open_lite: row.lite_topic });
   try {
     const message = isQueued ? await read(row) : row.message;
-    const [, tone, explanation] = WHEREABOUTS[row.whereabouts] ?? [];
+    const [, tone, explanation] = MESSAGE_STATES[row.message_state] ?? [];
     const missing = isQueued && !message && notice(t('This message no longer exists. It has expired, or was redriven, purged or replaced.'), 'warning');
     fill(content, explanation && notice(explanation, tone), missing, message && await details(row, message));
     fill(footer, message && actions?.({ ...row, system: message.system_properties }));

@@ -14,10 +14,10 @@ const EVENTS = {
   STORED: [t('Stored')],
   DUE: [t('Became due')],
   COMMITTED: [t('Transaction committed')],
-  HANDED_OUT: [t('Delivered'), 'info'],
+  DELIVERED: [t('Delivered'), 'info'],
   REPEATED: [t('Delivered again for a retried request'), 'info'],
   HELD_BACK: [t('Deferred')],
-  PASSED_OVER: [t('Filtered out')],
+  FILTERED: [t('Filtered out')],
   ACKED: [t('Acknowledged'), 'ok'],
   INVISIBLE_CHANGED: [t('Invisible time changed'), 'warning'],
   RENEWED: [t('Invisible time renewed'), 'info'],
@@ -97,7 +97,7 @@ export function outcomeBadges({ outcomes, events }) {
 /** Renders the response of a history request to `broker_group`. */
 export function history(response, broker_group) {
   const located = (it) => ({ ...it, place: it.place && { ...it.place, broker_group } });
-  const [events, outcomes, { cut, read_until_ms }] = [response.events.map(located), response.outcomes.map(located), response];
+  const [events, outcomes, { is_truncated, read_until_ms }] = [response.events.map(located), response.outcomes.map(located), response];
   const groups = [...new Set([...outcomes.map((it) => it.group), ...events.map(groupOf)])].filter(Boolean).sort();
   const common = events.filter((event) => !groupOf(event));
   const section = (group) => {
@@ -112,7 +112,7 @@ export function history(response, broker_group) {
       text && h('p', {}, link(t('View the consumer group'), 'groups', group)));
   };
   return [
-    cut && notice([t('The history reached its limit, and lacks the events after'), ' ', time(read_until_ms)], 'warning'),
+    is_truncated && notice([t('The history reached its limit, and lacks the events after'), ' ', time(read_until_ms)], 'warning'),
     timeline(common), groups.map(section), groups.length === 0 && h('p', { class: 'muted' }, t('No consumer group has an offset in this queue.')),
   ];
 }

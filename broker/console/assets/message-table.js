@@ -7,7 +7,7 @@ import { bytes, NONE, number, queueName, time, timeZone } from './format.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
 import { excerpt } from './message-body.js';
-import { linkedMessage, openMessage, WHEREABOUTS } from './message-detail.js';
+import { linkedMessage, openMessage, MESSAGE_STATES } from './message-detail.js';
 import { table, tableFooter } from './table.js';
 import { badge, button, card, errorNotice, field, loading, notice, poll, status, toolbar } from './ui.js';
 
@@ -34,20 +34,20 @@ const SEARCHES = {
 export const rowKey = (row) => `${row.broker_group ?? ''}:${row.queue_id}:${row.offset ?? row.since_ms}`;
 
 /** Converts a search result to a row. Only a message outside the queues keeps its body, because it cannot be read by offset. */
-async function toRow(topic, { message, whereabouts, broker_group, queue_id, offset, since_ms, next_ms }) {
+async function toRow(topic, { message, message_state, broker_group, queue_id, offset, since_ms, next_ms }) {
   const system = message?.system_properties;
   return {
-    topic, whereabouts, broker_group, queue_id, offset, since_ms, next_ms, system,
+    topic, message_state, broker_group, queue_id, offset, since_ms, next_ms, system,
     lite_topic: topic.startsWith('%') ? '' : system?.lite_topic,
     excerpt: message ? await excerpt(message) : '',
-    message: whereabouts === 'IN_QUEUE' ? undefined : message,
+    message: message_state === 'IN_QUEUE' ? undefined : message,
   };
 }
 
 const clipped = (text, content = text) => (text ? h('span', { class: 'clipped', title: text }, content) : h('span', { class: 'muted' }, NONE));
 
 function columnsOf(isDeadLetters) {
-  const queue = (row) => (row.whereabouts === 'IN_QUEUE' ? clipped(row.lite_topic || queueName(row)) : badge(...WHEREABOUTS[row.whereabouts]));
+  const queue = (row) => (row.message_state === 'IN_QUEUE' ? clipped(row.lite_topic || queueName(row)) : badge(...MESSAGE_STATES[row.message_state]));
   const [tag, keys] = [(row) => row.system?.tag ?? '', (row) => row.system?.keys.join(', ') ?? ''];
   const origin = (row) => row.system.dead_letter_queue?.topic ?? '';
   return [
@@ -61,7 +61,7 @@ function columnsOf(isDeadLetters) {
     { title: t('Offset'), class: 'wide-only', numeric: true, cell: (row) => row.offset ?? NONE, sort: (row) => row.offset ?? -1 },
     { title: t('Tag'), class: 'wide-only beside-drawer', cell: (row) => clipped(tag(row), badge(tag(row))), sort: tag },
     { title: t('Keys'), class: 'wide-only mono', cell: (row) => clipped(keys(row)), sort: keys },
-    { title: t('Body'), class: 'truncate mono', cell: (row) => row.excerpt || WHEREABOUTS[row.whereabouts]?.[0] },
+    { title: t('Body'), class: 'truncate mono', cell: (row) => row.excerpt || MESSAGE_STATES[row.message_state]?.[0] },
   ];
 }
 
@@ -101,18 +101,18 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
   };
   const summary = () => {
     const shown = t('Messages shown: {0}', number(rows.length));
-    if (!last.scan) return [shown, (last.cut || rows.length === count) && t('Older messages may match too. Set a time range to find them.')];
+    if (!last.scan) return [shown, (last.is_truncated || rows.length === count) && t('Older messages may match too. Set a time range to find them.')];
     const scanned = t('Scanned: {0} ({1})', number(total.scanned), bytes(total.bytes));
     const dropped = total.dropped > 0 && t('The table keeps {0} rows.', ROWS_MAX);
     if (isTail) return [shown, scanned, dropped];
     const { remaining_count: remaining, next_ms } = last.scan;
     const end = remaining > 0 ? h('span', { title: time(next_ms).textContent }, t('Not scanned yet: {0}', number(remaining))) : t('Search complete');
-    return [shown, scanned, last.cut && t('Stopped at the scan limit'), last.missing_broker_groups.length > 0 && !remaining ? t('A broker group is missing') : end, dropped];
+    return [shown, scanned, last.is_truncated && t('Stopped at the scan limit'), last.missing_broker_groups.length > 0 && !remaining ? t('A broker group is missing') : end, dropped];
   };
   const empty = () => {
     if (isTail) return { icon: 'play', title: t('Waiting for messages'), text: t('New messages appear here as they arrive.') };
     if (last.scan?.remaining_count > 0) return { icon: 'search', title: t('No matches so far'), text: t('The search stopped at its limit. Continue it, or set a time range.') };
-    if (last.cut && !last.scan) return { icon: 'search', title: t('No matches so far'), text: t('The search stopped at its limit.') };
+    if (last.is_truncated && !last.scan) return { icon: 'search', title: t('No matches so far'), text: t('The search stopped at its limit.') };
     if (values.what || values.from || values.to) return { icon: 'search', title: t('No matches'), text: t('No message matches this search.') };
     return deadLetters ? { icon: 'dead-letter', title: t('No dead letters') } : { title: t('No messages'), text: t('This topic stores no messages.') };
   };
@@ -134,7 +134,7 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
         key: rowKey, pageSize: Infinity, empty: empty(),
         selection: deadLetters?.selection(rows), onOpen: (row) => openMessage(row, deadLetters?.actions),
       }),
-      isMore && tableFooter(button(last.cut ? t('Continue the search') : t('Load more'), exclusively(loadPage), { small: true })));
+      isMore && tableFooter(button(last.is_truncated ? t('Continue the search') : t('Load more'), exclusively(loadPage), { small: true })));
   };
 
   const loadPage = async () => {

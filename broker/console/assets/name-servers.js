@@ -11,7 +11,7 @@ const isUp = (server) => !server.unreachable;
 
 /** Returns the names of the broker groups that any of `servers` knows, sorted. */
 const brokerGroupNames = (servers) => [...new Set(servers.flatMap((server) => [
-  ...server.broker_groups.map((it) => it.name), ...server.silent_broker_groups, ...server.nodes.map((it) => it.broker_group),
+  ...server.broker_groups.map((it) => it.name), ...server.unreachable_broker_groups, ...server.nodes.map((it) => it.broker_group),
 ]))].sort();
 
 function routeStatus({ route, isExpired }) {
@@ -23,7 +23,7 @@ function routeTable(server, names) {
   const rows = names.map((name) => ({
     name,
     route: server.broker_groups.find((it) => it.name === name),
-    isExpired: server.silent_broker_groups.includes(name),
+    isExpired: server.unreachable_broker_groups.includes(name),
     nodes: server.nodes.filter((it) => it.broker_group === name),
   }));
   const leader = ({ name, route, nodes }) => (route
@@ -36,7 +36,7 @@ function routeTable(server, names) {
       { title: t('Broker group'), cell: (it) => it.name, sort: (it) => it.name },
       { title: t('Status'), cell: routeStatus },
       { title: t('Leader'), cell: leader, class: 'wide-only' },
-      { title: t('Registered nodes'), cell: ({ nodes }) => t('{0} of {1}', nodes.filter((it) => !it.is_silent).length, nodes.length), numeric: true, class: 'wide-only' },
+      { title: t('Registered nodes'), cell: ({ nodes }) => t('{0} of {1}', nodes.filter((it) => !it.is_unavailable).length, nodes.length), numeric: true, class: 'wide-only' },
       { title: t('Topic routes'), help: t('Includes the system topics that clients need'), cell: ({ route }) => (route ? number(route.topic_count) : NONE), sort: ({ route }) => route?.topic_count ?? -1, numeric: true },
     ],
   });

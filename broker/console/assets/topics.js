@@ -126,10 +126,10 @@ const deleteTopic = (name) => confirmDelete({
 
 const messageCount = (queue) => queue.message_count ?? queue.max_offset - queue.min_offset;
 
-function figures([{ queues, refused }, stats]) {
+function figures([{ queues, block_reason }, stats]) {
   const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key') }[stats.retention_source];
   const [mostLagging] = stats.groups;
-  return [refused && notice(refused, 'danger'), tiles([
+  return [block_reason && notice(block_reason, 'danger'), tiles([
     { label: t('Messages'), value: number(queues.reduce((sum, queue) => sum + messageCount(queue), 0)), hint: t('Currently stored') },
     { label: t('Produced'), value: rateValue(stats.sent_per_second), hint: t('Last 10 seconds') },
     { label: t('Consumed'), value: rateValue(stats.received_per_second), hint: t('By all consumer groups') },

@@ -32,9 +32,9 @@ use tonic::Status;
 
 use crate::Console;
 use crate::error::error_response;
+use raftmq_admin::service as admin_api;
 use raftmq_core::node::Node;
 use raftmq_core::request::{AuthContext, RequestName};
-use raftmq_admin::service as admin_api;
 
 /// The lifetime of a browser session.
 const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);

@@ -36,11 +36,11 @@ use crate::handlers::{ConsoleHandler, client_key};
 use crate::routes::{HttpRoute, ROUTES, has_raw_body, method};
 use crate::{Console, access, openapi};
 use raftmq_admin::handlers::MESSAGE_BYTES_MAX;
+use raftmq_admin::service::{AdminOrigin, AdminService};
 use raftmq_core::admission::memory::{
     MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, parsed_json_bytes,
     request_budget_exceeded, response_budget_exceeded,
 };
-use raftmq_admin::service::{AdminOrigin, AdminService};
 
 /// The maximum size of a JSON request body. The raw body of a message to send is limited by
 /// `BODY_BYTES_MAX` instead.
@@ -503,7 +503,7 @@ mod tests {
     #[test]
     fn every_admin_method_except_backups_has_a_route() {
         // Paginated routes replace the full lists of topics and consumer groups.
-        let excluded = ["ListTopics", "ListGroups", "NoteBackup"];
+        let excluded = ["ListTopics", "ListGroups", "RecordBackup"];
         for admin_method in method("Admin/ListUsers").parent_service().methods() {
             let name = format!("Admin/{}", admin_method.name());
             let is_excluded =

@@ -1,9 +1,9 @@
 //! Converts the client listings of the nodes, and merges them into one page.
 
 use raftmq_admin::handlers::validate_limit;
+use raftmq_admin::service::fan_out::{Parts, combine};
 use raftmq_core::clients::ClientKind;
 use raftmq_core::clients::listing::{ClientFilter, ClientPage, ClientSummary, NAMES_MAX};
-use raftmq_admin::service::fan_out::{Parts, combine};
 use raftmq_proto::raftmq::list_clients_request::Role;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use tonic::Status;

@@ -2,8 +2,8 @@
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use raftmq_core::request::RequestError;
 use raftmq_admin::service as admin_api;
+use raftmq_core::request::RequestError;
 use raftmq_proto::v2;
 use serde_json::json;
 use tonic::{Code, Status};

@@ -16,13 +16,13 @@ use crate::part::{LEADER_TIMEOUT, PartHandler};
 use crate::series::{self, Kind, RANGE_MAX_MS, Resampled};
 use crate::{Console, clients, health, merge, stats};
 use raftmq_admin::handlers::{run_blocking, validate_limit};
+use raftmq_admin::service as admin_api;
+use raftmq_admin::service::AdminResult;
+use raftmq_admin::service::fan_out::{BrokerGroups, Part};
 use raftmq_core::consume::Ack;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 use raftmq_core::request::{AuthContext, RequestContext, RequestName, Resources};
-use raftmq_admin::service as admin_api;
-use raftmq_admin::service::AdminResult;
-use raftmq_admin::service::fan_out::{BrokerGroups, Part};
 use raftmq_grpc as grpc;
 
 /// The default number of items in a page.

@@ -111,7 +111,7 @@ fn remembered_nodes(
             client_address: node.client_address.clone(),
             ..Default::default()
         });
-        summary.is_up |= !node.is_silent;
+        summary.is_up |= !node.is_unavailable;
     }
     nodes.into_values().collect()
 }

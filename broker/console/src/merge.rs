@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use raftmq_core::request::handle;
 use raftmq_admin::service::fan_out::{Parts, combine};
+use raftmq_core::request::handle;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 
@@ -45,7 +45,7 @@ fn add_overview(sum: &mut wire::Overview, part: wire::Overview) {
     sum.cluster.get_or_insert_default().other_broker_groups.extend(part.cluster);
 }
 
-fn add_group(sum: &mut wire::GroupFigures, part: wire::GroupFigures) {
+fn add_group(sum: &mut wire::GroupSummary, part: wire::GroupSummary) {
     sum.topic_count = sum.topic_count.max(part.topic_count);
     sum.lag_count += part.lag_count;
     sum.lag_ms = sum.lag_ms.max(part.lag_ms);

@@ -17,12 +17,12 @@ use crate::stats::StatsSnapshot;
 use crate::{Console, clients, stats};
 use raftmq_admin::handlers as admin;
 use raftmq_admin::handlers::{run_blocking, validate_limit};
+use raftmq_admin::service::{AdminOrigin, AdminResult, AdminService};
 use raftmq_core::gauges::Lag;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 use raftmq_core::produce::Recall;
 use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, handle};
-use raftmq_admin::service::{AdminOrigin, AdminResult, AdminService};
 use raftmq_core::service::throughput::{GetSendLatency, GetThroughput};
 use raftmq_state as state;
 

@@ -62,8 +62,8 @@ pub(super) struct StatsSnapshot {
     /// The time at which the build started.
     taken_at: Instant,
     build_time: Duration,
-    pub(super) topics: Vec<Row<TopicId, wire::TopicFigures>>,
-    pub(super) groups: Vec<Row<GroupId, wire::GroupFigures>>,
+    pub(super) topics: Vec<Row<TopicId, wire::TopicSummary>>,
+    pub(super) groups: Vec<Row<GroupId, wire::GroupSummary>>,
     /// The names of the topics that are not synced to other broker groups.
     pub(super) unshared_topics: Vec<String>,
     dead_letters: u64,
@@ -229,9 +229,9 @@ fn group_rows(
     node: &Node,
     baseline: Option<&StatsSnapshot>,
     seconds: f64,
-) -> (Vec<Row<GroupId, wire::GroupFigures>>, PassedCounts) {
+) -> (Vec<Row<GroupId, wire::GroupSummary>>, PassedCounts) {
     let mut groups = BTreeMap::from_iter(node.state.map_groups(|group| {
-        let stats = wire::GroupFigures {
+        let stats = wire::GroupSummary {
             name: group.name.clone(),
             paused: group.paused,
             ..Default::default()
@@ -265,7 +265,7 @@ fn topic_rows(
     baseline: Option<&StatsSnapshot>,
     seconds: f64,
     passed: &PassedCounts,
-) -> (Vec<Row<TopicId, wire::TopicFigures>>, u64) {
+) -> (Vec<Row<TopicId, wire::TopicSummary>>, u64) {
     let mut consumers = HashMap::<TopicId, u32>::new();
     for ids in passed.keys() {
         *consumers.entry(ids.topic).or_default() += 1;
@@ -288,7 +288,7 @@ fn topic_rows(
         let new = totals
             .get(&record.id())
             .map_or(message_count, |previous| total.saturating_sub(*previous));
-        let stats = wire::TopicFigures {
+        let stats = wire::TopicSummary {
             name: record.name.clone(),
             message_types: record.message_types.clone(),
             queue_count: record.queue_count,
@@ -309,7 +309,7 @@ fn topic_rows(
 /// order does not apply to such rows.
 pub(super) type Key<T> = fn(&T, Order) -> (&str, Option<f64>);
 
-pub(super) fn topic_key(topic: &wire::TopicFigures, order: Order) -> (&str, Option<f64>) {
+pub(super) fn topic_key(topic: &wire::TopicSummary, order: Order) -> (&str, Option<f64>) {
     let number = match order {
         Order::Name => Some(0.0),
         Order::Count => Some(topic.message_count as f64),
@@ -321,7 +321,7 @@ pub(super) fn topic_key(topic: &wire::TopicFigures, order: Order) -> (&str, Opti
     (&topic.name, number)
 }
 
-pub(super) fn group_key(group: &wire::GroupFigures, order: Order) -> (&str, Option<f64>) {
+pub(super) fn group_key(group: &wire::GroupSummary, order: Order) -> (&str, Option<f64>) {
     let number = match order {
         Order::Name => Some(0.0),
         Order::Count => Some(group.lag_count as f64),
@@ -422,7 +422,7 @@ mod tests {
     fn pages_are_searched_and_sorted() {
         let row = |name: &str, message_count, sent_per_second| {
             let name = name.to_owned();
-            wire::TopicFigures { name, message_count, sent_per_second, ..Default::default() }
+            wire::TopicSummary { name, message_count, sent_per_second, ..Default::default() }
         };
         let rows = [row("Orders", 1, 3.0), row("orders-eu", 5, 2.0), row("payments", 9, 1.0)];
         let names = |search: &str, order: Order, from, count| {

@@ -283,7 +283,7 @@ pub enum Limit {
     RequestBytes,
     /// The memory budget for responses that clients have not read yet is exhausted.
     #[error("memory limit for unread responses reached on this node; retry with backoff")]
-    Answers,
+    ResponseBytes,
     /// The client registry is full, and no client can be evicted.
     #[error(
         "client limit reached for this node or source IP ({count} clients, {} MiB of client data)",
@@ -349,7 +349,7 @@ impl Limit {
             Self::Polls { .. } => "polls",
             Self::Requests { .. } => "requests",
             Self::RequestBytes => "request_bytes",
-            Self::Answers => "answers",
+            Self::ResponseBytes => "response_bytes",
             Self::Clients { .. } => "clients",
             Self::Topics { .. } => "topics",
             Self::FilterBytes { .. } => "filter_bytes",

@@ -6,9 +6,9 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use crate::STREAM_BYTES;
+use raftmq_admin::service::{AdminGrpcServer, AdminOrigin, AdminService};
 use raftmq_core::admission::memory::request_budget_exceeded;
 use raftmq_core::node::Node;
-use raftmq_admin::service::{AdminGrpcServer, AdminOrigin, AdminService};
 use raftmq_core::service::discovery;
 
 /// Returns the routes of the admin port.

@@ -128,7 +128,7 @@ mod tests {
             let converted = RemotingError::from(error);
             (converted.code, converted.outcome)
         };
-        let over_limit = code_and_outcome(RequestError::OverLimit(Limit::Answers));
+        let over_limit = code_and_outcome(RequestError::OverLimit(Limit::ResponseBytes));
         assert_eq!(over_limit, (SERVICE_NOT_AVAILABLE, "too_many_requests"));
         let disk_full = code_and_outcome(RequestError::DiskFull(String::new()));
         assert_eq!(disk_full, (SERVICE_NOT_AVAILABLE, "service_not_available"));

@@ -420,7 +420,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::CountChecks(message) => (40, message.encode_to_vec().into()),
         Command::Versioned(command, version) => {
             let EncodedCommand { kind, body, .. } = encode(command);
-            let suffix = wire::Versioned { times: Some(version.clone()) }.encode_to_vec();
+            let suffix = wire::Versioned { version: Some(version.clone()) }.encode_to_vec();
             (kind, [&body[..], &suffix].concat().into())
         }
     };
@@ -640,7 +640,7 @@ pub fn decode_entry_filtered(
 /// creates, updates or deletes a topic, consumer group or user.
 fn decode_versioned(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
     if matches!(kind, 2..=5 | 22 | 23 | 29 | 30 | 38)
-        && let Some(version) = message::<wire::Versioned>(body.clone())?.times
+        && let Some(version) = message::<wire::Versioned>(body.clone())?.version
     {
         return Ok(Command::Versioned(Box::new(decode(kind, body, offset)?), version));
     }

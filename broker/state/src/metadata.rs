@@ -178,7 +178,7 @@ impl State {
         wire::MetadataEntry {
             kind: kind.into(),
             name: name.to_owned(),
-            times: Some(self.catalog.get(kind, name)),
+            version: Some(self.catalog.get(kind, name)),
             user: user.map(|user| (**user).clone()),
             consumer_group: group.cloned(),
             topic: topic.map(|topic| (*topic.record).clone()),

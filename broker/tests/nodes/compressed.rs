@@ -103,7 +103,7 @@ async fn peek_and_search_count_uncompressed_bodies() {
         let find = wire::FindMessagesRequest { topic, by, count: 3, ..Default::default() };
         let found = admin.find_messages(find).await.unwrap().into_inner();
         assert_eq!(found.messages.len(), count);
-        assert!(found.scan.unwrap().remaining_count > 0 && (found.cut || count > 0));
+        assert!(found.scan.unwrap().remaining_count > 0 && (found.is_truncated || count > 0));
     }
     let json = cluster.http_get(0, "/v1/topics/t/messages?count=1").await;
     assert!(json.len() > 21 * MIB, "{json:.300}");

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq::find_messages_request::By;
-use raftmq_proto::raftmq::found_message::Whereabouts;
+use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::history_event::Kind;
 use raftmq_proto::v2::{Code, MessageType, TransactionResolution};
@@ -174,7 +174,7 @@ pub(super) async fn history(
         local: false,
     };
     let response = cluster.admin(0).await.message_history(request).await.unwrap().into_inner();
-    assert!(!response.cut);
+    assert!(!response.is_truncated);
     response.events
 }
 
@@ -204,7 +204,7 @@ async fn messages_are_found_by_id_key_and_time() {
 
     let one = by_id(&cluster, "id-2").await;
     assert_eq!(ids(&one), ["id-2"]);
-    assert_eq!(one[0].whereabouts(), Whereabouts::InQueue);
+    assert_eq!(one[0].message_state(), MessageState::InQueue);
     assert!(by_id(&cluster, "id-9").await.is_empty());
 
     let keyed = find(&cluster, By::Key("key-1".into()), 9).await;
@@ -242,13 +242,13 @@ async fn lookup_reports_the_state_of_delayed_and_half_messages() {
     delayed.system_properties.as_mut().unwrap().delivery_timestamp = seconds_from_now(3600);
     let handle = send(&cluster, delayed).await.entries[0].recall_handle.clone();
     let found = by_id(&cluster, "later").await;
-    assert_eq!(found[0].whereabouts(), Whereabouts::Delayed);
+    assert_eq!(found[0].message_state(), MessageState::Delayed);
     assert!(found[0].next_ms > now_ms() + 3_000_000, "{found:?}");
     assert_eq!(ids(&found), ["later"]);
     let recall = v2::RecallMessageRequest { topic: Some(resource("t")), recall_handle: handle };
     let mut client = cluster.client(0).await;
     client.recall_message(cluster::request(recall, TEST_TIMEOUT)).await.unwrap();
-    assert_eq!(by_id(&cluster, "later").await[0].whereabouts(), Whereabouts::Recalled);
+    assert_eq!(by_id(&cluster, "later").await[0].message_state(), MessageState::Recalled);
 
     for (id, resolution) in
         [("half-1", TransactionResolution::Commit), ("half-2", TransactionResolution::Rollback)]
@@ -257,7 +257,7 @@ async fn lookup_reports_the_state_of_delayed_and_half_messages() {
         half.system_properties.as_mut().unwrap().message_type = MessageType::Transaction.into();
         send(&cluster, half).await;
         let found = by_id(&cluster, id).await;
-        assert_eq!((found[0].whereabouts(), found.len()), (Whereabouts::Half, 1));
+        assert_eq!((found[0].message_state(), found.len()), (MessageState::Half, 1));
         assert!(find(&cluster, By::Key("key".into()), 9).await.len() < 2);
         let end = v2::EndTransactionRequest {
             topic: Some(resource("t")),
@@ -268,7 +268,7 @@ async fn lookup_reports_the_state_of_delayed_and_half_messages() {
         };
         client.end_transaction(cluster::request(end, TEST_TIMEOUT)).await.unwrap();
     }
-    assert_eq!(by_id(&cluster, "half-2").await[0].whereabouts(), Whereabouts::RolledBack);
+    assert_eq!(by_id(&cluster, "half-2").await[0].message_state(), MessageState::RolledBack);
     let committed = by_id(&cluster, "half-1").await;
     assert_eq!((ids(&committed), committed.len()), (vec!["half-1".to_owned()], 1));
     assert_eq!(ids(&find(&cluster, By::Key("key".into()), 9).await), ["half-1"]);
@@ -354,9 +354,9 @@ async fn message_history_lists_every_event_from_store_to_redrive() {
     let dead_letter_history = [
         Kind::Stored,
         Kind::Due,
-        Kind::HandedOut,
+        Kind::Delivered,
         Kind::InvisibleChanged,
-        Kind::HandedOut,
+        Kind::Delivered,
         Kind::TooLate,
         Kind::DeadLettered,
         Kind::BecameDeadLetter,
@@ -386,7 +386,7 @@ async fn message_history_lists_every_event_from_store_to_redrive() {
     let events = history(&cluster, &found[0]).await;
     // The redrive removed the dead letter, so its event is no longer listed.
     assert_eq!(kinds(&events)[..7], dead_letter_history[..7]);
-    assert_eq!(kinds(&events)[7..], [Kind::Redriven, Kind::HandedOut, Kind::Acked]);
+    assert_eq!(kinds(&events)[7..], [Kind::Redriven, Kind::Delivered, Kind::Acked]);
     assert_eq!(events[9].place.as_ref(), Some(&found[0].copies[0]));
     assert_eq!(events[9].attempt, 1, "a redriven message restarts at attempt 1");
 }
@@ -408,7 +408,7 @@ async fn message_history_lists_an_offset_reset_and_the_redelivery() {
     cluster.admin(0).await.reset_offset(reset).await.unwrap();
     receive_one(&cluster).await;
     let events = history(&cluster, &found[0]).await;
-    let expected = [Kind::Stored, Kind::HandedOut, Kind::Acked, Kind::OffsetReset, Kind::HandedOut];
+    let expected = [Kind::Stored, Kind::Delivered, Kind::Acked, Kind::OffsetReset, Kind::Delivered];
     assert_eq!(kinds(&events), expected, "{events:#?}");
     assert_eq!((events[2].group.as_str(), events[4].attempt), ("g", 1));
 

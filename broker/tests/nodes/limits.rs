@@ -206,7 +206,7 @@ async fn a_client_that_does_not_read_responses_is_throttled_alone() {
         let unread: JoinSet<_> = pulls.collect();
         let full = async {
             for node in [follower, leader] {
-                while memory_bytes(&cluster, node, "answers").await < 32 << 20 {}
+                while memory_bytes(&cluster, node, "responses").await < 32 << 20 {}
             }
         };
         if tokio::time::timeout(TEST_TIMEOUT / 4, full).await.is_ok() {
@@ -215,7 +215,7 @@ async fn a_client_that_does_not_read_responses_is_throttled_alone() {
         // If the pulls arrive slowly, the follower rejects most of them before they reach the leader.
         assert!(started.elapsed() < TEST_TIMEOUT, "the buffered responses did not reach 32 MiB");
         drop(unread);
-        let is_released = async || memory_bytes(&cluster, follower, "answers").await < 1 << 20;
+        let is_released = async || memory_bytes(&cluster, follower, "responses").await < 1 << 20;
         cluster::wait_for("the memory is released", is_released).await;
     };
     for number in 0..100 {

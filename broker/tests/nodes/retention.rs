@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use raftmq_proto::raftmq::find_messages_request::By;
-use raftmq_proto::raftmq::found_message::Whereabouts;
+use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::history_event::Kind;
 use raftmq_proto::v2::{Code, MessageType, TransactionResolution};
 use raftmq_proto::{raftmq as wire, v2};
@@ -197,11 +197,11 @@ async fn assert_found(cluster: &Cluster, pending: &[&PendingMessage]) {
         for expected_message in pending {
             let found = find(cluster, node, &expected_message.id).await;
             let expected = match expected_message.due_ms {
-                0 => Whereabouts::Half,
-                _ => Whereabouts::Delayed,
+                0 => MessageState::Half,
+                _ => MessageState::Delayed,
             };
-            assert_eq!(found.whereabouts(), expected, "{}", expected_message.id);
-            if expected == Whereabouts::Delayed {
+            assert_eq!(found.message_state(), expected, "{}", expected_message.id);
+            if expected == MessageState::Delayed {
                 assert_eq!(found.next_ms, expected_message.due_ms, "{}", expected_message.id);
             }
             assert_intact(&found.message.unwrap(), &expected_message.id);
@@ -235,7 +235,7 @@ async fn assert_delivered(cluster: &Cluster, id: &str, due_ms: u64) {
     cluster.wait_for_convergence().await;
     for node in 0..3 {
         let found = find(cluster, node, id).await;
-        assert_eq!(found.whereabouts(), Whereabouts::InQueue, "{id}");
+        assert_eq!(found.message_state(), MessageState::InQueue, "{id}");
         assert_intact(&found.message.unwrap(), id);
     }
     let by = By::Key(format!("key of {id}"));
@@ -283,7 +283,7 @@ async fn recall(cluster: &Cluster, pending: &PendingMessage) {
     cluster.wait_for_convergence().await;
     for node in 0..3 {
         let found = find(cluster, node, &pending.id).await;
-        assert_eq!(found.whereabouts(), Whereabouts::Recalled, "{}", pending.id);
+        assert_eq!(found.message_state(), MessageState::Recalled, "{}", pending.id);
     }
 }
 
@@ -370,19 +370,19 @@ async fn assert_pending_messages_outlive_their_segment(disruption: Disruption) {
     recall(&cluster, &to_recall).await;
 
     assert_delivered(&cluster, &delayed.id, delayed.due_ms).await;
-    assert_history(&cluster, &delayed.id, &[Kind::Stored, Kind::Due, Kind::HandedOut, Kind::Acked])
+    assert_history(&cluster, &delayed.id, &[Kind::Stored, Kind::Due, Kind::Delivered, Kind::Acked])
         .await;
 
     end_transaction(&cluster, &to_roll_back.id, TransactionResolution::Rollback).await;
     let committed_ms = now_ms();
     end_transaction(&cluster, &to_commit.id, TransactionResolution::Commit).await;
     assert_delivered(&cluster, &to_commit.id, committed_ms).await;
-    let expected = [Kind::Stored, Kind::Committed, Kind::HandedOut, Kind::Acked];
+    let expected = [Kind::Stored, Kind::Committed, Kind::Delivered, Kind::Acked];
     assert_history(&cluster, &to_commit.id, &expected).await;
     cluster.wait_for_convergence().await;
     for node in 0..3 {
         let found = find(&cluster, node, &to_roll_back.id).await;
-        assert_eq!(found.whereabouts(), Whereabouts::RolledBack);
+        assert_eq!(found.message_state(), MessageState::RolledBack);
     }
     let more =
         cluster::receive(&mut cluster.client(0).await, "t", "g", Duration::from_millis(300)).await;
@@ -408,16 +408,16 @@ async fn an_abandoned_delivery_pins_the_log_for_one_more_retention_period() {
     let visible = Instant::now() + Duration::from_secs(1);
     nack(&cluster, &inflight[0]).await;
     let stored = find(&cluster, 0, "abandoned").await;
-    assert_eq!(stored.whereabouts(), Whereabouts::InQueue);
+    assert_eq!(stored.message_state(), MessageState::InQueue);
     let body = "x".repeat(100 << 10);
     let mut number = 0;
     loop {
         send(&cluster, message("traffic", &format!("traffic-{number}"), &body)).await;
         number += 1;
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let found = find(&cluster, 0, "abandoned").await.whereabouts();
+        let found = find(&cluster, 0, "abandoned").await.message_state();
         let since_visible = Instant::now().saturating_duration_since(visible);
-        if found == Whereabouts::Expired {
+        if found == MessageState::Expired {
             assert!(
                 since_visible > Duration::from_secs(2),
                 "the message was deleted after only {since_visible:?}"

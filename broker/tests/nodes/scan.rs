@@ -48,7 +48,7 @@ pub(super) async fn expire(cluster: &Cluster, topic: &str) {
 
 struct Page {
     numbers: Vec<u32>,
-    cut: bool,
+    is_truncated: bool,
     progress: wire::ScanProgress,
 }
 
@@ -60,7 +60,7 @@ async fn scan(cluster: &Cluster, node: usize, scan: &wire::Scan, count: u32) -> 
         found.message.unwrap().system_properties.unwrap().message_id.parse::<u32>().unwrap()
     };
     let numbers = found.messages.into_iter().map(number).collect();
-    Page { numbers, cut: found.cut, progress: found.scan.unwrap() }
+    Page { numbers, is_truncated: found.is_truncated, progress: found.scan.unwrap() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,7 +83,7 @@ async fn pages_cover_every_match_once_in_both_directions() {
                 (page.progress.remaining_count, page.progress.deleted_count),
                 (60 - scanned, 0)
             );
-            assert_eq!(page.cut, page.numbers.len() < 4 && scanned < 60);
+            assert_eq!(page.is_truncated, page.numbers.len() < 4 && scanned < 60);
             numbers.extend(page.numbers);
             request.cursor = page.progress.cursor;
             if scanned == 60 {

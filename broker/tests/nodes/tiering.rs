@@ -147,7 +147,7 @@ async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     let first = wire::MessageHistoryRequest { topic: "t".into(), ..Default::default() };
     let history = cluster.admin(replaced).await.message_history(first).await.unwrap().into_inner();
     let kinds: Vec<Kind> = history.events.iter().map(wire::HistoryEvent::kind).collect();
-    assert_eq!(kinds[..3], [Kind::Stored, Kind::HandedOut, Kind::Acked]);
+    assert_eq!(kinds[..3], [Kind::Stored, Kind::Delivered, Kind::Acked]);
     assert!(history.events[0].time_ms > 0, "the entry must be read from the store: {history:?}");
 }
 

@@ -166,7 +166,7 @@ async fn fifo_sends_survive_a_kill(ctx: &TestContext<'_>, distance: usize) -> an
     eventually("all brokers in the routes", ROUTE_TIMEOUT, async || {
         let routes = cluster.routes().await?;
         let unreachable =
-            routes.iter().flatten().flat_map(|item| &item.members).find(|item| item.is_silent);
+            routes.iter().flatten().flat_map(|item| &item.members).find(|item| item.is_unavailable);
         ensure!(unreachable.is_none(), "{unreachable:?}");
         Ok(())
     })

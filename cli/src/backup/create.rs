@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    BackupSource, BeginBackupRequest, NoteBackupRequest, ReadLogRequest, ReadSnapshotFileRequest,
+    BackupSource, BeginBackupRequest, ReadLogRequest, ReadSnapshotFileRequest, RecordBackupRequest,
 };
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::Frame;
@@ -79,8 +79,8 @@ pub async fn create(
         ..Manifest::new()
     };
     manifest.write(store).await?;
-    let request = NoteBackupRequest { begun_ms };
-    if let Err(error) = transfer.node.call(request, AdminClient::note_backup).await {
+    let request = RecordBackupRequest { begun_ms };
+    if let Err(error) = transfer.node.call(request, AdminClient::record_backup).await {
         tracing::warn!(%error, "backup complete, but failed to update raftmq_backup_age_seconds");
     }
     Ok(manifest)

@@ -219,7 +219,7 @@ fn routes_view(listed: &ListRoutesResponse) -> serde_json::Value {
             "topic_count": route.topics.len(),
         })
     });
-    json!({ "routes": routes.collect::<Vec<_>>(), "silent_broker_groups": listed.silent_broker_groups })
+    json!({ "routes": routes.collect::<Vec<_>>(), "unreachable_broker_groups": listed.unreachable_broker_groups })
 }
 
 /// Reads `/metrics` in plaintext. With HTTP/1.0, the body ends with the connection.

@@ -258,7 +258,7 @@ impl Collector {
             let mut listed = probe::broker_groups(address).await.map_err(cause);
             let (expired_groups, missing_topics) = match &mut listed {
                 Ok(Some(listed)) => (
-                    mem::take(&mut listed.silent_broker_groups),
+                    mem::take(&mut listed.unreachable_broker_groups),
                     mem::take(&mut listed.missing_topics),
                 ),
                 _ => Default::default(),
@@ -292,7 +292,7 @@ async fn describe_one_part(
         let part = scoped(admin, &name).call(request.clone(), AdminClient::describe_topic).await;
         parts.extend(part.map(|part| (name, part)));
     }
-    let chosen = parts.into_iter().max_by_key(|(_, part)| !part.refused.is_empty());
+    let chosen = parts.into_iter().max_by_key(|(_, part)| !part.block_reason.is_empty());
     Ok(chosen.unwrap_or((String::new(), whole)))
 }
 

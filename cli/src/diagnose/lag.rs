@@ -191,8 +191,8 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
         };
         return Finding::new(format!("{name} is not behind{skipped}"), describe);
     }
-    if !described.refused.is_empty() {
-        let cause = format!("messages are not delivered: {}", described.refused);
+    if !described.block_reason.is_empty() {
+        let cause = format!("messages are not delivered: {}", described.block_reason);
         return Finding::new(cause, "raftmq cluster status");
     }
     let limit = group.receive_rate_max;
@@ -507,8 +507,9 @@ mod tests {
     fn rate_limit_and_full_disk_are_diagnosed() {
         let found = diagnose_after(|group| group.group.as_mut().unwrap().receive_rate_max = 21);
         assert_eq!(found.fix, "raftmq group update readers --max-receive-rate 42");
-        let found =
-            diagnose_after(|group| group.refused = "the disk of node 1 is nearly full".to_owned());
+        let found = diagnose_after(|group| {
+            group.block_reason = "the disk of node 1 is nearly full".to_owned()
+        });
         assert!(found.problem.ends_with("the disk of node 1 is nearly full"), "{found:?}");
     }
 

@@ -164,8 +164,8 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
             format!("raftmq topic update {quoted_name} --permission read-write"),
         );
     }
-    if !described.refused.is_empty() {
-        return Finding::new(format!("all sends are rejected: {}", described.refused), status);
+    if !described.block_reason.is_empty() {
+        return Finding::new(format!("all sends are rejected: {}", described.block_reason), status);
     }
     if let Some(found) = observations.sender.as_ref().and_then(|sender| check_sender(sender, name))
     {
@@ -414,9 +414,9 @@ mod tests {
     #[test]
     fn full_disk_diagnosis_quotes_the_broker() {
         let mut observations = recorded();
-        let refused = "the disk of node 1 (/data) is nearly full".to_owned();
+        let block_reason = "the disk of node 1 (/data) is nearly full".to_owned();
         observations.after =
-            TopicSample::Topic(DescribeTopicResponse { refused, ..described(560) });
+            TopicSample::Topic(DescribeTopicResponse { block_reason, ..described(560) });
         let found = diagnose(&observations);
         assert!(found.problem.ends_with("the disk of node 1 (/data) is nearly full"), "{found:?}");
     }

@@ -332,7 +332,7 @@ fn missing_broker_group_is_named_until_it_is_forgotten() {
         assert!(!text.contains("check `raftmq cluster status`"), "{line}: {text}");
     }
     assert_eq!(get(a, "topics/ordered")["error"]["code"], "UNAVAILABLE");
-    assert_eq!(get(a, "cluster/broker-groups")["silent_broker_groups"], json!(["b"]));
+    assert_eq!(get(a, "cluster/broker-groups")["unreachable_broker_groups"], json!(["b"]));
 
     a.ok("cluster drain-broker-group b --forget");
     a.ok("topic create v");

@@ -295,7 +295,7 @@ groups:
           summary: "Requests on {{ $labels.instance }} timed out waiting for a leader."
           runbook_url: docs/guides/runbooks.md#raftmqrequestswithoutleader
       - alert: RaftmqConnectionsRefused
-        expr: sum by (job, instance, port) (rate(raftmq_connections_refused_total{reason="too_many_connections"}[5m])) > 0 or sum by (job, instance, port) (rate(raftmq_accept_errors_total[5m])) > 0
+        expr: sum by (job, instance, port) (rate(raftmq_connections_rejected_total{reason="too_many_connections"}[5m])) > 0 or sum by (job, instance, port) (rate(raftmq_accept_errors_total[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -32,21 +32,21 @@ impl RouteTable {
     /// name or that hold data of another cluster, so that no admin request reaches them by mistake.
     pub fn nodes(&self, now: Instant) -> Vec<DiscoveredNode> {
         let listed = self.nodes.values().filter_map(|(node, announced_at)| {
-            let is_silent = now >= *announced_at + NODE_TTL;
+            let is_unavailable = now >= *announced_at + NODE_TTL;
             let is_live = self.is_live(&node.broker_group, now);
             let owner = self.owners.get(&node.broker_group).filter(|owner| {
                 is_live || !owner.is_draining && now < owner.last_seen + UNREACHABLE_GROUP_TTL
             });
             let is_listed = match owner {
                 Some(owner) if owner.addresses.contains(&node.client_address) => true,
-                _ if is_silent => false,
+                _ if is_unavailable => false,
                 Some(_) if is_live => !node.is_serving,
                 _ => {
                     let cluster_id = self.cluster_id(&node.cluster, now);
                     cluster_id == 0 || [0, cluster_id].contains(&node.cluster_id)
                 }
             };
-            is_listed.then(|| DiscoveredNode { is_silent, ..node.clone() })
+            is_listed.then(|| DiscoveredNode { is_unavailable, ..node.clone() })
         });
         listed.collect()
     }
@@ -83,7 +83,7 @@ mod tests {
         }
         let listed = |now| {
             let nodes = table.nodes(now).into_iter();
-            nodes.map(|node| (node.client_address, node.is_silent)).collect::<Vec<_>>()
+            nodes.map(|node| (node.client_address, node.is_unavailable)).collect::<Vec<_>>()
         };
         assert_eq!(listed(now), [("a:1".into(), false), ("waiting:1".into(), false)]);
         assert_eq!(listed(now + 2 * NODE_TTL), [("a:1".into(), true)]);

@@ -91,8 +91,8 @@ impl NameServer for Registry {
             // retries every 2 s.
             Err(error) => debug!(group, term, leader_id, %error, "registration rejected"),
         }
-        let refusal = result.err().map_or_else(String::new, |error| error.to_string());
-        Ok(Response::new(RegisterResponse { refusal, needs_topics }))
+        let rejection = result.err().map_or_else(String::new, |error| error.to_string());
+        Ok(Response::new(RegisterResponse { rejection, needs_topics }))
     }
 
     async fn announce_node(
@@ -110,12 +110,12 @@ impl NameServer for Registry {
     ) -> Result<Response<ListRoutesResponse>, Status> {
         let copy = |groups: Vec<RouteSnapshot>| groups.into_iter().map(ListedRoute::from).collect();
         let routes = self.table.list(copy).await?;
-        let silent_groups = self.table.read(RouteTable::unreachable_groups);
+        let unreachable_broker_groups = self.table.read(RouteTable::unreachable_groups);
         let missing_topics = self.table.missing_topics();
         let response = ListRoutesResponse {
             http_port: self.http_port.into(),
             routes,
-            silent_broker_groups: silent_groups,
+            unreachable_broker_groups: unreachable_broker_groups,
             missing_topics,
         };
         self.table.responses.respond(&request, response)
@@ -134,7 +134,7 @@ impl NameServer for Registry {
         let response = self.table.read(|table, now| ListClusterResponse {
             broker_groups: table.cluster(query, now),
             cluster_id: table.cluster_id(&query.cluster, now),
-            silent_broker_groups: table.unreachable_groups_of(&query.cluster, now),
+            unreachable_broker_groups: table.unreachable_groups_of(&query.cluster, now),
             incomplete: String::new(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         });

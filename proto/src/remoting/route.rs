@@ -57,7 +57,7 @@ pub const PORT_STEP: u32 = 3;
 /// the leader fails, so it is the likeliest next leader.
 pub fn address(route: &GroupRoute, broker_index: u32) -> String {
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
-    members.retain(|member| !member.is_silent && member.node_id != route.leader_id);
+    members.retain(|member| !member.is_unavailable && member.node_id != route.leader_id);
     members.sort_by_key(|member| Reverse(member.node_id));
     if members.len() < 2 {
         members.extend(route.leader());
@@ -257,7 +257,7 @@ mod tests {
             node_id,
             client_address: format!("10.0.0.{node_id}:8081"),
             remoting_port: 1,
-            is_silent: unreachable.contains(&node_id),
+            is_unavailable: unreachable.contains(&node_id),
             ..Default::default()
         };
         let members = [1, 2, 3].map(member).to_vec();

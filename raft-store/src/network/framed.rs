@@ -38,7 +38,7 @@ pub(super) async fn connect(
     target: TargetIdentity,
 ) -> Result<FramedStream, Status> {
     let (stream, response) =
-        introduce(address, purpose, target).await.map_err(broken_connection)?;
+        handshake(address, purpose, target).await.map_err(broken_connection)?;
     if response.rejection.is_empty() {
         Ok(stream)
     } else {
@@ -46,7 +46,7 @@ pub(super) async fn connect(
     }
 }
 
-async fn introduce(
+async fn handshake(
     address: String,
     purpose: Purpose,
     target: TargetIdentity,

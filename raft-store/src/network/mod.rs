@@ -251,8 +251,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         message.set_timeout(option.hard_ttl());
         let response =
             self.client().transfer_leader(message).await.map_err(rpc_error)?.into_inner();
-        if !response.refusal.is_empty() {
-            return Err(RPCError::Network(NetworkError::from_string(response.refusal)));
+        if !response.rejection.is_empty() {
+            return Err(RPCError::Network(NetworkError::from_string(response.rejection)));
         }
         Ok(Ok(()))
     }

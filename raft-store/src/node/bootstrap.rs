@@ -110,8 +110,8 @@ async fn is_sole_instance(member: &Member) -> bool {
         return true;
     };
     match reason {
-        Reason::MustEnd => member.stop_permanently(message).await,
-        Reason::NotNow | Reason::NotAMember => member.set_problem(PROBLEM_SOURCE, message),
+        Reason::Fatal => member.stop_permanently(message).await,
+        Reason::RetryLater | Reason::NotAMember => member.set_problem(PROBLEM_SOURCE, message),
     }
     false
 }
@@ -279,7 +279,7 @@ async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
                         peer_address: response.leader_peer_address.clone(),
                     };
                 }
-                problem = response.refusal.clone();
+                problem = response.rejection.clone();
                 handle_join_response(member, response).await;
             }
             Err(error) => tracing::debug!(contact, error, "join request failed"),
@@ -334,11 +334,11 @@ async fn handle_join_response(member: &Member, response: wire::JoinResponse) {
     if member.is_member() && response.epoch > member.log.identity().epoch {
         return member.rejoin_after_rollback(response.epoch).await;
     }
-    if !response.refusal.is_empty() {
+    if !response.rejection.is_empty() {
         return match response.reason() {
-            Reason::NotNow => (),
+            Reason::RetryLater => (),
             Reason::NotAMember => member.leave_group().await,
-            Reason::MustEnd => member.stop_permanently(response.refusal).await,
+            Reason::Fatal => member.stop_permanently(response.rejection).await,
         };
     }
     member.confirm();
@@ -346,7 +346,7 @@ async fn handle_join_response(member: &Member, response: wire::JoinResponse) {
         return;
     }
     let group_id = response.broker_group_id;
-    if let Some(initial) = response.founding_membership.filter(|_| member.log.last().is_none()) {
+    if let Some(initial) = response.initial_membership.filter(|_| member.log.last().is_none()) {
         return store_first_entry(member, group_id, types::nodes_from_wire(initial.nodes)).await;
     }
     if response.is_voter {

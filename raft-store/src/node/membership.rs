@@ -78,22 +78,23 @@ impl Member {
     /// Handles a join request.
     pub(crate) async fn handle_join(&self, request: wire::JoinRequest) -> wire::JoinResponse {
         let error = self.process_join(&request).await.err();
-        let JoinError(reason, refusal) = error.unwrap_or(JoinError(Reason::NotNow, String::new()));
+        let JoinError(reason, rejection) =
+            error.unwrap_or(JoinError(Reason::RetryLater, String::new()));
         let metrics = self.server_metrics();
         let stored = &metrics.membership_config;
         let leader_id = metrics.current_leader.unwrap_or(0);
         let leader = self.address_book.get(leader_id).unwrap_or_default();
-        let is_initial = refusal.is_empty() && stored.log_id().is_some_and(|id| id.index == 0);
+        let is_initial = rejection.is_empty() && stored.log_id().is_some_and(|id| id.index == 0);
         let initial = is_initial.then(|| types::membership_to_wire(stored.membership()));
         let recorded = stored.get_node(&request.node_id);
         let recorded = recorded.filter(|node| node.volume_id == request.volume_id);
         wire::JoinResponse {
-            is_voter: refusal.is_empty() && stored.voter_ids().any(|id| id == request.node_id),
-            refusal,
+            is_voter: rejection.is_empty() && stored.voter_ids().any(|id| id == request.node_id),
+            rejection,
             leader_peer_address: leader.peer_address,
             broker_group_id: self.broker_group_id(),
             reason: reason.into(),
-            founding_membership: initial,
+            initial_membership: initial,
             leader_id,
             leader_term: metrics.vote.leader_id.term,
             epoch: recorded.map_or(0, |node| node.epoch),
@@ -104,7 +105,7 @@ impl Member {
         let config = &self.config;
         let group_id = self.broker_group_id();
         let node_id = request.node_id;
-        let retry_later = |text: String| Err(JoinError(Reason::NotNow, text));
+        let retry_later = |text: String| Err(JoinError(Reason::RetryLater, text));
         let not_a_member = |text: String| Err(JoinError(Reason::NotAMember, text));
         if request.encoded_len() > JOIN_BYTES_MAX {
             return retry_later(format!("join request exceeds the {JOIN_BYTES_MAX}-byte limit"));
@@ -182,7 +183,7 @@ impl Member {
         }
         if probe_address(&moved, request).await? != AddressOwner::Requester {
             let text = format!("this node is unreachable at its address {}", moved.peer_address);
-            return Err(JoinError(Reason::NotNow, text));
+            return Err(JoinError(Reason::RetryLater, text));
         }
         if !types::is_same_endpoint(&current, &moved) {
             tracing::info!(node_id, address = moved.peer_address, "member address changed");
@@ -209,7 +210,7 @@ impl Member {
         request: &wire::JoinRequest,
     ) -> Result<(), JoinError> {
         let Ok(_guard) = self.replacement_lock.try_lock() else {
-            return Err(JoinError(Reason::NotNow, "another node is being replaced".to_owned()));
+            return Err(JoinError(Reason::RetryLater, "another node is being replaced".to_owned()));
         };
         let current = self.address_book.get(request.node_id).unwrap_or_else(|| known.clone());
         let since = raftmq_env::time::Instant::now();
@@ -224,7 +225,7 @@ impl Member {
 
     /// Records a member's volume, addresses and feature level (format version) in the membership.
     async fn record_member(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
-        let retry_later = |error: ChangeError| JoinError(Reason::NotNow, error.to_string());
+        let retry_later = |error: ChangeError| JoinError(Reason::RetryLater, error.to_string());
         let (_guard, metrics) = self.begin_change().await.map_err(retry_later)?;
         let node_id = request.node_id;
         let stored = &metrics.membership_config;
@@ -233,7 +234,7 @@ impl Member {
         };
         let updated = updated_node(request, known);
         feature_level::check(stored.membership(), node_id, &updated)
-            .map_err(|reason| JoinError(Reason::MustEnd, reason))?;
+            .map_err(|reason| JoinError(Reason::Fatal, reason))?;
         let mut based_on = *stored.log_id();
         // A voter with a new volume is demoted before that volume is recorded. It is not removed,
         // so that it remains a member if this leader fails between the two changes.
@@ -313,7 +314,7 @@ async fn probe_address(
             shell_quote(&request.peer_address),
             shell_quote(&request.broker_group)
         );
-        Err(JoinError(Reason::MustEnd, text))
+        Err(JoinError(Reason::Fatal, text))
     };
     match request_status(address, STATUS_TIMEOUT).await {
         Ok(status) if status.run_id == request.run_id => Ok(AddressOwner::Requester),
@@ -326,7 +327,7 @@ async fn probe_address(
                 "the process with node id {node_id} accepts connections at {address} but does not \
                  respond; stop it first"
             );
-            Err(JoinError(Reason::NotNow, text))
+            Err(JoinError(Reason::RetryLater, text))
         }
         Err(_) => Ok(AddressOwner::Unreachable),
     }

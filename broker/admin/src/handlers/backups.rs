@@ -40,12 +40,12 @@ pub async fn read_log(
 
 pub async fn record(
     node: &Node,
-    request: wire::NoteBackupRequest,
-) -> Result<wire::NoteBackupResponse, Status> {
+    request: wire::RecordBackupRequest,
+) -> Result<wire::RecordBackupResponse, Status> {
     let backup = wire::RecordBackup {
         broker_group_id: node.raft.broker_group_id(),
         begun_ms: request.begun_ms,
     };
     propose(node, &Command::RecordBackup(backup)).await?;
-    Ok(wire::NoteBackupResponse {})
+    Ok(wire::RecordBackupResponse {})
 }

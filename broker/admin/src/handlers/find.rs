@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
-use raftmq_proto::raftmq::found_message::Whereabouts;
+use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_raft_store::LogIndex;
@@ -86,20 +86,22 @@ pub async fn find(
         let search = Search { node, topic, queues, count, queue_id, omit_bodies, bytes };
         match &query {
             Query::MessageId(id) => Ok((search.by_id(id)?, false, None)),
-            Query::Key(key) => search.by_key(key).map(|(found, cut)| (found, cut, None)),
-            Query::Scan(scan) => search.scan(scan, now_ms),
-            Query::Unindexed(scan) => {
-                search.scan(scan, now_ms).map(|(found, cut, _)| (found, cut, None))
+            Query::Key(key) => {
+                search.by_key(key).map(|(found, is_truncated)| (found, is_truncated, None))
             }
+            Query::Scan(scan) => search.scan(scan, now_ms),
+            Query::Unindexed(scan) => search
+                .scan(scan, now_ms)
+                .map(|(found, is_truncated, _)| (found, is_truncated, None)),
         }
     };
-    let (found, cut, scan) = run_blocking(node, search).await?;
+    let (found, is_truncated, scan) = run_blocking(node, search).await?;
     let records = found.iter().flat_map(|found| &found.message).map(|queued| &queued.message);
     let conversion = Conversion::new(Protocol::Grpc, records);
     let topic = request.topic;
     let convert = move || found.into_iter().map(|found| found.into_wire(&topic)).collect();
     let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
-    Ok(wire::FindMessagesResponse { messages, cut, scan, ..Default::default() })
+    Ok(wire::FindMessagesResponse { messages, is_truncated, scan, ..Default::default() })
 }
 
 enum Query {
@@ -188,17 +190,17 @@ impl Search<'_> {
         if let Some(timer) = &dedup_entry.timer {
             match state::timer(store, timer) {
                 Some((_, entry)) => {
-                    found.set_whereabouts(Whereabouts::Delayed);
+                    found.set_message_state(MessageState::Delayed);
                     found.next_ms = timer.due_ms;
                     message = self.read_pending(&entry)?;
                 }
                 None if key_index::is_recalled(store, timer) => {
-                    found.set_whereabouts(Whereabouts::Recalled);
+                    found.set_message_state(MessageState::Recalled);
                 }
-                None => found.set_whereabouts(Whereabouts::Gone),
+                None => found.set_message_state(MessageState::Gone),
             }
         } else if let Some(half) = key_index::half_message(store, self.topic.id(), message_id) {
-            found.set_whereabouts(Whereabouts::Half);
+            found.set_message_state(MessageState::Half);
             found.checks = half.checks;
             found.next_ms = half.timer.map_or(0, |timer| timer.due_ms);
             let timer = half.timer.and_then(|timer| state::timer(store, &timer));
@@ -208,11 +210,13 @@ impl Search<'_> {
             }
         } else {
             let ended = key_index::transaction_outcome(store, self.topic.id(), message_id);
-            found.set_whereabouts(match ended.as_ref().map(wire::TransactionOutcomeRecord::how) {
-                Some(Outcome::RolledBack) => Whereabouts::RolledBack,
-                Some(Outcome::GivenUp) => Whereabouts::GivenUp,
-                Some(Outcome::Committed | Outcome::Unknown) | None => Whereabouts::Gone,
-            });
+            found.set_message_state(
+                match ended.as_ref().map(wire::TransactionOutcomeRecord::outcome) {
+                    Some(Outcome::RolledBack) => MessageState::RolledBack,
+                    Some(Outcome::ChecksExhausted) => MessageState::ChecksExhausted,
+                    Some(Outcome::Committed | Outcome::Unknown) | None => MessageState::Gone,
+                },
+            );
             found.since_ms = ended.map_or(found.since_ms, |ended| ended.ended_ms);
         }
         Ok(Found { details: found, message })
@@ -295,9 +299,9 @@ impl Search<'_> {
 
     fn describe_deleted(&self, queue_id: QueueId, offset: QueueOffset, since_ms: u64) -> Found {
         let is_expired = has_expired(self.node, self.topic.id(), queue_id, offset);
-        let whereabouts = if is_expired { Whereabouts::Expired } else { Whereabouts::Gone };
+        let message_state = if is_expired { MessageState::Expired } else { MessageState::Gone };
         let details = wire::FoundMessage {
-            whereabouts: whereabouts.into(),
+            message_state: message_state.into(),
             queue_id: Some(queue_id.get()),
             offset: Some(offset.get()),
             since_ms,
@@ -323,7 +327,7 @@ impl Search<'_> {
         let mut copies = requeued(self.node, entry.log_index, entry.offset);
         copies.retain(|copy| !copy.is_same_position(&own));
         let details = wire::FoundMessage {
-            whereabouts: Whereabouts::InQueue.into(),
+            message_state: MessageState::InQueue.into(),
             queue_id: Some(queue_id.get()),
             offset: Some(offset.get()),
             since_ms: entry.stored_ms,

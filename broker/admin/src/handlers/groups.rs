@@ -252,12 +252,13 @@ pub async fn describe(
         })
     });
     let unreadable = || node.raft.tier_read_failure().filter(|_| has_remote_backlog);
-    let refused = node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
+    let block_reason =
+        node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
     Ok(wire::DescribeGroupResponse {
         group,
         progress,
         clients,
-        refused,
+        block_reason,
         filters,
         expired,
         unreadable_topics,

@@ -249,18 +249,18 @@ impl Scan<'_> {
         let mut next = from.get();
         self.observe();
         while next < self.end && !(next > self.explained_after.get() && self.is_explained()) {
-            response.cut = response.read_entries >= ENTRIES_MAX
+            response.is_truncated = response.read_entries >= ENTRIES_MAX
                 || response.read_bytes >= BYTES_MAX
                 || started.elapsed() >= SCAN_TIMEOUT
                 || self.history.is_full();
-            if response.cut {
+            if response.is_truncated {
                 break;
             }
             let frames =
                 self.node.raft.read_entries(next..self.end, CHUNK_BYTES).map_err(data_loss)?;
             if frames.is_empty() {
                 // A snapshot installation or retention has removed the entries during the scan.
-                response.cut = true;
+                response.is_truncated = true;
                 break;
             }
             let has_sends = self.states.iter().any(|(_, id, _)| self.may_send_back(*id));
@@ -294,7 +294,7 @@ impl Scan<'_> {
         let outcome = |(index, group_id, state): &(usize, GroupId, wire::GroupState)| {
             let place = Some(self.history.names.position(&self.history.positions[*index]));
             // A reset in the entries that were not replayed may have changed the outcome.
-            if response.cut && self.last_reset(*index, *group_id) >= Some(LogIndex(next)) {
+            if response.is_truncated && self.last_reset(*index, *group_id) >= Some(LogIndex(next)) {
                 return wire::GroupState { place, ..state.clone() };
             }
             wire::GroupState { place, ..self.outcome(*index, *group_id, state, next >= self.end) }
@@ -395,7 +395,7 @@ impl Scan<'_> {
         (outcome.attempt, outcome.until_ms) = (end.attempt, end.until_ms);
         outcome.set_state(match end.kind() {
             Kind::Acked => State::Acknowledged,
-            Kind::PassedOver => State::Filtered,
+            Kind::Filtered => State::Filtered,
             Kind::OffsetReset => State::SkippedByReset,
             Kind::StartedAfter => State::StartedAfter,
             Kind::OffsetCommitted => State::OffsetCommitted,

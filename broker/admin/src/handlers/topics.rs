@@ -461,7 +461,7 @@ pub async fn describe(
         topic: Some(topic_to_wire(topic)),
         queues: queues.collect(),
         groups: groups.into_iter().collect(),
-        refused: node.disk_budget.send_block_reason().unwrap_or_default(),
+        block_reason: node.disk_budget.send_block_reason().unwrap_or_default(),
         ..Default::default()
     })
 }

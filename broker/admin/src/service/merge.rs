@@ -202,7 +202,7 @@ pub(super) fn topic(
     parts: Parts<wire::DescribeTopicResponse>,
 ) -> Merged<wire::DescribeTopicResponse> {
     let parts = parts.label(|part, name| {
-        label_text(&mut part.refused, name);
+        label_text(&mut part.block_reason, name);
         for queue in &mut part.queues {
             name.clone_into(&mut queue.broker_group);
         }
@@ -211,7 +211,7 @@ pub(super) fn topic(
         add_topic(sum.topic.get_or_insert_default(), part.topic.unwrap_or_default());
         sum.queues.extend(part.queues);
         sum.groups.extend(part.groups);
-        first_text(&mut sum.refused, part.refused);
+        first_text(&mut sum.block_reason, part.block_reason);
     });
     sort_unique(&mut merged.groups);
     Ok(wire::DescribeTopicResponse { missing_broker_groups, ..merged })
@@ -267,7 +267,7 @@ pub(super) fn group(
     parts: Parts<wire::DescribeGroupResponse>,
 ) -> Merged<wire::DescribeGroupResponse> {
     let parts = parts.label(|part, name| {
-        label_text(&mut part.refused, name);
+        label_text(&mut part.block_reason, name);
         for queue in &mut part.progress {
             name.clone_into(&mut queue.broker_group);
         }
@@ -278,7 +278,7 @@ pub(super) fn group(
         sum.filters.extend(part.filters);
         sum.expired.extend(part.expired);
         sum.unreadable_topics.extend(part.unreadable_topics);
-        first_text(&mut sum.refused, part.refused);
+        first_text(&mut sum.block_reason, part.block_reason);
     });
     merged.progress.sort_by(|left, right| left.topic.cmp(&right.topic));
     // A client connects to every broker group, so it appears in several responses.
@@ -381,7 +381,7 @@ merge! {
     looked_up(request: FindMessagesRequest) -> FindMessagesResponse, label messages,
     add |sum, part| {
         sum.messages.extend(part.messages);
-        sum.cut |= part.cut;
+        sum.is_truncated |= part.is_truncated;
     },
     finish |merged| {
         merged.messages.sort_by_key(|found| Reverse(found.since_ms));
@@ -417,7 +417,7 @@ fn scanned(
     for (name, part) in parts.found {
         let progress = part.scan.unwrap_or_default();
         if progress.remaining_count > 0 {
-            horizon = horizon.min((rank(progress.next_ms), part.cut));
+            horizon = horizon.min((rank(progress.next_ms), part.is_truncated));
         }
         messages.extend(part.messages.into_iter().map(|found| (stops.len(), found)));
         stops.push((name, progress));
@@ -430,7 +430,7 @@ fn scanned(
     });
     let fitting = fitting.count();
     let in_order = messages.partition_point(|(_, found)| rank(found.since_ms) <= horizon.0);
-    let cut = horizon.1 && in_order <= fitting && in_order < count;
+    let is_truncated = horizon.1 && in_order <= fitting && in_order < count;
     for (part, omitted) in messages.split_off(fitting.min(in_order)).into_iter().rev() {
         let end_cursor = std::mem::take(&mut stops[part].1.end_cursor);
         stops[part].1 = wire::ScanProgress { end_cursor, ..omitted.before.unwrap_or_default() };
@@ -459,7 +459,12 @@ fn scanned(
     };
     let messages = messages.into_iter().map(label).collect();
     let missing_broker_groups = parts.missing;
-    Ok(wire::FindMessagesResponse { messages, cut, scan: Some(sum), missing_broker_groups })
+    Ok(wire::FindMessagesResponse {
+        messages,
+        is_truncated,
+        scan: Some(sum),
+        missing_broker_groups,
+    })
 }
 
 pub(super) fn history(

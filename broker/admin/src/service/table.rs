@@ -184,7 +184,7 @@ admin_methods! {
     list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(local), reserves READ_BYTES }
     update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }
 
-    note_backup(NoteBackupRequest) -> NoteBackupResponse { backups::record, Leader }
+    record_backup(RecordBackupRequest) -> RecordBackupResponse { backups::record, Leader }
     // Server-streaming methods, which run on the node that receives the request.
     [
         begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin, holds 0 }

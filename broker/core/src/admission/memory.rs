@@ -297,7 +297,7 @@ pub fn request_budget_exceeded() -> RequestError {
 
 /// Returns the error for a client that has exhausted its response budget.
 pub fn response_budget_exceeded() -> RequestError {
-    RequestError::over_limit(Limit::Answers)
+    RequestError::over_limit(Limit::ResponseBytes)
 }
 
 #[cfg(test)]

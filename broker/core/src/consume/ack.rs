@@ -148,7 +148,7 @@ pub struct ForwardToDeadLetter {
 }
 
 impl BrokerRequest for ForwardToDeadLetter {
-    const NAME: &'static str = "give-up";
+    const NAME: &'static str = "forward-to-dead-letter";
     type Response = ();
 
     fn resources(&self) -> Resources<'_> {

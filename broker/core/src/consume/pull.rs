@@ -132,7 +132,7 @@ impl ReportPull {
 }
 
 impl BrokerRequest for ReportPull {
-    const NAME: &'static str = "note-pull";
+    const NAME: &'static str = "report-pull";
     type Response = bool;
 
     fn is_multiplexed(&self) -> bool {

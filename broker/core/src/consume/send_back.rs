@@ -56,7 +56,7 @@ pub struct SendBack {
 }
 
 impl BrokerRequest for SendBack {
-    const NAME: &'static str = "give-back";
+    const NAME: &'static str = "send-back";
     type Response = ();
 
     fn resources(&self) -> Resources<'_> {

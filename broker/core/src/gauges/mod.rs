@@ -46,7 +46,7 @@ fn write_process(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     page.add_gauge("raftmq_healthy", &[], status.warnings.is_empty().into());
     let components = [
         ("requests", node.memory.request_bytes() as u64),
-        ("answers", node.memory.response_bytes() as u64),
+        ("responses", node.memory.response_bytes() as u64),
         ("clients", node.clients.bytes() as u64),
         ("filters", node.memory.state.filter_bytes() as u64),
     ];

@@ -336,7 +336,7 @@ impl History {
             && state.delivery.as_ref().is_some_and(|delivery| delivery.is_visible(time_ms))
         {
             state.delivery = None;
-            events.push((Kind::PassedOver, 0));
+            events.push((Kind::Filtered, 0));
         }
         if part.reread.contains(&offset)
             && let Some(record) =
@@ -349,7 +349,7 @@ impl History {
         if part.again.contains(&offset) {
             match state.delivery.as_ref().and_then(|delivery| context.next_delivery(delivery)) {
                 Some(record) => {
-                    events.push((Kind::HandedOut, record.attempt));
+                    events.push((Kind::Delivered, record.attempt));
                     state.delivery = Some(record.into());
                 }
                 None => rejected = Some(context.first_delivery(0)),
@@ -374,10 +374,10 @@ impl History {
                     (Kind::HeldBack, Some(Delivery::Deferred { message_group_hash: 0 }))
                 } else if part.taken.contains(&offset) {
                     let is_import = pop.imported_attempts > 0;
-                    let kind = if is_import { Kind::HeldBack } else { Kind::HandedOut };
+                    let kind = if is_import { Kind::HeldBack } else { Kind::Delivered };
                     (kind, Some(context.first_delivery(0).into()))
                 } else {
-                    (Kind::PassedOver, None)
+                    (Kind::Filtered, None)
                 };
                 events.push((kind, delivery.as_ref().map_or(0, Delivery::attempt)));
                 (state.delivery, state.end) = (delivery, None);
@@ -396,7 +396,7 @@ impl History {
         let group_id = pop.group_id();
         for (kind, attempt) in events {
             match kind {
-                Kind::PassedOver => self.push_end(index, group_id, kind, |_| ()),
+                Kind::Filtered => self.push_end(index, group_id, kind, |_| ()),
                 Kind::StartedAfter => {
                     self.push_end(index, group_id, kind, |event| event.cursor = part.from_offset);
                 }
@@ -405,7 +405,7 @@ impl History {
             }
         }
         if let Some(record) = rejected {
-            let mut event = self.event(Kind::HandedOut, &self.positions[index]);
+            let mut event = self.event(Kind::Delivered, &self.positions[index]);
             (event.group, event.attempt) = (self.names.group(group_id), record.attempt);
             describe(&mut event);
             self.group_states.entry((index, group_id)).or_default().rejected =
@@ -422,7 +422,7 @@ impl History {
         let attempt = delivery.attempt();
         if delivery.is_receipt_valid(receipt.nonce, time_ms) {
             state.delivery = None;
-            let kind = if ack.filtered { Kind::PassedOver } else { Kind::Acked };
+            let kind = if ack.filtered { Kind::Filtered } else { Kind::Acked };
             self.push_end(index, receipt.group_id(), kind, |event| event.attempt = attempt);
         } else {
             self.push_event(index, receipt.group_id(), Kind::TooLate, attempt);
@@ -700,7 +700,7 @@ mod tests {
         let predicted = wire::QueuePop { predicted_tags: vec![0], ..first_delivery(4, 5) };
         let commands =
             vec![(100, pop(predicted, 200, "")), (100, pop(first_delivery(4, 6), 200, ""))];
-        assert_eq!(replay(commands), [(Kind::HandedOut, 1)]);
+        assert_eq!(replay(commands), [(Kind::Delivered, 1)]);
     }
 
     #[test]
@@ -722,7 +722,7 @@ mod tests {
             (203, ack(15)),
         ];
         let expected =
-            [(Kind::HandedOut, 1), (Kind::HandedOut, 2), (Kind::TooLate, 2), (Kind::Acked, 2)];
+            [(Kind::Delivered, 1), (Kind::Delivered, 2), (Kind::TooLate, 2), (Kind::Acked, 2)];
         assert_eq!(replay(commands), expected);
     }
 
@@ -740,7 +740,7 @@ mod tests {
     fn acknowledgement_by_the_leader_is_reported_as_filtering() {
         let ack = Command::Ack(wire::Ack { receipt: Some(receipt(11)), filtered: true });
         let events = replay(vec![(1, pop(first_delivery(0, 8), 9, "")), (2, ack)]);
-        assert_eq!(events.last(), Some(&(Kind::PassedOver, 1)));
+        assert_eq!(events.last(), Some(&(Kind::Filtered, 1)));
     }
 
     #[test]
@@ -781,8 +781,8 @@ mod tests {
             ];
             replay(commands).last().copied()
         };
-        assert_eq!(change(true), Some((Kind::HandedOut, 1)));
-        assert_eq!(change(false), Some((Kind::HandedOut, 2)));
+        assert_eq!(change(true), Some((Kind::Delivered, 1)));
+        assert_eq!(change(false), Some((Kind::Delivered, 2)));
     }
 
     #[test]
@@ -802,19 +802,19 @@ mod tests {
             (28, Command::Ack(wire::Ack { receipt: Some(receipt(12)), filtered: false })),
         ];
         let changed = (Kind::InvisibleChanged, 1);
-        assert_eq!(replay(commands), [(Kind::HandedOut, 1), changed, changed, (Kind::Acked, 1)]);
+        assert_eq!(replay(commands), [(Kind::Delivered, 1), changed, changed, (Kind::Acked, 1)]);
         let late =
             vec![(1, pop(first_delivery(0, 8), 9, "")), (2, change(11, 19)), (19, change(11, 29))];
-        assert_eq!(replay(late), [(Kind::HandedOut, 1), changed, (Kind::TooLate, 1)]);
+        assert_eq!(replay(late), [(Kind::Delivered, 1), changed, (Kind::TooLate, 1)]);
     }
 
     #[test]
     fn unmatched_messages_are_skipped_and_deferred_ones_delivered_later() {
         let unwanted = wire::QueuePop { taken: Vec::new(), ..first_delivery(0, 8) };
-        assert_eq!(replay(vec![(1, pop(unwanted, 9, ""))]), [(Kind::PassedOver, 0)]);
+        assert_eq!(replay(vec![(1, pop(unwanted, 9, ""))]), [(Kind::Filtered, 0)]);
         let deferred = wire::QueuePop { held: vec![5], ..first_delivery(0, 8) };
         let commands = vec![(1, pop(deferred, 9, "")), (2, pop(redelivery(), 9, ""))];
-        assert_eq!(replay(commands), [(Kind::HeldBack, 0), (Kind::HandedOut, 1)]);
+        assert_eq!(replay(commands), [(Kind::HeldBack, 0), (Kind::Delivered, 1)]);
     }
 
     #[test]
@@ -845,7 +845,7 @@ mod tests {
         }
         let events = history.into_events();
         let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
-        assert_eq!(kinds, [Kind::HandedOut, Kind::Renewed, Kind::Released, Kind::DeadLettered]);
+        assert_eq!(kinds, [Kind::Delivered, Kind::Renewed, Kind::Released, Kind::DeadLettered]);
         assert_eq!((events[1].count, events[1].until_ms, events[2].until_ms), (2, 14, 20));
     }
 }

@@ -50,7 +50,7 @@ impl Node {
         if self.config.name_servers.is_empty() {
             return Vec::new();
         }
-        let silent = listed.silent_broker_groups.into_iter();
+        let silent = listed.unreachable_broker_groups.into_iter();
         let mut all: BTreeMap<_, _> =
             silent.map(|name| (name.clone(), OtherBrokerGroup::named(name))).collect();
         let state = self.state.read();

@@ -234,7 +234,7 @@ impl Node {
             version: listed.version,
             response_ms: started_at.elapsed().as_secs_f64() * 1e3,
             broker_groups: listed.broker_groups,
-            silent_broker_groups: listed.silent_broker_groups,
+            unreachable_broker_groups: listed.unreachable_broker_groups,
             nodes,
             ..Default::default()
         })
@@ -359,10 +359,10 @@ impl Node {
             // Try the next name server if this one lists no other group and may lack some. It has
             // probably just started if it does not list this group either. A query for the owner of
             // a topic (`ordered_topic`) omits all other groups, so it gives no such hint. An empty
-            // response to a query for groups with different metadata (`unlike`) is normal.
+            // response to a query for groups with different metadata (`differing_from`) is normal.
             let is_complete =
                 listed.broker_groups.iter().any(is_own) && request.ordered_topic.is_empty();
-            if !has_others && !is_complete && request.unlike.is_none() {
+            if !has_others && !is_complete && request.differing_from.is_none() {
                 continue;
             }
             if has_others && !self.trusts_broker_groups() {

@@ -247,7 +247,7 @@ impl Node {
         let leader = members.iter().find(|member| member.node_id == leader_id);
         let leader_peer_address =
             leader.map_or_else(String::new, |member| member.peer_address.clone());
-        // Name servers hide `is_silent` nodes from clients, but if fewer than two nodes would
+        // Name servers hide `is_unavailable` nodes from clients, but if fewer than two nodes would
         // remain, they list all nodes, even a dead one. A draining node (one that is about to stop)
         // is therefore marked only if at least two other nodes remain.
         let staying = members
@@ -260,7 +260,7 @@ impl Node {
             node_id: member.node_id,
             broker_name: format!("{}-{}", self.config.broker_group, member.node_id),
             client_address: member.client_address,
-            is_silent: member.unreachable || (member.draining && staying > 1),
+            is_unavailable: member.unreachable || (member.draining && staying > 1),
             remoting_port: member.remoting_port,
         });
         GroupRoute {
@@ -300,7 +300,7 @@ impl Node {
             http_address: config.advertised_http_address(),
             is_serving: is_voter && self.raft.is_member() && !self.raft.is_quarantined(),
             has_leader: *self.leadership.borrow() != Leadership::None,
-            is_silent: false,
+            is_unavailable: false,
         }
     }
 

@@ -65,7 +65,7 @@ impl EndTransaction {
             CommandReply::TransactionEnded(ended) => ended,
             other => panic!("unexpected reply to ending a transaction: {other:?}"),
         };
-        let was_committed = ended.how() == Outcome::Committed;
+        let was_committed = ended.outcome() == Outcome::Committed;
         if was_committed == self.commit {
             let name = if was_committed {
                 "rocketmq_commit_messages_total"
@@ -75,10 +75,10 @@ impl EndTransaction {
             node.counters.add(SeriesKey::topic(topic_id), &[(name, 1)]);
             return Ok(());
         }
-        let how = match ended.how() {
+        let how = match ended.outcome() {
             Outcome::Committed => "committed",
             Outcome::RolledBack => "rolled back",
-            Outcome::GivenUp => "rolled back (no producer responded to the last check)",
+            Outcome::ChecksExhausted => "rolled back (no producer responded to the last check)",
             Outcome::Unknown => "ended",
         };
         let transaction_id = self.transaction_id.clone();

@@ -387,7 +387,7 @@ pub(super) struct RegisterClient {
 }
 
 impl BrokerRequest for RegisterClient {
-    const NAME: &'static str = "introduce";
+    const NAME: &'static str = "register-client";
     type Response = ();
 
     fn resources(&self) -> Resources<'_> {
@@ -426,7 +426,7 @@ pub(super) struct ClientListComplete {
 }
 
 impl BrokerRequest for ClientListComplete {
-    const NAME: &'static str = "all-introduced";
+    const NAME: &'static str = "client-list-complete";
     type Response = ();
 
     fn resources(&self) -> Resources<'_> {

@@ -107,7 +107,7 @@ impl RequestName {
             // Gives up on log entries that no replica has, which deletes messages of any topic.
             "accept_loss" => SUPER_USER,
             // Backups expose all data, including the secret keys of all users.
-            "begin_backup" | "read_backup_file" | "read_backup_log" | "note_backup" => SUPER_USER,
+            "begin_backup" | "read_backup_file" | "read_backup_log" | "record_backup" => SUPER_USER,
 
             _ => return None,
         })

@@ -203,7 +203,8 @@ impl MergedVersions {
             *self = Self { local: local.hash, remote: HashSet::new() };
         }
         // List only the broker groups that may have metadata that the local group lacks.
-        let request = wire::ListClusterRequest { unlike: Some(local), ..Default::default() };
+        let request =
+            wire::ListClusterRequest { differing_from: Some(local), ..Default::default() };
         let others = node.other_broker_groups(request).await?;
         self.pull_changes(node, local.newest_ms, &others).await
     }
@@ -260,7 +261,7 @@ pub async fn sync(node: &Node) -> Result<Discovery, String> {
     let Some(listed) = node.query_name_servers().await else { return Ok(Discovery::NoNameServer) };
     let is_other = |name: &String| *name != node.config.broker_group;
     let has_others = listed.broker_groups.iter().any(|group| is_other(&group.name));
-    let knows_others = has_others || listed.silent_broker_groups.iter().any(is_other);
+    let knows_others = has_others || listed.unreachable_broker_groups.iter().any(is_other);
     let pulled = pull_all(node, listed.broker_groups).await;
     // A cluster without an ID has no topics yet, so a failed pull does not matter.
     if listed.cluster_id != 0 {
@@ -357,9 +358,10 @@ async fn pull(
         record_other_groups(node).await;
         // The cluster's settings override any that a broker group had before it joined.
         let is_joining = node.state.read().cluster_id == 0 && other.cluster_id != 0;
-        for times in page.definitions.iter_mut().filter_map(|definition| definition.times.as_mut())
+        for version in
+            page.definitions.iter_mut().filter_map(|definition| definition.version.as_mut())
         {
-            times.overrides = is_joining;
+            version.overrides = is_joining;
         }
         let version = *first_version.get_or_insert(page.version.unwrap_or_default());
         let last = page.definitions.last().map(|last| (last.kind, last.name.clone()));
@@ -448,7 +450,7 @@ async fn delete_moved(node: &Node, remote: &wire::MetadataEntry) -> Result<(), P
     let name = remote.name.clone();
     let has_moved = node.state.read().topic(&name).is_some_and(|topic| !topic.is_local());
     // An item without a version means that the topic is moving back to this group.
-    if has_moved && remote.kind() == Kind::Topic && remote.times.is_some() {
+    if has_moved && remote.kind() == Kind::Topic && remote.version.is_some() {
         node.proposer.propose(&Command::DeleteTopic(wire::DeleteTopic { name })).await?;
     }
     Ok(())
@@ -460,7 +462,7 @@ async fn merge_one(node: &Node, definition: &wire::MetadataEntry) -> Result<(), 
     if kind == Kind::User && !shares_users(node) {
         return Ok(());
     }
-    let Some(remote) = &definition.times else { return adopt_topic(node, definition).await };
+    let Some(remote) = &definition.version else { return adopt_topic(node, definition).await };
     let local = node.state.read().catalog.get(kind, &name);
     let is_outdated = is_deleted(&local, remote.id, remote.created_ms);
     if definition.topic.is_some() && !is_outdated {
@@ -757,9 +759,9 @@ fn list_page(node: &Node, request: &wire::ListMetadataRequest) -> wire::ListMeta
     loop {
         let state = node.state.read();
         let from = last.clone();
-        let is_last = state.step(state.catalog.after(&from), |(key, times)| {
+        let is_last = state.step(state.catalog.after(&from), |(key, version)| {
             let is_shared = key.0 != Kind::User || shares_users(node);
-            if is_shared && last_modified_ms(times) >= request.since_ms {
+            if is_shared && last_modified_ms(version) >= request.since_ms {
                 let definition = state.export_metadata(key.0, &key.1);
                 bytes += definition.encoded_len();
                 definitions.push(definition);
@@ -882,7 +884,7 @@ mod tests {
             let listed = wire::MetadataEntry {
                 kind: Kind::Topic.into(),
                 name: topic.name.clone(),
-                times: Some(wire::MetadataVersion {
+                version: Some(wire::MetadataVersion {
                     created_ms,
                     changed_ms: created_ms,
                     ..AUTO_CREATED_VERSION
@@ -902,12 +904,12 @@ mod tests {
     async fn offsets_are_initialized_if_previous_leader_only_created_the_topic() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let times = Some(wire::MetadataVersion { created_ms: 1, ..AUTO_CREATED_VERSION });
+        let version = Some(wire::MetadataVersion { created_ms: 1, ..AUTO_CREATED_VERSION });
         let group = wire::GroupRecord { name: "g".to_owned(), ..Default::default() };
         let group = wire::MetadataEntry {
             kind: Kind::ConsumerGroup.into(),
             name: group.name.clone(),
-            times: times.clone(),
+            version: version.clone(),
             consumer_group: Some(group),
             ..Default::default()
         };
@@ -915,7 +917,7 @@ mod tests {
         let created = wire::MetadataEntry {
             kind: Kind::Topic.into(),
             name: topic.name.clone(),
-            times,
+            version,
             topic: Some(topic),
             ..Default::default()
         };
@@ -941,8 +943,8 @@ mod tests {
         let topic = wire::TopicRecord { name: "t".to_owned(), ..Default::default() };
         for (node, id) in [(&one, 7), (&other, 9)] {
             node.wait_for_leadership().await;
-            let times = wire::MetadataVersion { id, ..Default::default() };
-            let create = Command::Versioned(Box::new(create_topic(&topic)), times);
+            let version = wire::MetadataVersion { id, ..Default::default() };
+            let create = Command::Versioned(Box::new(create_topic(&topic)), version);
             node.proposer.propose(&create).await.unwrap();
         }
         let version = |node: &Node| node.state.read().catalog.version().hash;

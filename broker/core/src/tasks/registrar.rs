@@ -116,7 +116,7 @@ async fn register(
     let mut client = client.ok_or_else(|| "invalid address".to_owned())?;
     let previous = *was_accepted;
     let with_previous_result = |route| GroupRoute {
-        was_refused: previous == Some(false),
+        was_rejected: previous == Some(false),
         was_accepted: previous == Some(true),
         ..route
     };
@@ -126,8 +126,8 @@ async fn register(
         let route = node.route().await.ok_or_else(|| "this node is shutting down".to_owned())?;
         response = send_route(&mut client, with_previous_result(route)).await?;
     }
-    *was_accepted = Some(response.refusal.is_empty());
-    if response.refusal.is_empty() { Ok(()) } else { Err(response.refusal) }
+    *was_accepted = Some(response.rejection.is_empty());
+    if response.rejection.is_empty() { Ok(()) } else { Err(response.rejection) }
 }
 
 async fn send_route(

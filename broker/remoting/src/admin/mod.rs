@@ -32,9 +32,9 @@ use crate::codes::RemotingError;
 use crate::permissions::request_name;
 use crate::request::ClientRequest;
 use crate::{codes, consume};
+use raftmq_admin::service::{AdminOrigin, AdminService};
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_admin::service::{AdminOrigin, AdminService};
 use raftmq_state as state;
 use raftmq_state::{Queue, Topic};
 

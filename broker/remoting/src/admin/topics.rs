@@ -23,8 +23,8 @@ use super::{
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
 use raftmq_admin::handlers::{run_blocking, topic_to_wire};
-use raftmq_core::request::{RequestError, Resources};
 use raftmq_admin::service::{AdminOrigin, AdminService};
+use raftmq_core::request::{RequestError, Resources};
 use raftmq_state::Queue;
 
 const QUEUES_DEFAULT: i64 = 8;

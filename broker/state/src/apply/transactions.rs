@@ -93,10 +93,10 @@ impl ApplyContext<'_> {
             let sent = self.enqueue(topic_id, half.queue_id(), entry, &half.key_hashes);
             let sent = sent.ok_or(ApplyError::TopicNotFound)?;
             self.record_message_id(topic_id, transaction_id, &sent);
-            ended.set_how(Outcome::Committed);
+            ended.set_outcome(Outcome::Committed);
             (ended.queue_id, ended.offset) = (sent.queue_id.get(), sent.offset.get());
         } else {
-            ended.set_how(Outcome::RolledBack);
+            ended.set_outcome(Outcome::RolledBack);
         }
         self.record_outcome(topic_id, transaction_id, &ended);
         Ok(CommandReply::TransactionEnded(ended))
@@ -152,7 +152,7 @@ impl ApplyContext<'_> {
         if !is_paused && half.checks >= command.check_max {
             let mut ended =
                 wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
-            ended.set_how(Outcome::GivenUp);
+            ended.set_outcome(Outcome::ChecksExhausted);
             self.record_outcome(topic_id, transaction_id, &ended);
             fired.rolled_back.push(topic_id);
             return;

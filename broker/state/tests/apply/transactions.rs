@@ -31,7 +31,7 @@ fn expect_ended(reply: CommandReply) -> wire::TransactionOutcomeRecord {
 }
 
 fn outcome(reply: CommandReply) -> Outcome {
-    expect_ended(reply).how()
+    expect_ended(reply).outcome()
 }
 
 fn fire(replica: &mut Replica, time_ms: u64) -> FiredTimers {
@@ -51,7 +51,7 @@ fn half_message_is_not_readable_until_committed() {
     assert!(setup::readable(&replica, 1).is_empty());
     let reply =
         expect_ended(setup::apply_one(&mut replica, 20, commands::end_transaction("x", Commit)));
-    assert_eq!((reply.how(), reply.queue_id, reply.offset), (Outcome::Committed, 0, 0));
+    assert_eq!((reply.outcome(), reply.queue_id, reply.offset), (Outcome::Committed, 0, 0));
     assert_eq!(setup::readable(&replica, 1), [(0, "x".to_owned())]);
     assert_eq!(pending_count(&replica), 0);
 }
@@ -133,7 +133,7 @@ fn transaction_is_rolled_back_after_check_limit() {
     assert_eq!((fired.checks.len(), fired.rolled_back), (0, vec![TopicId(1)]));
     assert_eq!(pending_count(&replica), 0);
     let late = setup::apply_one(&mut replica, 1_201, commands::end_transaction("x", Commit));
-    assert_eq!(outcome(late), Outcome::GivenUp);
+    assert_eq!(outcome(late), Outcome::ChecksExhausted);
     assert!(setup::readable(&replica, 1).is_empty());
 }
 

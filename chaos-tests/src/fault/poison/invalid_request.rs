@@ -278,7 +278,7 @@ fn register_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
         node_id: extreme_number(random),
         broker_name: invalid_name(random),
         client_address: invalid_name(random),
-        is_silent: random.random(),
+        is_unavailable: random.random(),
         remoting_port: random.random(),
     };
     let topic = wire::RouteTopic {
@@ -305,7 +305,7 @@ fn register_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
         }),
         is_draining: random.random(),
         leader_peer_address: invalid_name(random),
-        was_refused: random.random(),
+        was_rejected: random.random(),
         ..Default::default()
     };
     let request = wire::RegisterRequest { route: Some(route), ttl_ms: extreme_number(random) };

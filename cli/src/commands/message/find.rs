@@ -10,7 +10,7 @@ use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::find_messages_request::By;
-use raftmq_proto::raftmq::found_message::Whereabouts;
+use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::{
     FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, Scan, ScanProgress,
@@ -178,15 +178,16 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
     }
     let found = admin.call(args.request(args.by(), args.count), AdminClient::find_messages).await?;
     let mut views: Vec<_> = found.messages.into_iter().map(FoundView::new).collect();
-    let extent = found.scan.as_ref().map(|scan| extent(scan, found.cut));
+    let extent = found.scan.as_ref().map(|scan| extent(scan, found.is_truncated));
     if views.is_empty() {
         Failure::check_complete(&found.missing_broker_groups)?;
-        let is_partial = found.cut || found.scan.is_some_and(|scan| scan.remaining_count > 0);
+        let is_partial =
+            found.is_truncated || found.scan.is_some_and(|scan| scan.remaining_count > 0);
         let part = if is_partial { "the scanned part of " } else { "" };
         let text = format!("no matching message found in {part}topic {}", args.topic);
         return Err(Failure::new(Exit::NotFound, text).details(extent));
     }
-    if found.cut && extent.is_none() {
+    if found.is_truncated && extent.is_none() {
         logging::print("warning: the search stopped at its limit; older messages may match too\n");
     }
     if args.history {
@@ -272,7 +273,7 @@ async fn follow(admin: &Admin, args: &FindArgs, output: OutputArgs) -> Result<()
 /// message that has not entered a queue, or has been deleted from it, has no history.
 async fn add_history(admin: &Admin, args: &FindArgs, found: &mut FoundView) -> Result<(), Failure> {
     let ("in queue", Some(queue_id), Some(offset)) =
-        (found.whereabouts, found.queue_id, found.queue_offset)
+        (found.message_state, found.queue_id, found.queue_offset)
     else {
         return Ok(());
     };
@@ -291,12 +292,12 @@ struct FoundView {
     /// The message's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     broker_group: String,
-    whereabouts: &'static str,
+    message_state: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     queue_id: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     queue_offset: Option<u64>,
-    /// The time at which the message entered the state in `whereabouts`.
+    /// The time at which the message entered the state in `message_state`.
     since: String,
     /// The delivery time of a delayed message, or the next check time of a half message.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -327,24 +328,24 @@ struct GroupView {
 
 impl FoundView {
     fn new(found: FoundMessage) -> Self {
-        let (whereabouts, is_pending) = match found.whereabouts() {
-            Whereabouts::InQueue => ("in queue", false),
-            Whereabouts::Delayed => ("delayed", true),
-            Whereabouts::Half => ("in a pending transaction", true),
-            Whereabouts::Recalled => ("recalled", false),
-            Whereabouts::RolledBack => ("rolled back", false),
-            Whereabouts::GivenUp => ("rolled back without an answer", false),
-            Whereabouts::Gone => ("gone", false),
-            Whereabouts::Expired => ("expired", false),
+        let (message_state, is_pending) = match found.message_state() {
+            MessageState::InQueue => ("in queue", false),
+            MessageState::Delayed => ("delayed", true),
+            MessageState::Half => ("in a pending transaction", true),
+            MessageState::Recalled => ("recalled", false),
+            MessageState::RolledBack => ("rolled back", false),
+            MessageState::ChecksExhausted => ("rolled back without an answer", false),
+            MessageState::Gone => ("gone", false),
+            MessageState::Expired => ("expired", false),
         };
         Self {
             broker_group: found.broker_group.clone(),
-            whereabouts,
+            message_state,
             queue_id: found.queue_id,
             queue_offset: found.offset,
             since: output::time_ms(found.since_ms),
             next: is_pending.then(|| output::time_ms(found.next_ms)),
-            checks: (found.whereabouts() == Whereabouts::Half).then_some(found.checks),
+            checks: (found.message_state() == MessageState::Half).then_some(found.checks),
             message: found.message.map(|message| MessageView::new(&found.broker_group, message)),
             groups: found.groups.into_iter().map(GroupView::from).collect(),
             copies: found.copies.into_iter().map(PositionView::from).collect(),
@@ -383,14 +384,14 @@ impl From<GroupState> for GroupView {
 
 fn text(found: &FoundView) -> String {
     let mut text = found.message.as_ref().map(peek::text).unwrap_or_default();
-    if found.whereabouts == "expired" {
+    if found.message_state == "expired" {
         text += &format!("  stored {}, and since deleted by retention\n", found.since);
-    } else if found.whereabouts != "in queue" {
+    } else if found.message_state != "in queue" {
         let next = found.next.as_ref().map(|next| format!(", next at {next}")).unwrap_or_default();
         let checks =
             found.checks.map(|count| format!(", checked {}", output::plural(count, "time")));
         let checks = checks.unwrap_or_default();
-        text += &format!("  {} since {}{next}{checks}\n", found.whereabouts, found.since);
+        text += &format!("  {} since {}{next}{checks}\n", found.message_state, found.since);
     }
     for group in &found.groups {
         let attempt =
@@ -421,7 +422,7 @@ mod tests {
     #[test]
     fn delayed_message_shows_its_delivery_time() {
         let mut found = FoundMessage { next_ms: 1_609_459_200_000, ..FoundMessage::default() };
-        found.set_whereabouts(Whereabouts::Delayed);
+        found.set_message_state(MessageState::Delayed);
         let shown = text(&FoundView::new(found));
         let expected = "  delayed since 1970-01-01T00:00:00Z, next at 2021-01-01T00:00:00Z\n";
         assert_eq!(shown, expected);

@@ -43,7 +43,7 @@ struct EventView {
 impl From<MessageHistoryResponse> for HistoryView {
     fn from(response: MessageHistoryResponse) -> Self {
         Self {
-            cut_at: response.cut.then(|| output::time_ms(response.read_until_ms)),
+            cut_at: response.is_truncated.then(|| output::time_ms(response.read_until_ms)),
             events: response.events.into_iter().map(EventView::from).collect(),
             read_entries: response.read_entries,
             read_bytes: response.read_bytes,
@@ -63,10 +63,10 @@ impl From<HistoryEvent> for EventView {
                 Kind::Stored => "stored",
                 Kind::Due => "due",
                 Kind::Committed => "committed",
-                Kind::HandedOut => "handed out",
+                Kind::Delivered => "handed out",
                 Kind::Repeated => "handed out again to the same attempt",
                 Kind::HeldBack => "held back",
-                Kind::PassedOver => "filtered out",
+                Kind::Filtered => "filtered out",
                 Kind::Acked => "acknowledged",
                 Kind::InvisibleChanged => "invisible time changed",
                 Kind::Renewed => "renewed",
@@ -187,14 +187,14 @@ mod tests {
             until_ms: 1_609_459_210_000,
             ..HistoryEvent::default()
         };
-        event.set_kind(Kind::HandedOut);
+        event.set_kind(Kind::Delivered);
         let response = MessageHistoryResponse { events: vec![event], ..Default::default() };
         assert_eq!(
             HistoryView::from(response.clone()).text(),
             "  2021-01-01T00:00:00Z      handed out, attempt 2, until 2021-01-01T00:00:10Z  \
              group g  client c@1  (t queue 3 offset 7)\n"
         );
-        let response = MessageHistoryResponse { cut: true, ..response };
+        let response = MessageHistoryResponse { is_truncated: true, ..response };
         assert!(
             HistoryView::from(response).text().contains("is truncated at 1970-01-01T00:00:00Z")
         );

@@ -189,7 +189,7 @@ fn messaging_outcome(result: Result<Vec<v2::HeartbeatResponse>, Status>) -> (Out
 }
 
 /// Any admin response can be decoded as one that has no fields.
-fn admin_outcome(result: Result<Vec<wire::NoteBackupResponse>, Status>) -> (Outcome, String) {
+fn admin_outcome(result: Result<Vec<wire::RecordBackupResponse>, Status>) -> (Outcome, String) {
     let Err(status) = result else { return (Outcome::Succeeded, String::new()) };
     let outcome = match status.code() {
         Code::Unauthenticated | Code::PermissionDenied => Outcome::Denied,

@@ -113,8 +113,8 @@ impl Peer for PeerService {
         let last_log_id = message.last_log_id.map(types::from_position);
         let request = TransferLeaderRequest::new(vote, message.to_node_id, last_log_id);
         let result = self.member.raft.handle_transfer_leader(request).await.map_err(internal)?;
-        let refusal = result.err().map_or_else(String::new, |error| error.to_string());
-        Ok(Response::new(wire::TransferLeaderResponse { refusal }))
+        let rejection = result.err().map_or_else(String::new, |error| error.to_string());
+        Ok(Response::new(wire::TransferLeaderResponse { rejection }))
     }
 
     async fn install_snapshot(

@@ -109,7 +109,7 @@ fn record_reply_events(reply: &ModelReply, counts: &mut Counts) {
             record_event(counts, "reply: check limit reached", !given_up.is_empty());
             return;
         }
-        ModelReply::TransactionEnded(ended) => match ended.how() {
+        ModelReply::TransactionEnded(ended) => match ended.outcome() {
             Outcome::Committed => "reply: committed",
             Outcome::RolledBack => "reply: rolled back",
             _ => "reply: check limit reached earlier",

@@ -748,7 +748,7 @@ impl Model {
             let half = self.half_messages.get_mut(&key).unwrap();
             if half.checks >= command.check_max {
                 self.half_messages.remove(&key);
-                self.ended.insert(key, self.outcome_record(Outcome::GivenUp));
+                self.ended.insert(key, self.outcome_record(Outcome::ChecksExhausted));
                 rolled_back.push(topic_id);
             } else {
                 let interval_ms = command.check_interval_ms;
@@ -782,7 +782,7 @@ impl Model {
 
     fn outcome_record(&self, outcome: Outcome) -> wire::TransactionOutcomeRecord {
         let ended_ms = self.time_ms;
-        wire::TransactionOutcomeRecord { how: outcome.into(), ended_ms, queue_id: 0, offset: 0 }
+        wire::TransactionOutcomeRecord { outcome: outcome.into(), ended_ms, queue_id: 0, offset: 0 }
     }
 
     fn end_transaction(
