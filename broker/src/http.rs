@@ -14,6 +14,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_console::{Console, HttpRoute};
+use raftmq_proto::raftmq::RaftRole;
+use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_raft_store::Leadership;
 use raftmq_transport::{ConnectionInfo, hold_data_until_sent};
 use tokio::sync::Mutex;
@@ -90,7 +92,7 @@ async fn render_metrics(
 
 async fn liveness(State(state): State<HttpState>) -> (StatusCode, String) {
     let status = state.node.raft.status();
-    if status.role == "stopped" {
+    if status.role() == RaftRole::Stopped {
         return (StatusCode::SERVICE_UNAVAILABLE, status.warnings);
     }
     (StatusCode::OK, "alive".to_owned())
@@ -114,9 +116,9 @@ async fn readiness(State(state): State<HttpState>) -> (StatusCode, String) {
 
 async fn startup(State(state): State<HttpState>) -> (StatusCode, String) {
     let status = state.node.raft.status();
-    let is_catching_up = status.membership == "learner" && status.is_fetching;
-    if status.term > 0 && status.membership != "none" && !is_catching_up {
-        (StatusCode::OK, format!("a {} of the broker group", status.membership))
+    let is_catching_up = status.membership() == Membership::Learner && status.is_fetching;
+    if status.term > 0 && status.membership() != Membership::None && !is_catching_up {
+        (StatusCode::OK, format!("a {} of the broker group", status.membership()))
     } else {
         let text = format!("not a member of the broker group yet: {}", status.warnings);
         (StatusCode::SERVICE_UNAVAILABLE, text)

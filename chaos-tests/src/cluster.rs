@@ -488,9 +488,9 @@ impl Cluster {
             let broker_status = statuses.iter().find(|status| status.node_id == node_id);
             let broker_status = broker_status.context("the broker is unreachable")?;
             ensure!(
-                broker_status.membership == "voter",
+                broker_status.is_voter(),
                 "the broker is a {}, not a voter",
-                broker_status.membership
+                broker_status.membership()
             );
             ensure!(
                 broker_status.applied_index >= target_index,
@@ -821,7 +821,7 @@ fn broker(
 
 fn find_leader(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatusResponse> {
     // Just after an election, the previous leader may still report itself as leader.
-    statuses.iter().filter(|status| status.role == "leader").max_by_key(|status| status.term)
+    statuses.iter().filter(|status| status.is_leader()).max_by_key(|status| status.term)
 }
 
 /// Reads a range of offsets from a queue without consuming the messages. The last page may add

@@ -64,7 +64,7 @@ pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStat
         let own = statuses(status).find(|own| own.node_id == status.responding_node_id);
         let ready = own.filter(|own| own.not_ready.is_empty());
         let reached = status.members.iter().filter(|member| member.unreachable.is_empty()).count();
-        (ready.map(|own| own.role == "leader"), reached)
+        (ready.map(|own| own.is_leader()), reached)
     };
     let mut broker_groups: BTreeMap<(String, String, u64), ClusterStatusResponse> = BTreeMap::new();
     for status in responses {
@@ -211,12 +211,12 @@ pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusRespons
     if !has_quorum(broker_group) {
         return None;
     }
-    statuses(broker_group).filter(|status| status.role == "leader").max_by_key(|status| status.term)
+    statuses(broker_group).filter(|status| status.is_leader()).max_by_key(|status| status.term)
 }
 
 /// Returns whether a majority of the voters is reachable.
 pub fn has_quorum(broker_group: &ClusterStatusResponse) -> bool {
-    let voters = statuses(broker_group).filter(|status| status.membership == "voter");
+    let voters = statuses(broker_group).filter(|status| status.is_voter());
     voters.count() * 2 > broker_group.voter_count as usize
 }
 

@@ -27,6 +27,7 @@ pub mod missing_topics;
 pub mod names;
 mod permission;
 pub mod remoting;
+mod roles;
 pub mod route;
 pub mod signature;
 

@@ -340,7 +340,7 @@ impl Checks {
         let mut model = self.model.lock();
         let node_id = process.node_id();
         model.volumes.insert(node_id, status.volume_id.clone());
-        if status.role == "leader" {
+        if status.is_leader() {
             let leader = *model.leaders.entry(status.term).or_insert(node_id);
             if leader != node_id {
                 trace::violation(format_args!(

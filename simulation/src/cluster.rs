@@ -251,7 +251,7 @@ impl Cluster {
             let Some((_, broker)) = self.node(node_id) else { return false };
             let status = broker.raft().status();
             let progress = (status.applied_index, status.state_hash, status.last_log_index);
-            status.membership == "voter" && *first.get_or_insert(progress) == progress
+            status.is_voter() && *first.get_or_insert(progress) == progress
         })
     }
 
@@ -509,7 +509,7 @@ pub async fn wait_for_rejoin(cluster: &Cluster) {
     if !wait_for_healthy(cluster, REJOIN_TIMEOUT).await {
         let state = |node_id| {
             let status = cluster.node(node_id)?.1.raft().status();
-            Some((status.membership, status.applied_index, status.warnings))
+            Some((status.membership(), status.applied_index, status.warnings))
         };
         let states: Vec<_> = cluster.ids().map(state).collect();
         trace::violation(format_args!(

@@ -224,7 +224,12 @@ impl Scenario {
             let summarize = |node_id| {
                 let (_, broker) = self.cluster.node(node_id)?;
                 let status = broker.raft().status();
-                Some((status.role, status.membership, status.applied_index, status.last_log_index))
+                Some((
+                    status.role(),
+                    status.membership(),
+                    status.applied_index,
+                    status.last_log_index,
+                ))
             };
             let nodes: Vec<_> = self.cluster.ids().map(summarize).collect();
             return Some(format!("the nodes differ: {nodes:?}"));

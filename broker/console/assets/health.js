@@ -11,7 +11,7 @@ export const SEVERITIES = { CRITICAL: [t('Critical'), 'danger'], WARNING: [t('Wa
 
 const BROKER_GROUP_STATES = { HEALTHY: [t('Healthy'), 'ok'], DEGRADED: [t('Degraded'), 'warning'], DOWN: [t('Down'), 'danger'], UNKNOWN: [t('Unknown')] };
 
-export const ROLES = { leader: t('Leader'), follower: t('Follower'), candidate: t('Candidate'), learner: t('Learner') };
+export const ROLES = { LEADER: t('Leader'), FOLLOWER: t('Follower'), CANDIDATE: t('Candidate'), LEARNER: t('Learner') };
 
 export const brokerGroupStatus = ({ state }) => status(...BROKER_GROUP_STATES[state]);
 

@@ -45,7 +45,7 @@ function removeNode(brokerGroup, { node_id, broker_name }) {
   const url = inBrokerGroup(path`v1/cluster/nodes/${node_id}`, brokerGroup);
   // The node that serves this console lists itself even after it has left the broker group.
   const isMember = async () => (await get('v1/cluster', { broker_group: brokerGroup })).members
-    .some((it) => it.node_id === node_id && it.peer_address && it.status?.membership !== 'none');
+    .some((it) => it.node_id === node_id && it.peer_address && it.status?.membership !== 'NONE');
   confirmDelete({
     title: t('Remove node {0}', broker_name),
     submit: t('Remove node'),
@@ -66,13 +66,13 @@ function removeNode(brokerGroup, { node_id, broker_name }) {
 
 function nodeStatus(member) {
   if (!member.status) return member.is_up ? status(t('Up'), 'ok') : status(t('Down'), 'danger');
-  if (member.status.membership === 'none') return status(t('Not a member'));
+  if (member.status.membership === 'NONE') return status(t('Not a member'));
   if (member.leaving) return status(t('Leaving'), 'warning');
   if (member.replaces) return status(t('Replacing node {0}', member.replaces), 'info');
   return member.status.not_ready ? status(t('Not ready'), 'warning') : status(t('Up'), 'ok');
 }
 
-const roleBadge = ({ role }) => (role ? badge(ROLES[role], role === 'leader' && 'accent') : NONE);
+const roleBadge = ({ role }) => (ROLES[role] ? badge(ROLES[role], role === 'LEADER' && 'accent') : NONE);
 const diskUsed = ({ status: it }) => (it ? it.disk_total_bytes - it.disk_free_bytes : 0);
 const ifUp = (render) => (member) => (member.status ? render(member.status, member) : NONE);
 
@@ -109,7 +109,7 @@ function brokerGroupCard(summary, { cluster, problems }) {
   const details = [cluster, ...cluster.other_broker_groups].find((it) => it.broker_group === name);
   const members = summary.nodes.map((node) => ({ ...node, broker_name: node.name, ...details?.members.find((it) => it.node_id === node.node_id) }));
   const actions = (member) => details && menu(member.broker_name, [
-    member.role !== 'leader' && member.status?.membership === 'voter' && { text: t('Make leader'), icon: 'leader', onclick: () => transferLeader(name, member) },
+    member.role !== 'LEADER' && member.status?.membership === 'VOTER' && { text: t('Make leader'), icon: 'leader', onclick: () => transferLeader(name, member) },
     { text: t('Replace'), icon: 'refresh', onclick: () => addNode(name, member) },
     { text: t('Remove'), icon: 'trash', danger: true, onclick: () => removeNode(name, member) },
   ]);
@@ -130,7 +130,7 @@ function brokerGroupCard(summary, { cluster, problems }) {
       { title: t('Role'), cell: roleBadge },
       { title: t('Client address'), class: 'mono wide-only', cell: (it) => it.client_address || NONE },
       { title: t('Version'), class: 'wide-only', cell: (it) => it.version || NONE },
-      { title: t('Entries behind'), numeric: true, class: 'wide-only', cell: (it) => (details && it.role !== 'leader' ? number(it.lag_entries) : NONE), sort: (it) => it.lag_entries },
+      { title: t('Entries behind'), numeric: true, class: 'wide-only', cell: (it) => (details && it.role !== 'LEADER' ? number(it.lag_entries) : NONE), sort: (it) => it.lag_entries },
       { title: t('Log size'), numeric: true, class: 'wide-only', cell: ifUp((it) => bytes(it.log_bytes)), sort: (it) => it.status?.log_bytes ?? 0 },
       { title: t('Disk used'), numeric: true, class: 'wide-only', cell: disk, sort: diskUsed },
       { class: 'actions', cell: actions },

@@ -56,7 +56,7 @@ const server = (page, name, label, state) => h('a', { class: classes('server', s
 function topology({ name_servers: nameServers, broker_groups: brokerGroups }) {
   const node = (brokerGroup) => ({ name, is_up, role }) => {
     if (brokerGroup.state === 'UNKNOWN') return server('#/nodes', name, t('Unknown'), 'unknown');
-    return is_up ? server('#/nodes', name, ROLES[role] ?? t('Up'), role === 'leader' && role) : server('#/nodes', name, t('Down'), 'down');
+    return is_up ? server('#/nodes', name, ROLES[role] ?? t('Up'), role === 'LEADER' && 'leader') : server('#/nodes', name, t('Down'), 'down');
   };
   const nameServer = ({ address, unreachable }) => server('#/name-servers', address, unreachable ? t('Down') : t('Up'), unreachable && 'down');
   return card({ title: t('Topology') }, h('div', { class: 'topology' },

@@ -125,12 +125,11 @@ fn summarize(
     let name = &broker_group.broker_group;
     let members = &broker_group.members;
     let statuses = || members.iter().filter_map(|member| member.status.as_ref());
-    let voters_up = statuses().filter(|status| status.membership == "voter").count() as u64;
+    let voters_up = statuses().filter(|status| status.is_voter()).count() as u64;
     let has_quorum = voters_up > u64::from(broker_group.voter_count / 2);
     // A partitioned node may still claim to lead an older term.
     let term = statuses().map(|status| status.term).max();
-    let is_leader =
-        |node: &wire::NodeStatusResponse| node.role == "leader" && Some(node.term) == term;
+    let is_leader = |node: &wire::NodeStatusResponse| node.is_leader() && Some(node.term) == term;
     let is_down = !has_quorum || !statuses().any(is_leader);
     if is_down {
         let kind = if has_quorum { Kind::NoLeader } else { Kind::NoQuorum };
@@ -161,12 +160,12 @@ fn summarize(
             problems.add(Warning, Kind::ClockSkew, &name, skew_ms, "");
         }
         check_node(member, status, name_servers, problems);
-        let is_deposed = status.role == "leader" && !is_leader(status);
+        let is_deposed = status.is_leader() && !is_leader(status);
         nodes.push(wire::NodeSummary {
             node_id,
             name,
             is_up: true,
-            role: if is_deposed { String::new() } else { status.role.clone() },
+            role: if is_deposed { wire::RaftRole::Unspecified } else { status.role() }.into(),
             client_address: status.client_address.clone(),
             version: status.version.clone(),
         });
@@ -217,15 +216,17 @@ fn check_node(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raftmq_proto::raftmq::RaftRole::{Candidate, Follower, Leader, Stopped};
+    use raftmq_proto::raftmq::node_status_response::Membership;
 
-    /// Returns the overview of broker group `a`, whose nodes have `roles`. An empty role is down.
-    fn overview(roles: [&str; 3]) -> wire::Overview {
-        let member = |(node_id, role): (u64, &str)| wire::MemberStatus {
+    /// Returns the overview of broker group `a`, whose nodes have `roles`. A stopped node is down.
+    fn overview(roles: [wire::RaftRole; 3]) -> wire::Overview {
+        let member = |(node_id, role): (u64, wire::RaftRole)| wire::MemberStatus {
             node_id,
             broker_name: format!("a-{node_id}"),
-            status: (!role.is_empty()).then(|| wire::NodeStatusResponse {
-                role: role.to_owned(),
-                membership: "voter".to_owned(),
+            status: (role != Stopped).then(|| wire::NodeStatusResponse {
+                role: role.into(),
+                membership: Membership::Voter.into(),
                 ..Default::default()
             }),
             ..Default::default()
@@ -255,11 +256,11 @@ mod tests {
         let dead_letters = (Info, Kind::DeadLetters, "");
         let node_down = |name| (Warning, Kind::NodeDown, name);
         for (roles, state, up_count, expected) in [
-            (["leader", "follower", "follower"], State::Healthy, 3, vec![dead_letters]),
-            (["leader", "follower", ""], State::Degraded, 2, vec![node_down("a-3"), dead_letters]),
-            (["candidate"; 3], State::Down, 3, vec![(Critical, Kind::NoLeader, "a"), dead_letters]),
+            ([Leader, Follower, Follower], State::Healthy, 3, vec![dead_letters]),
+            ([Leader, Follower, Stopped], State::Degraded, 2, vec![node_down("a-3"), dead_letters]),
+            ([Candidate; 3], State::Down, 3, vec![(Critical, Kind::NoLeader, "a"), dead_letters]),
             (
-                ["leader", "", ""],
+                [Leader, Stopped, Stopped],
                 State::Down,
                 1,
                 vec![
@@ -284,7 +285,7 @@ mod tests {
             unreachable: unreachable.to_owned(),
             ..Default::default()
         };
-        let mut overview = overview(["leader", "follower", "follower"]);
+        let mut overview = overview([Leader, Follower, Follower]);
         let leader = overview.cluster.as_mut().unwrap().members[0].status.as_mut().unwrap();
         leader.warnings = "failed to register with name server n:1: refused".to_owned();
         let one_up = vec![server("n:1", "refused"), server("n:2", "")];
@@ -296,7 +297,7 @@ mod tests {
 
     #[test]
     fn disk_certificate_and_clock_of_a_node_are_checked() {
-        let mut overview = overview(["leader", "follower", "follower"]);
+        let mut overview = overview([Leader, Follower, Follower]);
         let member = &mut overview.cluster.as_mut().unwrap().members[1];
         member.disk_reserve_bytes = 100;
         let status = member.status.as_mut().unwrap();

@@ -202,14 +202,14 @@ class Cluster:
     def voters(self):
         """Returns the role of each ready voter, by node id."""
         statuses = {it["node_id"]: it.get("status") for it in self.here.get("cluster")["members"]}
-        return {number: it["role"] for number, it in statuses.items() if it and it["membership"] == "voter" and not it["not_ready"]}
+        return {number: it["role"] for number, it in statuses.items() if it and it["membership"] == "VOTER" and not it["not_ready"]}
 
     def leader(self):
-        return next((self.nodes[number] for number, role in self.voters().items() if role == "leader"), None)
+        return next((self.nodes[number] for number, role in self.voters().items() if role == "LEADER"), None)
 
     def follower(self):
         """Returns a follower other than `here`."""
-        return next(self.nodes[number] for number, role in self.voters().items() if role == "follower" and number != 1)
+        return next(self.nodes[number] for number, role in self.voters().items() if role == "FOLLOWER" and number != 1)
 
     def fill(self, topic_count):
         """Creates sample data for every page, and starts the load."""

@@ -166,7 +166,7 @@ impl Cluster {
         let running = self.nodes.iter().position(Option::is_some).unwrap();
         for _ in 0..600 {
             let statuses = self.status(running).await;
-            if let Some(status) = statuses.iter().find(|status| status.role == "leader") {
+            if let Some(status) = statuses.iter().find(|status| status.is_leader()) {
                 return status.node_id as usize - 1;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

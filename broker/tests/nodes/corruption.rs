@@ -154,7 +154,7 @@ async fn assert_recovers_from_peers(corrupt: fn(&Path)) {
     corrupt(cluster.data_dir(victim));
     cluster.start_node(victim).await;
     wait_for("the node is a voter", async || {
-        status_matches(&cluster, victim, |status| status.membership == "voter").await
+        status_matches(&cluster, victim, |status| status.is_voter()).await
     })
     .await;
     cluster.wait_for_convergence().await;
@@ -235,7 +235,7 @@ async fn a_wiped_node_rejoins_although_the_leaders_state_store_is_corrupt() {
 
     cluster.start_node(victim).await;
     wait_for("the node is a voter again", async || {
-        status_matches(&cluster, victim, |status| status.membership == "voter").await
+        status_matches(&cluster, victim, |status| status.is_voter()).await
     })
     .await;
 }

@@ -136,7 +136,7 @@ async fn a_node_that_lags_behind_the_purged_log_installs_a_snapshot() {
     }
     wait_for(async || {
         let status = cluster.status(leader).await;
-        status.iter().any(|status| status.role == "leader" && status.raft_first_index > 50)
+        status.iter().any(|status| status.is_leader() && status.raft_first_index > 50)
     })
     .await;
     cluster.start_node(victim).await;
@@ -286,9 +286,7 @@ async fn a_leader_rejects_a_drain_while_another_node_is_stopping() {
 async fn wait_for_voter(cluster: &Cluster, index: usize) {
     wait_for(async || {
         let statuses = cluster.status(index).await;
-        statuses
-            .iter()
-            .any(|status| status.node_id == index as u64 + 1 && status.membership == "voter")
+        statuses.iter().any(|status| status.node_id == index as u64 + 1 && status.is_voter())
     })
     .await;
 }

@@ -110,7 +110,7 @@ async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     let to_node_id = replaced as u64 + 1;
     wait_for("the replaced node is a voter", async || {
         let statuses = cluster.status(replaced).await;
-        statuses.iter().any(|node| node.node_id == to_node_id && node.membership == "voter")
+        statuses.iter().any(|node| node.node_id == to_node_id && node.is_voter())
     })
     .await;
     cluster.make_leader(replaced).await;

@@ -45,7 +45,7 @@ pub(super) async fn amnesia(testbed: &mut Testbed, duration: Duration) -> anyhow
 
     let statuses = testbed.cluster.status().await.unwrap_or_default();
     let illegal_leader =
-        statuses.iter().find(|status| status.role == "leader" && status.term > newest.term);
+        statuses.iter().find(|status| status.is_leader() && status.term > newest.term);
     let illegal_leader = illegal_leader.map_or(0, |status| status.node_id);
     must!(
         illegal_leader == 0,

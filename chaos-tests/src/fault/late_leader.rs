@@ -185,7 +185,7 @@ async fn wait_for_leadership(successor: &mut PeerClient<Channel>) -> anyhow::Res
     let start = Instant::now();
     while start.elapsed() < ELECTION_TIMEOUT {
         match status(successor).await {
-            Ok(node) if node.role == "leader" => return Ok(()),
+            Ok(node) if node.is_leader() => return Ok(()),
             _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }

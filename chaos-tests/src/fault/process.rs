@@ -166,7 +166,7 @@ pub(super) async fn wait_for_purge(testbed: &Testbed, applied_index: u64) -> any
     let start = Instant::now();
     loop {
         let statuses = testbed.cluster.status().await?;
-        let leader = statuses.iter().find(|status| status.role == "leader");
+        let leader = statuses.iter().find(|status| status.is_leader());
         let first_index = leader.map_or(0, |status| status.raft_first_index);
         if first_index > applied_index + 1 || start.elapsed() > PURGE_TIMEOUT {
             return Ok(first_index);

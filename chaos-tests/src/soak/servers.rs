@@ -285,7 +285,7 @@ impl Servers {
         let cluster = &self.groups[group];
         let before = eventually("a status", TIMEOUT, async || cluster.broker_status(node).await);
         let before = before.await?;
-        let is_leader = before.role == "leader";
+        let is_leader = before.is_leader();
         let role = if is_leader { "leader" } else { "follower" };
         self.count_failure(format!("{role} of {}", BROKER_GROUPS[group]), how);
         if how.is_kill {

@@ -316,7 +316,7 @@ async fn drain_node(
 /// Returns whether a node is a voter. A node whose status is unknown counts as a voter.
 fn is_voter(broker_group: &ClusterStatusResponse, node_id: u64) -> bool {
     let node_status = statuses(broker_group).find(|status| status.node_id == node_id);
-    node_status.is_none_or(|status| status.membership == "voter")
+    node_status.is_none_or(|status| status.is_voter())
 }
 
 /// Returns the reasons why a node cannot stop safely: one for each other member that is unreachable
@@ -433,6 +433,7 @@ fn tolerate_transient(
 mod tests {
     use super::status::tests::member;
     use super::*;
+    use raftmq_proto::raftmq::node_status_response::Membership;
 
     #[test]
     fn node_can_stop_only_when_all_others_are_ready() {
@@ -448,7 +449,7 @@ mod tests {
         members[2].status.as_mut().unwrap().not_ready = "it lags".to_owned();
         let blockers = ["node 2 is unreachable", "node 3 is not ready (it lags)"];
         assert_eq!(stop_blockers(&broker_group(members.clone()), 1), blockers);
-        members[0].status.as_mut().unwrap().membership = "none".to_owned();
+        members[0].status.as_mut().unwrap().membership = Membership::None.into();
         assert!(stop_blockers(&broker_group(members), 1).is_empty(), "a removed node can stop");
     }
 }

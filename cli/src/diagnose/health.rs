@@ -217,7 +217,7 @@ fn check_transaction(transaction: &Transaction) -> Option<Finding> {
 
 /// Returns the reason that a voter reports for not being ready, if there is one.
 fn not_ready_reason(member: &MemberStatus) -> Option<&str> {
-    let status = member.status.as_ref().filter(|status| status.membership == "voter")?;
+    let status = member.status.as_ref().filter(|status| status.is_voter())?;
     Some(&*status.not_ready).filter(|reason| !reason.is_empty())
 }
 

@@ -245,6 +245,8 @@ fn unreachable_endpoints(observations: &Observations) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::raftmq::RaftRole;
+    use raftmq_proto::raftmq::node_status_response::Membership;
     use raftmq_proto::raftmq::{MemberStatus, NodeStatusResponse, Policy, QueueRange, Topic};
 
     use super::*;
@@ -261,8 +263,8 @@ mod tests {
     /// Returns the observations of a topic that receives 30 messages/s and has a limit of 100.
     fn recorded() -> Observations {
         let status = NodeStatusResponse {
-            role: "leader".to_owned(),
-            membership: "voter".to_owned(),
+            role: RaftRole::Leader.into(),
+            membership: Membership::Voter.into(),
             ..NodeStatusResponse::default()
         };
         let member = MemberStatus { status: Some(status), ..MemberStatus::default() };

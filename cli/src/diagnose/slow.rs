@@ -38,7 +38,8 @@ pub fn diagnose(observations: &Observations) -> Finding {
     let quorum_time = output::duration(observations.quorum_round_trip);
     let quorum_line = format!("the leader reaches a quorum in {quorum_time}");
     let disks = status::statuses(&observations.broker_group).map(|status| {
-        let NodeStatusResponse { node_id, role, disk_wait_ms, .. } = status;
+        let NodeStatusResponse { node_id, disk_wait_ms, .. } = status;
+        let role = status.role();
         let unapplied = status.commit_index.saturating_sub(status.applied_index);
         format!(
             "node {node_id} ({role}): waited {disk_wait_ms} ms for its disk, {unapplied} entries \
@@ -58,7 +59,7 @@ fn find_cause(observations: &Observations) -> Finding {
     let leader_id = leader.node_id;
     let followers =
         status::statuses(&observations.broker_group).filter(|status| status.node_id != leader_id);
-    let mut followers: Vec<_> = followers.filter(|status| status.membership == "voter").collect();
+    let mut followers: Vec<_> = followers.filter(|status| status.is_voter()).collect();
     followers.sort_by_key(|status| status.disk_wait_ms);
     let bench = |status: &NodeStatusResponse| {
         format!("raftmq bench disk --dir {}", names::shell_quote(&status.data_dir))
@@ -151,6 +152,8 @@ fn find_cause(observations: &Observations) -> Finding {
 #[cfg(test)]
 mod tests {
     use raftmq_proto::raftmq::MemberStatus;
+    use raftmq_proto::raftmq::RaftRole;
+    use raftmq_proto::raftmq::node_status_response::Membership;
 
     use super::*;
 
@@ -160,8 +163,8 @@ mod tests {
         let member = |(node_id, disk_wait_ms): (u64, u64)| {
             let status = NodeStatusResponse {
                 node_id,
-                role: if node_id == 1 { "leader" } else { "follower" }.to_owned(),
-                membership: "voter".to_owned(),
+                role: if node_id == 1 { RaftRole::Leader } else { RaftRole::Follower }.into(),
+                membership: Membership::Voter.into(),
                 commit_index: 5_000,
                 applied_index: 5_000,
                 client_address: "broker-1:8081".to_owned(),

@@ -136,7 +136,7 @@ async fn join_or_create(member: &Member, clock: &mut StartClock) -> Leadership {
     };
     let mut contacts: Vec<_> = statuses.iter().filter(|(_, status)| is_contact(status)).collect();
     // Contact the leader last, so that its response takes precedence.
-    contacts.sort_by_key(|(_, status)| status.role == "leader");
+    contacts.sort_by_key(|(_, status)| status.is_leader());
     if !contacts.is_empty() {
         let contacts = contacts.into_iter().map(|(address, _)| address.clone()).collect();
         member.joining.store(true, Ordering::Release);
@@ -183,7 +183,7 @@ fn compare_clocks(
 /// Returns whether `status` has the clock of a voter of group `group_id`. If the id is unknown (0),
 /// voters of any group and empty nodes count.
 fn has_voter_clock(status: &wire::NodeStatusResponse, group_id: u64) -> bool {
-    let is_voter = status.is_member && status.membership == "voter";
+    let is_voter = status.is_member && status.is_voter();
     let counts = match group_id {
         0 => is_voter || is_empty_node(status),
         _ => is_voter && status.broker_group_id == group_id,
@@ -534,6 +534,7 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raftmq_proto::raftmq::node_status_response::Membership;
 
     /// The comparison cannot wait, because the first leader writes its time to the log immediately.
     #[test]
@@ -541,7 +542,7 @@ mod tests {
         let initial_member = wire::NodeStatusResponse { clock_ms: 1, ..Default::default() };
         assert!(has_voter_clock(&initial_member, 0));
         assert!(!has_voter_clock(&initial_member, 7), "an empty node is not a voter of group 7");
-        let membership = "voter".to_owned();
+        let membership = Membership::Voter.into();
         let group_id = 7;
         let term = 1;
         let voter = wire::NodeStatusResponse {
@@ -553,7 +554,7 @@ mod tests {
         };
         assert!(has_voter_clock(&voter, 0) && has_voter_clock(&voter, 7));
         assert!(!has_voter_clock(&voter, 8));
-        let learner = wire::NodeStatusResponse { membership: "learner".to_owned(), ..voter };
+        let learner = wire::NodeStatusResponse { membership: Membership::Learner.into(), ..voter };
         assert!(!has_voter_clock(&learner, 7));
     }
 }

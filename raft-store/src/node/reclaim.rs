@@ -236,7 +236,7 @@ impl Member {
     async fn delete_expired_on_leader(&self, address: &str) -> Result<(), String> {
         let leader = fetch_status(address).await?;
         // Another node may have taken over the address.
-        if leader.role != "leader" || leader.broker_group_id != self.broker_group_id() {
+        if !leader.is_leader() || leader.broker_group_id != self.broker_group_id() {
             return Ok(());
         }
         let end = leader.deleted_before.min(self.applied().next_index());

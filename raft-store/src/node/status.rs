@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use openraft::ServerState;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::node_status_response::Membership;
 
 use super::Member;
 use crate::feature_level;
@@ -107,7 +108,7 @@ impl Member {
         // The stored membership may be stale until the group accepts this node's data directory.
         let is_listed = self.is_admitted() && membership.get_node(&node_id).is_some();
         let is_voter = membership.voter_ids().any(|id| id == node_id);
-        let listed_as = if is_voter { "voter" } else { "learner" };
+        let listed_as = if is_voter { Membership::Voter } else { Membership::Learner };
         let applied = self.applied();
         let last = self.log.last();
         // Raft's metrics start at term 0 and lag behind the persisted vote. Until they reach its
@@ -115,11 +116,11 @@ impl Member {
         let persisted_term = self.log.vote().map_or(0, |vote| vote.term);
         let is_stale = persisted_term > metrics.current_term;
         let role = match metrics.state {
-            ServerState::Leader if !is_stale => "leader",
-            ServerState::Leader | ServerState::Follower => "follower",
-            ServerState::Candidate => "candidate",
-            ServerState::Learner => "learner",
-            ServerState::Shutdown => "stopped",
+            ServerState::Leader if !is_stale => wire::RaftRole::Leader,
+            ServerState::Leader | ServerState::Follower => wire::RaftRole::Follower,
+            ServerState::Candidate => wire::RaftRole::Candidate,
+            ServerState::Learner => wire::RaftRole::Learner,
+            ServerState::Shutdown => wire::RaftRole::Stopped,
         };
         // Zero means that the size is unknown.
         let (disk_free_bytes, disk_total_bytes) =
@@ -148,7 +149,7 @@ impl Member {
         wire::NodeStatusResponse {
             node_id,
             volume_id: self.log.identity().volume(),
-            role: role.to_owned(),
+            role: role.into(),
             term: metrics.current_term.max(persisted_term),
             leader_id: metrics.current_leader.filter(|_| !is_stale).unwrap_or(0),
             last_log_index: last.map_or(0, |last| last.index),
@@ -170,7 +171,7 @@ impl Member {
             fetch_total_bytes,
             snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
             matched_index: matched.map(|(node, id)| (*node, id.map_or(0, |id| id.index))).collect(),
-            membership: if is_listed { listed_as } else { "none" }.to_owned(),
+            membership: if is_listed { listed_as } else { Membership::None }.into(),
             disk_wait_ms: self.effective_flush_latency(self.log.max_flush_latency()).as_millis()
                 as u64,
             broker_group_id: self.broker_group_id(),

@@ -135,7 +135,7 @@ fn fill_replication_lag(members: &mut [wire::MemberStatus]) {
     let leader = members
         .iter()
         .filter_map(|member| member.status.clone())
-        .filter(|status| status.role == "leader")
+        .filter(|status| status.is_leader())
         .max_by_key(|status| status.term);
     let Some(leader) = leader else { return };
     for member in members.iter_mut().filter(|member| member.node_id != leader.node_id) {

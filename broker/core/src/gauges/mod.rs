@@ -66,7 +66,7 @@ fn write_process(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
 fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {
     page.add_gauge("raftmq_raft_term", &[], status.term);
     page.add_gauge("raftmq_raft_leader_id", &[], status.leader_id);
-    page.add_gauge("raftmq_raft_is_leader", &[], (status.role == "leader").into());
+    page.add_gauge("raftmq_raft_is_leader", &[], status.is_leader().into());
     page.add_gauge("raftmq_raft_last_log_index", &[], status.last_log_index);
     page.add_gauge("raftmq_raft_commit_index", &[], status.commit_index);
     page.add_gauge("raftmq_raft_applied_index", &[], status.applied_index);

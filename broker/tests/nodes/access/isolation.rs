@@ -87,7 +87,7 @@ async fn leader_and_follower(cluster: &Cluster) -> (usize, usize) {
     let query = signed_by("admin", wire::ClusterStatusRequest {});
     let status = cluster.admin(0).await.cluster_status(query).await.unwrap().into_inner();
     let mut nodes = status.members.into_iter().filter_map(|member| member.status);
-    let leader = nodes.find(|node| node.role == "leader").unwrap().node_id as usize - 1;
+    let leader = nodes.find(|node| node.is_leader()).unwrap().node_id as usize - 1;
     (leader, (leader + 1) % 3)
 }
 

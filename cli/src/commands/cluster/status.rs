@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, ListGroupsRequest, ListTopicsRequest, MemberStatus, MissingBrokerGroup,
 };
@@ -119,6 +120,8 @@ struct MemberView {
     role: String,
     /// One of `voter`, `learner` or `none`.
     membership: String,
+    #[serde(skip)]
+    is_reachable: bool,
     /// Whether the node is being removed.
     leaving: bool,
     /// The node that is removed once this member has caught up, or 0 if there is none.
@@ -189,7 +192,7 @@ impl From<MemberStatus> for MemberView {
         let is_reachable = member.unreachable.is_empty();
         let mut status = member.status.unwrap_or_default();
         // A removed node may still be marked as leaving.
-        let leaving = member.leaving && status.membership != "none";
+        let leaving = member.leaving && status.membership() != Membership::None;
         let reserve = member.disk_reserve_bytes;
         if status.disk_total_bytes > 0 && status.disk_free_bytes < reserve {
             let text = format!(
@@ -201,8 +204,9 @@ impl From<MemberStatus> for MemberView {
         Self {
             node_id: member.node_id,
             broker_name: member.broker_name,
-            role: if is_reachable { status.role } else { "unreachable".to_owned() },
-            membership: status.membership,
+            role: if is_reachable { status.role().to_string() } else { "unreachable".to_owned() },
+            membership: status.membership().to_string(),
+            is_reachable,
             leaving,
             replaces_node_id: member.replaces,
             term: status.term,
@@ -229,13 +233,9 @@ impl From<MemberStatus> for MemberView {
 }
 
 impl MemberView {
-    fn is_reachable(&self) -> bool {
-        self.role != "unreachable"
-    }
-
     /// Formats a value that the node itself reports, or returns `-` if the node is unreachable.
     fn if_reachable(&self, value: impl ToString) -> String {
-        if self.is_reachable() { value.to_string() } else { "-".to_owned() }
+        if self.is_reachable { value.to_string() } else { "-".to_owned() }
     }
 
     fn membership_text(&self) -> String {
@@ -264,7 +264,7 @@ fn prepend_problem(problems: &mut String, text: String) {
 /// index. Divergence is the most serious problem, so it is listed first.
 fn mark_divergence(members: &mut [MemberView]) {
     let mut hashes: BTreeMap<u64, String> = BTreeMap::new();
-    for member in members.iter_mut().filter(|member| member.is_reachable()) {
+    for member in members.iter_mut().filter(|member| member.is_reachable) {
         let first = hashes.entry(member.applied_index).or_insert_with(|| member.state_hash.clone());
         if *first != member.state_hash {
             let text = format!("STATE DIFFERS at index {}", member.applied_index);
@@ -290,7 +290,7 @@ fn broker_group_text(broker_group: &BrokerGroupView) -> String {
 
     let of_nodes = members.iter().filter(|member| !member.warnings.is_empty()).map(|member| {
         let MemberView { node_id, peer_address, warnings, .. } = member;
-        if member.is_reachable() {
+        if member.is_reachable {
             format!("node {node_id}: {warnings}")
         } else {
             format!("node {node_id} is unreachable at {peer_address}: {warnings}")
@@ -335,12 +335,13 @@ pub(super) mod tests {
     use super::*;
     use crate::status::{by_broker_group, no_leader_text};
     use raftmq_proto::raftmq::NodeStatusResponse;
+    use raftmq_proto::raftmq::RaftRole;
 
     pub fn member(node_id: u64, applied_index: u64, state_hash: u64) -> MemberStatus {
         let status = NodeStatusResponse {
             node_id,
-            role: if node_id == 1 { "leader" } else { "follower" }.to_owned(),
-            membership: "voter".to_owned(),
+            role: if node_id == 1 { RaftRole::Leader } else { RaftRole::Follower }.into(),
+            membership: Membership::Voter.into(),
             term: 3,
             leader_id: 1,
             applied_index,
@@ -427,7 +428,7 @@ pub(super) mod tests {
     fn a_node_that_was_removed_is_no_longer_leaving() {
         let mut member = MemberStatus { leaving: true, ..member(2, 10, 7) };
         assert!(MemberView::from(member.clone()).leaving);
-        member.status.as_mut().unwrap().membership = "none".to_owned();
+        member.status.as_mut().unwrap().membership = Membership::None.into();
         assert!(!MemberView::from(member).leaving);
     }
 

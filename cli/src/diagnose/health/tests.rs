@@ -1,6 +1,8 @@
 //! Tests of the findings that `raftmq doctor` derives from observations.
 
 use raftmq_proto::raftmq::GroupRoute;
+use raftmq_proto::raftmq::RaftRole;
+use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::v2::MessageType;
 
 use super::*;
@@ -16,9 +18,9 @@ fn healthy() -> Observations {
         disk_reserve_bytes: 2 << 30,
         status: Some(NodeStatusResponse {
             node_id,
-            role: if node_id == 2 { "leader" } else { "follower" }.to_owned(),
+            role: if node_id == 2 { RaftRole::Leader } else { RaftRole::Follower }.into(),
             version: "0.3.0".to_owned(),
-            membership: "voter".to_owned(),
+            membership: Membership::Voter.into(),
             client_address: format!("10.0.0.{node_id}:8081"),
             clock_ms: NOW_MS + 10 * node_id,
             disk_free_bytes: 80 << 30,
@@ -130,16 +132,16 @@ fn shared_client_id_is_reported() {
 
 #[test]
 fn lagging_voter_is_reported() {
-    let lags = |membership: &str| {
+    let lags = |membership: Membership| {
         problems_after(|observations| {
             let status = status(observations, 3);
-            status.membership = membership.to_owned();
+            status.membership = membership.into();
             status.not_ready = "this node has yet to apply 90000 log entries".to_owned();
         })
     };
     let expected = "broker-a-3 is falling behind: this node has yet to apply 90000 log entries";
-    assert_eq!(lags("voter"), [expected]);
-    assert!(lags("learner").is_empty(), "a learner is expected to lag");
+    assert_eq!(lags(Membership::Voter), [expected]);
+    assert!(lags(Membership::Learner).is_empty(), "a learner is expected to lag");
 }
 
 #[test]
@@ -172,7 +174,7 @@ fn lost_majority_points_to_recovery_even_if_a_learner_responds() {
     for index in [0, 2] {
         (members[index].status, members[index].unreachable) = (None, "timed out".to_owned());
     }
-    status(&mut observations, 4).membership = "learner".to_owned();
+    status(&mut observations, 4).membership = Membership::Learner.into();
     let fixes: Vec<_> = diagnose(&observations).into_iter().map(|finding| finding.fix).collect();
     assert!(fixes[0].contains("raftmq cluster recover"), "{fixes:?}");
     assert_eq!(fixes[1..], ["start the node with its data directory"; 2]);

@@ -1,0 +1,43 @@
+//! The Raft role and the membership that a node reports, and their names in text for people.
+
+use std::fmt;
+
+use crate::raftmq::node_status_response::Membership;
+use crate::raftmq::{NodeStatusResponse, RaftRole};
+
+impl NodeStatusResponse {
+    /// Returns whether the node reports that it is the leader. A partitioned node may still lead
+    /// an older term.
+    pub fn is_leader(&self) -> bool {
+        self.role() == RaftRole::Leader
+    }
+
+    /// Returns whether the node is a voter in its own view of the membership.
+    pub fn is_voter(&self) -> bool {
+        self.membership() == Membership::Voter
+    }
+}
+
+impl fmt::Display for RaftRole {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Unspecified => "unknown",
+            Self::Leader => "leader",
+            Self::Follower => "follower",
+            Self::Candidate => "candidate",
+            Self::Learner => "learner",
+            Self::Stopped => "stopped",
+        })
+    }
+}
+
+impl fmt::Display for Membership {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Unspecified => "unknown",
+            Self::None => "none",
+            Self::Voter => "voter",
+            Self::Learner => "learner",
+        })
+    }
+}
