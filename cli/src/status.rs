@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::{join, join_all};
+use raftmq_admin::health::{self, Problem};
+pub use raftmq_admin::health::{has_quorum, leader, statuses};
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     AbsentNode, BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ListBrokerGroupsRequest,
-    MissingBrokerGroup, NodeStatusResponse, QueueProgress,
+    MissingBrokerGroup, QueueProgress,
 };
 use serde::Serialize;
 use tracing::warn;
@@ -179,9 +181,11 @@ pub fn has_formed(broker_group: &ClusterStatusResponse) -> bool {
 
 /// Returns a problem and its remedy for each configured node that should be a member but is not.
 pub fn absent_node_warnings(broker_group: &ClusterStatusResponse) -> Vec<(String, String)> {
-    let ClusterStatusResponse { broker_group: name, voter_count, absent_nodes, .. } = broker_group;
-    // A stopped node matters only if the broker group tolerates no failure without it.
-    let absent = absent_nodes.iter().filter(|node| node.is_waiting || *voter_count < 3);
+    let ClusterStatusResponse { broker_group: name, voter_count, .. } = broker_group;
+    let absent = health::problems(broker_group).into_iter().filter_map(|problem| match problem {
+        Problem::Absent(node) => Some(node),
+        _ => None,
+    });
     let warning = |AbsentNode { node_id, peer_address, is_waiting }: &AbsentNode| {
         let voters = output::plural(voter_count, "voter");
         let address = shell_quote(peer_address);
@@ -203,26 +207,6 @@ pub fn absent_node_warnings(broker_group: &ClusterStatusResponse) -> Vec<(String
         }
     };
     absent.filter(|_| has_formed(broker_group)).map(warning).collect()
-}
-
-/// Returns the leader's status, or `None` if no reachable node is the leader or `has_quorum` is
-/// false.
-pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusResponse> {
-    if !has_quorum(broker_group) {
-        return None;
-    }
-    statuses(broker_group).filter(|status| status.is_leader()).max_by_key(|status| status.term)
-}
-
-/// Returns whether a majority of the voters is reachable.
-pub fn has_quorum(broker_group: &ClusterStatusResponse) -> bool {
-    let voters = statuses(broker_group).filter(|status| status.is_voter());
-    voters.count() * 2 > broker_group.voter_count as usize
-}
-
-/// Returns the self-reported status of each reachable node.
-pub fn statuses(broker_group: &ClusterStatusResponse) -> impl Iterator<Item = &NodeStatusResponse> {
-    broker_group.members.iter().filter_map(|member| member.status.as_ref())
 }
 
 /// Returns a sentence that describes a leaderless broker group and names its unreachable nodes.

@@ -3,8 +3,10 @@
 //! - [`service`] authorizes a request, routes it to the responsible node or to several broker
 //!   groups, and writes the audit log.
 //! - [`handlers`] executes it, with one module for each kind of resource.
+//! - [`health`] derives the problems of a broker group from the statuses of its nodes.
 
 pub mod handlers;
+pub mod health;
 #[cfg(test)]
 mod scale_test;
 pub mod service;

@@ -1,9 +1,10 @@
 //! Derives the topology and the problems of the overview from the status of all nodes and name
-//! servers. The thresholds are those of `raftmq doctor`.
+//! servers. The rules for broker groups and nodes are in [`raftmq_admin::health`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftmq_admin::health::{self, NodeProblem, Problem};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::broker_group_summary::State;
 use raftmq_proto::raftmq::problem::Severity::{Critical, Info, Warning};
@@ -12,12 +13,8 @@ use raftmq_proto::raftmq::problem::{Kind, Severity};
 const DAY_MS: u64 = 86_400_000;
 /// The age of the oldest unconsumed message from which a consumer group is reported.
 const LAG_MAX_MS: u64 = 300_000;
-/// The remaining lifetime below which a certificate is reported.
-const RENEWAL_MS: u64 = 14 * DAY_MS;
 /// The time until a disk is full below which it is reported.
 const DISK_NOTICE_MS: u64 = 7 * DAY_MS;
-/// The tolerated clock difference. The nodes' clocks are read up to a second apart.
-const CLOCK_TOLERANCE_MS: u64 = 3000;
 
 #[derive(Default)]
 struct Problems(Vec<wire::Problem>);
@@ -123,93 +120,101 @@ fn summarize(
     problems: &mut Problems,
 ) -> wire::BrokerGroupSummary {
     let name = &broker_group.broker_group;
-    let members = &broker_group.members;
-    let statuses = || members.iter().filter_map(|member| member.status.as_ref());
-    let voters_up = statuses().filter(|status| status.is_voter()).count() as u64;
-    let has_quorum = voters_up > u64::from(broker_group.voter_count / 2);
-    // A partitioned node may still claim to lead an older term.
-    let term = statuses().map(|status| status.term).max();
-    let is_leader = |node: &wire::NodeStatusResponse| node.is_leader() && Some(node.term) == term;
-    let is_down = !has_quorum || !statuses().any(is_leader);
-    if is_down {
-        let kind = if has_quorum { Kind::NoLeader } else { Kind::NoQuorum };
-        problems.add(Critical, kind, name, voters_up, "");
-    }
-    let mut clocks: Vec<_> = statuses().map(|status| status.clock_ms).collect();
-    clocks.sort_unstable();
-    let median_clock_ms = clocks.get(clocks.len() / 2).copied().unwrap_or_default();
-
-    let mut nodes = Vec::new();
+    let mut is_down = false;
     let mut is_degraded = false;
-    for member in members {
-        let node_id = member.node_id;
-        let name = member.broker_name.clone();
-        let Some(status) = &member.status else {
-            problems.add(Warning, Kind::NodeDown, &name, 0, &member.unreachable);
-            nodes.push(wire::NodeSummary { node_id, name, ..Default::default() });
-            is_degraded = true;
-            continue;
-        };
-        is_degraded |= !status.not_ready.is_empty();
-        // Without a leader no node is ready, which says nothing new.
-        if !status.not_ready.is_empty() && !is_down {
-            problems.add(Warning, Kind::NodeNotReady, &name, 0, &status.not_ready);
+    for problem in health::problems(broker_group) {
+        match problem {
+            Problem::NoQuorum { voters_up } => {
+                problems.add(Critical, Kind::NoQuorum, name, voters_up, "");
+                is_down = true;
+            }
+            Problem::NoLeader { voters_up } => {
+                problems.add(Critical, Kind::NoLeader, name, voters_up, "");
+                is_down = true;
+            }
+            Problem::Unreachable(member) => {
+                problems.add(Warning, Kind::NodeDown, &member.broker_name, 0, &member.unreachable);
+                is_degraded = true;
+            }
+            Problem::Node(member, status, problem) => {
+                add_node_problem(member, status, problem, name_servers, problems);
+                is_degraded |= problem == NodeProblem::NotReady;
+            }
+            Problem::Absent(absent) if absent.is_waiting => {
+                let node = format!("{name}-{}", absent.node_id);
+                let reason = "this node is waiting to be added to its broker group";
+                problems.add(Warning, Kind::NodeNotReady, &node, 0, reason);
+                is_degraded = true;
+            }
+            Problem::Absent(_) => {}
         }
-        let skew_ms = status.clock_ms.abs_diff(median_clock_ms);
-        if skew_ms > CLOCK_TOLERANCE_MS {
-            problems.add(Warning, Kind::ClockSkew, &name, skew_ms, "");
-        }
-        check_node(member, status, name_servers, problems);
-        let is_deposed = status.is_leader() && !is_leader(status);
-        nodes.push(wire::NodeSummary {
-            node_id,
-            name,
-            is_up: true,
-            role: if is_deposed { wire::RaftRole::Unspecified } else { status.role() }.into(),
-            client_address: status.client_address.clone(),
-            version: status.version.clone(),
-        });
-    }
-    for absent in broker_group.absent_nodes.iter().filter(|absent| absent.is_waiting) {
-        let reason = "this node is waiting to be added to its broker group";
-        problems.add(Warning, Kind::NodeNotReady, &format!("{name}-{}", absent.node_id), 0, reason);
-        is_degraded = true;
     }
     let state = match (is_down, is_degraded) {
         (true, _) => State::Down,
         (false, true) => State::Degraded,
         (false, false) => State::Healthy,
     };
-    wire::BrokerGroupSummary { name: name.clone(), state: state.into(), nodes }
+    let nodes = broker_group.members.iter().map(|member| summarize_node(broker_group, member));
+    wire::BrokerGroupSummary { name: name.clone(), state: state.into(), nodes: nodes.collect() }
 }
 
-/// Adds the problems that a running node has by itself.
-fn check_node(
+fn summarize_node(
+    broker_group: &wire::ClusterStatusResponse,
+    member: &wire::MemberStatus,
+) -> wire::NodeSummary {
+    let node_id = member.node_id;
+    let name = member.broker_name.clone();
+    let Some(status) = &member.status else {
+        return wire::NodeSummary { node_id, name, ..Default::default() };
+    };
+    let is_deposed = status.is_leader() && !health::leads_latest_term(broker_group, status);
+    wire::NodeSummary {
+        node_id,
+        name,
+        is_up: true,
+        role: if is_deposed { wire::RaftRole::Unspecified } else { status.role() }.into(),
+        client_address: status.client_address.clone(),
+        version: status.version.clone(),
+    }
+}
+
+/// Adds a problem of a running node with its severity.
+fn add_node_problem(
     member: &wire::MemberStatus,
     status: &wire::NodeStatusResponse,
+    problem: NodeProblem,
     name_servers: &[wire::NameServerStatus],
     problems: &mut Problems,
 ) {
     let name = &member.broker_name;
-    // Every leader warns about a name server that is down, which is already a problem of its own.
-    let is_new = |warning: &&str| {
-        let mut down = name_servers.iter().filter(|server| !server.unreachable.is_empty());
-        !down.any(|server| warning.contains(&format!("name server {}:", server.address)))
-    };
-    let warnings = status.warnings.split("; ").filter(is_new).collect::<Vec<_>>().join("; ");
-    if !warnings.is_empty() && warnings != status.not_ready {
-        problems.add(Warning, Kind::NodeWarning, name, 0, &warnings);
-    }
-    let free_bytes = status.disk_free_bytes;
-    let reserve_bytes = member.disk_reserve_bytes;
-    if status.disk_total_bytes > 0 && free_bytes < reserve_bytes + reserve_bytes / 4 {
-        let severity = if free_bytes < reserve_bytes { Critical } else { Warning };
-        problems.add(severity, Kind::DiskLow, name, free_bytes, "");
-    }
-    let left_ms = status.certificate_ends_ms.saturating_sub(status.clock_ms);
-    if status.certificate_ends_ms > 0 && left_ms < RENEWAL_MS {
-        let severity = if left_ms == 0 { Critical } else { Warning };
-        problems.add(severity, Kind::CertificateExpiring, name, left_ms, &status.certificate);
+    match problem {
+        NodeProblem::NotReady => {
+            problems.add(Warning, Kind::NodeNotReady, name, 0, &status.not_ready)
+        }
+        NodeProblem::ClockSkew { skew_ms } => {
+            problems.add(Warning, Kind::ClockSkew, name, skew_ms, "")
+        }
+        NodeProblem::Warning => {
+            // Every leader warns about a name server that is down, which is a problem of its own.
+            let is_new = |warning: &&str| {
+                let mut down = name_servers.iter().filter(|server| !server.unreachable.is_empty());
+                !down.any(|server| warning.contains(&format!("name server {}:", server.address)))
+            };
+            let warnings =
+                status.warnings.split("; ").filter(is_new).collect::<Vec<_>>().join("; ");
+            if !warnings.is_empty() && warnings != status.not_ready {
+                problems.add(Warning, Kind::NodeWarning, name, 0, &warnings);
+            }
+        }
+        NodeProblem::DiskLow => {
+            let free_bytes = status.disk_free_bytes;
+            let severity = if free_bytes < member.disk_reserve_bytes { Critical } else { Warning };
+            problems.add(severity, Kind::DiskLow, name, free_bytes, "");
+        }
+        NodeProblem::CertificateExpiring { left_ms } => {
+            let severity = if left_ms == 0 { Critical } else { Warning };
+            problems.add(severity, Kind::CertificateExpiring, name, left_ms, &status.certificate);
+        }
     }
 }
 

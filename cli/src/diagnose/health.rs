@@ -1,8 +1,12 @@
 //! Checks the health of a whole cluster, as clients on this machine see it.
+//!
+//! [`raftmq_admin::health`] finds the problems in the statuses of the nodes. This module adds their
+//! remedies, and the problems that only probes and further queries reveal.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftmq_admin::health::{self, CERTIFICATE_NOTICE_MS, NodeProblem, Problem};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, FilterConflict, MemberStatus, MissingTopic, NodeStatusResponse,
@@ -18,9 +22,6 @@ use crate::{exit, output, status};
 
 /// The largest acceptable clock skew. Clocks synchronized with NTP differ by far less.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;
-/// Certificates that expire within this time are reported. Matches the `RaftmqCertificateExpiring`
-/// alert.
-const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
 /// Transactions that have been pending for longer are reported. Matches the
 /// `RaftmqHalfMessagesStuck` alert.
 const TRANSACTION_WARNING_MS: u64 = 300_000;
@@ -99,12 +100,11 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
         findings.push(Finding::new(error, status::NOT_SERVING_HINT));
     }
     for broker_group in &observations.topology.broker_groups {
-        findings.extend(check_members(broker_group));
+        let problems = health::problems(broker_group).into_iter();
+        findings.extend(problems.filter_map(|problem| explain(broker_group, problem)));
         let absent = status::absent_node_warnings(broker_group).into_iter();
         findings.extend(absent.map(|(problem, fix)| Finding::new(problem, fix)));
         findings.extend(check_uniformity(broker_group));
-        findings.extend(check_disks(broker_group));
-        findings.extend(check_certificates(broker_group, observations.responded_ms));
     }
     findings.extend(check_client_port_certificates(observations));
     findings.extend(check_group_versions(&observations.topology.broker_groups));
@@ -124,56 +124,94 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     findings
 }
 
-fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    if status::leader(broker_group).is_none() {
-        let fix = if !status::has_formed(broker_group) {
-            status::NOT_SERVING_HINT
-        } else if status::has_quorum(broker_group) {
-            "start the unreachable nodes, or repair the network between the nodes"
-        } else {
+/// Words a problem of a broker group and adds its remedy. Returns `None` if another finding covers
+/// the problem.
+fn explain(broker_group: &ClusterStatusResponse, problem: Problem<'_>) -> Option<Finding> {
+    let no_leader = |fix: &str| Some(Finding::new(status::no_leader_text(broker_group), fix));
+    let has_formed = status::has_formed(broker_group);
+    match problem {
+        Problem::NoQuorum { .. } | Problem::NoLeader { .. } if !has_formed => {
+            no_leader(status::NOT_SERVING_HINT)
+        }
+        Problem::NoQuorum { .. } => no_leader(
             "start the unreachable nodes, or repair the network between the nodes; if a majority \
              is permanently lost, stop the others and run `raftmq cluster recover` \
-             (docs/guides/backup.md#recover-from-quorum-loss)"
-        };
-        findings.push(Finding::new(status::no_leader_text(broker_group), fix));
-    }
-    if !status::has_formed(broker_group) {
-        // The finding above quotes the only node that is listed.
-        return findings;
-    }
-    for member in &broker_group.members {
-        let node_id = member.node_id;
-        let name = &member.broker_name;
-        let problem = member.status.as_ref().map_or("", |status| &status.warnings);
-        if !member.unreachable.is_empty() {
-            let peer = &member.peer_address;
-            let cause = &member.unreachable;
-            // Without a quorum, a node can neither rejoin with an empty disk nor be replaced.
-            let fix = if status::has_quorum(broker_group) {
-                format!(
-                    "start the node; if its machine or disk is lost, start it on any machine with \
-                     node_id {node_id} and an empty data directory \
-                     (docs/guides/operate.md#replace-a-lost-machine)"
-                )
-            } else {
-                "start the node with its data directory".to_owned()
-            };
-            let problem = format!("{name} is unreachable from its peers at {peer}");
-            findings.push(unreachable_finding(&problem, cause, &fix));
-        } else if !problem.is_empty() {
-            let fix =
-                "see the node's log for details; `raftmq cluster status` shows when it recovers";
-            findings.push(Finding::new(format!("{name} reports: {problem}"), fix));
-        } else if let Some(reason) = not_ready_reason(member)
-            && status::leader(broker_group).is_some()
-        {
-            let fix = "if this persists, the node's disk or CPU is too slow (`raftmq doctor latency`), \
-                       or a firewall blocks the leader from its peer port";
-            findings.push(Finding::new(format!("{name} is falling behind: {reason}"), fix));
+             (docs/guides/backup.md#recover-from-quorum-loss)",
+        ),
+        Problem::NoLeader { .. } => {
+            no_leader("start the unreachable nodes, or repair the network between the nodes")
         }
+        // The finding about the leader quotes the only node that is listed.
+        Problem::Unreachable(_) | Problem::Node(_, _, NodeProblem::Warning) if !has_formed => None,
+        Problem::Unreachable(member) => Some(explain_unreachable(broker_group, member)),
+        Problem::Node(member, status, problem) => {
+            explain_node(broker_group, member, status, problem)
+        }
+        // `status::absent_node_warnings` words this, because `raftmq cluster status` prints it too.
+        Problem::Absent(_) => None,
     }
-    findings
+}
+
+fn explain_unreachable(broker_group: &ClusterStatusResponse, member: &MemberStatus) -> Finding {
+    let MemberStatus { node_id, broker_name, peer_address, unreachable, .. } = member;
+    // Without a quorum, a node can neither rejoin with an empty disk nor be replaced.
+    let fix = if health::has_quorum(broker_group) {
+        format!(
+            "start the node; if its machine or disk is lost, start it on any machine with \
+             node_id {node_id} and an empty data directory \
+             (docs/guides/operate.md#replace-a-lost-machine)"
+        )
+    } else {
+        "start the node with its data directory".to_owned()
+    };
+    let problem = format!("{broker_name} is unreachable from its peers at {peer_address}");
+    unreachable_finding(&problem, unreachable, &fix)
+}
+
+fn explain_node(
+    broker_group: &ClusterStatusResponse,
+    member: &MemberStatus,
+    status: &NodeStatusResponse,
+    problem: NodeProblem,
+) -> Option<Finding> {
+    let name = &member.broker_name;
+    Some(match problem {
+        // A learner is expected to lag, and a warning already explains why a node is not ready.
+        NodeProblem::NotReady if !status.is_voter() || !status.warnings.is_empty() => {
+            return None;
+        }
+        NodeProblem::NotReady => Finding::new(
+            format!("{name} is falling behind: {}", status.not_ready),
+            "if this persists, the node's disk or CPU is too slow (`raftmq doctor latency`), or a \
+             firewall blocks the leader from its peer port",
+        ),
+        // `check_clocks` is more precise, because it knows when the clocks were read.
+        NodeProblem::ClockSkew { .. } => return None,
+        NodeProblem::Warning => Finding::new(
+            format!("{name} reports: {}", status.warnings),
+            "see the node's log for details; `raftmq cluster status` shows when it recovers",
+        ),
+        NodeProblem::DiskLow => Finding::new(
+            format!(
+                "the disk of {name} ({}) is nearly full: {} free, and sends are rejected below {}",
+                status.data_dir,
+                output::bytes(status.disk_free_bytes),
+                output::bytes(member.disk_reserve_bytes)
+            ),
+            "let consumers catch up, delete unused topics and groups, or enlarge the disk",
+        ),
+        NodeProblem::CertificateExpiring { .. } => Finding::new(
+            format!(
+                "the certificate in {} of node {} of {} expires at {}",
+                status.certificate,
+                status.node_id,
+                broker_group.broker_group,
+                output::time_ms(status.certificate_ends_ms)
+            ),
+            "replace the certificate and its key; the node reloads them within a minute \
+             (docs/guides/tls.md)",
+        ),
+    })
 }
 
 fn shared_client_id_finding(shared: &SharedClientId) -> Finding {
@@ -213,12 +251,6 @@ fn check_transaction(transaction: &Transaction) -> Option<Finding> {
     let fix = "start a producer that responds to transaction checks, or end the transactions \
                that `raftmq transaction list` shows with `raftmq transaction commit` or `rollback`";
     (*pending_ms > TRANSACTION_WARNING_MS).then(|| Finding::new(problem, fix))
-}
-
-/// Returns the reason that a voter reports for not being ready, if there is one.
-fn not_ready_reason(member: &MemberStatus) -> Option<&str> {
-    let status = member.status.as_ref().filter(|status| status.is_voter())?;
-    Some(&*status.not_ready).filter(|reason| !reason.is_empty())
 }
 
 /// Reports versions, feature levels (format versions) and settings that differ between the nodes of
@@ -359,53 +391,11 @@ fn check_clocks(observations: &Observations) -> Vec<Finding> {
     clocks.iter().filter_map(check_node).collect()
 }
 
-fn check_disks(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
-    let check_member = |member: &MemberStatus| {
-        let status = member.status.as_ref()?;
-        let reserve = member.disk_reserve_bytes;
-        // The broker accepts sends again only once free space exceeds the reserve by 25%.
-        (status.disk_free_bytes < reserve + reserve / 4).then(|| {
-            Finding::new(
-                format!(
-                    "the disk of {} ({}) is nearly full: {} free, and sends are rejected below {}",
-                    member.broker_name,
-                    status.data_dir,
-                    output::bytes(status.disk_free_bytes),
-                    output::bytes(reserve)
-                ),
-                "let consumers catch up, delete unused topics and groups, or enlarge the disk",
-            )
-        })
-    };
-    broker_group.members.iter().filter_map(check_member).collect()
-}
-
-fn check_certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<Finding> {
-    let check_node = |status: &NodeStatusResponse| {
-        let expiry_ms = status.certificate_ends_ms;
-        // 0 means that the node has no certificate file.
-        (expiry_ms > 0 && expiry_ms < now_ms + EXPIRY_WARNING_MS).then(|| {
-            Finding::new(
-                format!(
-                    "the certificate in {} of node {} of {} expires at {}",
-                    status.certificate,
-                    status.node_id,
-                    broker_group.broker_group,
-                    output::time_ms(expiry_ms)
-                ),
-                "replace the certificate and its key; the node reloads them within a minute \
-                 (docs/guides/tls.md)",
-            )
-        })
-    };
-    status::statuses(broker_group).filter_map(check_node).collect()
-}
-
 fn check_client_port_certificates(observations: &Observations) -> Vec<Finding> {
     let check_server = |server: &ServerInfo| {
         let expiry_ms = server.certificate_expiry_ms?;
         let verb = if expiry_ms < observations.responded_ms { "expired" } else { "expires" };
-        (expiry_ms < observations.responded_ms + EXPIRY_WARNING_MS).then(|| {
+        (expiry_ms < observations.responded_ms + CERTIFICATE_NOTICE_MS).then(|| {
             Finding::new(
                 format!(
                     "the certificate of the server at {} {verb} at {}",
