@@ -159,6 +159,14 @@ impl Command {
             _ => 0,
         }
     }
+
+    /// Returns the messages of a send. Other commands have none.
+    pub fn into_messages(self) -> Vec<NewMessage> {
+        match self {
+            Self::Send(send) => send.messages,
+            _ => Vec::new(),
+        }
+    }
 }
 
 /// A batch of messages for one topic. It is stored atomically unless [`IdRule::MustBeNew`] ends it

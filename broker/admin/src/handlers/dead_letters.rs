@@ -12,7 +12,7 @@ use raftmq_transport::Requester;
 use tonic::Status;
 
 use super::{
-    group_not_found, invalid_argument, propose, read_if_present, run_blocking, validate_limit,
+    execute, group_not_found, invalid_argument, read_if_present, run_blocking, validate_limit,
 };
 use raftmq_core::api_types;
 use raftmq_core::consume::lite_topics;
@@ -21,8 +21,8 @@ use raftmq_core::produce;
 use raftmq_core::request::HandleError;
 use raftmq_filter::Filter;
 use raftmq_state as state;
-use raftmq_state::command::{CHANGES_MAX, Command};
-use raftmq_state::{CommandReply, IndexEntry, Queue, Topic};
+use raftmq_state::command::CHANGES_MAX;
+use raftmq_state::{IndexEntry, Proposal, Queue, Topic};
 
 /// The default number of dead letters to scan for one page.
 const PAGE_DEFAULT: u32 = 100;
@@ -95,7 +95,7 @@ pub async fn redrive(
         })
     };
     let messages: Vec<_> = page.matches.iter().filter_map(to_redriven).collect();
-    let command = |messages| Command::Redrive(wire::Redrive { topic_id, messages });
+    let command = |messages| wire::Redrive { topic_id, messages };
     page.execute(node, &messages, &request, command).await
 }
 
@@ -108,7 +108,7 @@ pub(crate) async fn purge(
     let position =
         |found: &MatchedDeadLetter| wire::QueueOffset::new(DEAD_LETTER_QUEUE, found.offset);
     let messages: Vec<_> = page.matches.iter().map(position).collect();
-    let command = |messages| Command::Discard(wire::Discard { topic_id, messages });
+    let command = |messages| wire::Discard { topic_id, messages };
     page.execute(node, &messages, &request, command).await
 }
 
@@ -274,12 +274,12 @@ fn read_if_matching(
 
 impl Page {
     /// Proposes `command` for `messages` in batches. A preview only counts the messages.
-    async fn execute<T: Clone>(
+    async fn execute<T: Clone, P: Proposal<Reply = u64>>(
         &self,
         node: &Node,
         messages: &[T],
         request: &wire::DeadLettersRequest,
-        command: impl Fn(Vec<T>) -> Command,
+        command: impl Fn(Vec<T>) -> P,
     ) -> Result<wire::DeadLettersResponse, Status> {
         // A command may make at most `CHANGES_MAX` state changes. Each message costs one to remove
         // it from its queue, up to one to add it to another, and one for each consumer group that
@@ -290,10 +290,7 @@ impl Page {
             done_count += if !request.execute {
                 batch.len() as u64
             } else {
-                match propose(node, &command(batch.to_vec())).await? {
-                    CommandReply::Processed { count } => count,
-                    other => panic!("unexpected reply to a redrive or purge: {other:?}"),
-                }
+                execute(node, command(batch.to_vec())).await?
             };
         }
         Ok(wire::DeadLettersResponse {
@@ -317,13 +314,13 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let topic = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
-        propose(&node, &Command::CreateTopic(topic)).await.unwrap();
+        execute(&node, topic).await.unwrap();
         let message = |number: u32| {
             let message_id = number.to_be_bytes().to_vec().into();
             NewMessage { message_id, ..Default::default() }
         };
         let send = Send { topic_id: TopicId(1), messages: (0..600).map(message).collect() };
-        propose(&node, &Command::Send(send)).await.unwrap();
+        execute(&node, send).await.unwrap();
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
         let page = Page {
@@ -335,7 +332,7 @@ mod tests {
         let all: Vec<_> =
             (0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }).collect();
         let request = wire::DeadLettersRequest { execute: true, ..Default::default() };
-        let command = |messages| Command::Discard(wire::Discard { topic_id: 1, messages });
+        let command = |messages| wire::Discard { topic_id: 1, messages };
         let response = page.execute(&node, &all, &request, command).await.unwrap();
         assert_eq!(response.done_count, 600);
         assert!(applied() - before >= 3);

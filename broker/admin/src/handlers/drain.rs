@@ -229,7 +229,7 @@ async fn record_topic_owner(
     let draining = node.state.read().is_draining;
     let drain =
         Command::Drain(wire::Drain { draining, topic_id: topic_id.get(), to_broker_group_id });
-    propose(node, &drain).await.map(drop)
+    propose(node, &drain).await
 }
 
 /// Chooses the target broker group for a topic. If a previous leader has already handed the topic

@@ -17,8 +17,7 @@ use raftmq_core::clients::ClientKind;
 use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
 use raftmq_state as state;
-use raftmq_state::command::Command;
-use raftmq_state::{CommandReply, LITE_SUBSCRIPTIONS_DEFAULT, Queue, QueueCursor};
+use raftmq_state::{LITE_SUBSCRIPTIONS_DEFAULT, Queue, QueueCursor};
 
 /// The default maximum number of delivery attempts.
 pub(crate) const ATTEMPTS_DEFAULT: u32 = 17;
@@ -37,7 +36,7 @@ pub async fn create(
     check_start(request.start.as_ref())?;
     check_backoff(request.backoff.as_ref())?;
     let attempts = request.max_attempts;
-    let command = Command::CreateGroup(wire::CreateGroup {
+    let command = wire::CreateGroup {
         max_attempts: validate_limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?,
         name: request.name,
         fifo: request.fifo,
@@ -49,14 +48,11 @@ pub async fn create(
         keep_locks: request.keep_locks,
         broadcasting_disabled: request.broadcasting_disabled,
         paused: request.paused,
-    });
+    };
     if request.validate_only {
         return Ok(wire::ConsumerGroup::default());
     }
-    match propose_metadata_change(node, &command).await? {
-        CommandReply::Group(group) => Ok(to_wire(&group)),
-        other => panic!("unexpected reply to CreateGroup: {other:?}"),
-    }
+    Ok(to_wire(&propose_metadata_change(node, command).await?))
 }
 
 pub async fn update(
@@ -85,10 +81,7 @@ pub async fn update(
         paused: request.paused,
     };
     let named = or_not_found(group_not_found(&update.name));
-    match propose_metadata_change(node, &Command::UpdateGroup(update)).await.map_err(named)? {
-        CommandReply::Group(group) => Ok(to_wire(&group)),
-        other => panic!("unexpected reply to UpdateGroup: {other:?}"),
-    }
+    Ok(to_wire(&propose_metadata_change(node, update).await.map_err(named)?))
 }
 
 fn lite_subscriptions(value: u32) -> Result<u32, Status> {
@@ -146,8 +139,8 @@ pub async fn delete(
     let wire::DeleteGroupRequest { name, execute } = request;
     let impact = if execute {
         let named = or_not_found(group_not_found(&name));
-        let delete = Command::DeleteGroup(wire::DeleteGroup { name });
-        propose_metadata_change(node, &delete).await.map_err(named)?;
+        let delete = wire::DeleteGroup { name };
+        propose_metadata_change(node, delete).await.map_err(named)?;
         None
     } else {
         node.refresh_remote_consumers().await;

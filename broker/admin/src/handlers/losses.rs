@@ -5,11 +5,10 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
 use tonic::Status;
 
-use super::propose;
+use super::execute;
 use raftmq_core::node::Node;
 use raftmq_state as state;
-use raftmq_state::CommandReply;
-use raftmq_state::command::Command;
+use raftmq_state::Completion;
 
 /// The maximum number of records of accepted losses in a response.
 const RECORDS_MAX: usize = 10_000;
@@ -62,8 +61,8 @@ pub async fn accept(
             let next_index = range.next_index;
             tracing::warn!(first_index, next_index, "an admin accepted the loss of log entries");
         }
-        let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });
-        while matches!(propose(node, &command).await?, CommandReply::Processed { .. }) {}
+        let command = wire::AcceptLoss { ranges, limit: REMOVED_MAX };
+        while execute(node, command.clone()).await? == Completion::Partial {}
         node.raft.retry_repairs().await;
     }
     let losses = Some(list(node, wire::ListLossesRequest {}).await?);

@@ -37,7 +37,7 @@ use raftmq_core::node::Node;
 use raftmq_core::request::RequestError;
 use raftmq_core::tasks::metadata_sync::new_id;
 use raftmq_state::command::Command;
-use raftmq_state::{ApplyError, CommandReply, IndexEntry, State, Topic};
+use raftmq_state::{ApplyError, IndexEntry, LocalChange, Proposal, State, Topic};
 
 /// The maximum total decoded size in bytes of the messages in one response. Any single message fits.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
@@ -45,21 +45,22 @@ pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 /// Each may cost a disk access.
 const LOST_MAX: usize = 100_000;
 
-/// Proposes `command` on this node, which must be the leader, and waits for it to be applied.
-async fn propose(node: &Node, command: &Command) -> Result<CommandReply, Status> {
-    match node.proposer.propose(command).await.map_err(propose_error_status)? {
-        CommandReply::Rejected(rejection) => Err(apply_error_status(rejection)),
-        reply => Ok(reply),
-    }
+/// Proposes a command on this node, which must be the leader, and returns its reply.
+async fn execute<P: Proposal>(node: &Node, proposal: P) -> Result<P::Reply, Status> {
+    node.proposer.execute(proposal).await.map_err(propose_error_status)?.map_err(apply_error_status)
+}
+
+/// Like [`execute`], for a command whose reply is not needed.
+async fn propose(node: &Node, command: &Command) -> Result<(), Status> {
+    let reply = node.proposer.propose(command).await.map_err(propose_error_status)?;
+    reply.into_result().map(drop).map_err(apply_error_status)
 }
 
 /// Proposes a command that creates, updates or deletes a topic, consumer group or user. Broker
-/// groups synchronize these resources by version. The version here has a new cluster-wide ID, for a
-/// resource that the command may create, and zero timestamps, which are filled in when the command
-/// is applied.
-async fn propose_metadata_change(node: &Node, command: &Command) -> Result<CommandReply, Status> {
-    let version = wire::MetadataVersion { id: new_id(), ..Default::default() };
-    propose(node, &Command::Versioned(Box::new(command.clone()), version)).await
+/// groups synchronize these resources by version. A resource that the command creates gets a new
+/// cluster-wide ID.
+async fn propose_metadata_change<P: Proposal>(node: &Node, change: P) -> Result<P::Reply, Status> {
+    execute(node, LocalChange { change, id: new_id() }).await
 }
 
 fn propose_error_status(error: ProposeError) -> Status {

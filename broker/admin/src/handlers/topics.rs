@@ -10,7 +10,7 @@ use raftmq_proto::{names, raftmq as wire, route};
 use tonic::{Code, Status};
 
 use super::{
-    find_topic, impact, invalid_argument, or_not_found, propose, propose_metadata_change,
+    execute, find_topic, impact, invalid_argument, or_not_found, propose_metadata_change,
     run_blocking, topic_not_found, validate_limit,
 };
 use raftmq_core::config::duration_text;
@@ -19,8 +19,7 @@ use raftmq_core::node::cluster_view::NAME_SERVER_TIMEOUT;
 use raftmq_core::peers::request_with_timeout;
 use raftmq_core::tasks::metadata_sync::new_id;
 use raftmq_state as state;
-use raftmq_state::command::Command;
-use raftmq_state::{CommandReply, Topic};
+use raftmq_state::{LocalChange, Topic};
 
 const QUEUES_MAX: u32 = 1024;
 /// The highest allowed lite topic limit. This many lite topics use 2 GB of memory on every node.
@@ -42,7 +41,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     }
     let queue_count =
         validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
-    let command = Command::CreateTopic(wire::CreateTopic {
+    let command = wire::CreateTopic {
         queue_count,
         message_types,
         name: request.name,
@@ -57,19 +56,15 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
             LITE_TOPICS_MAX,
         )?,
         lite_expiration_ms: request.lite_expiration_ms,
-    });
+    };
     if request.validate_only {
         return Ok(wire::Topic::default());
     }
-    match propose_metadata_change(node, &command).await? {
-        CommandReply::Topic(topic) => {
-            if is_ordered {
-                node.wait_for_topic_listed(&topic.name).await;
-            }
-            Ok(to_wire(&topic, 0))
-        }
-        other => panic!("unexpected reply to CreateTopic: {other:?}"),
+    let topic = propose_metadata_change(node, command).await?;
+    if is_ordered {
+        node.wait_for_topic_listed(&topic.name).await;
     }
+    Ok(to_wire(&topic, 0))
 }
 
 /// Rejects a name that is in use by a FIFO or compacted topic in another broker group.
@@ -141,7 +136,7 @@ async fn delete_stale_moved_topic(node: &Node, name: &str) -> Result<(), Status>
         .describe_topic(request_with_timeout(NAME_SERVER_TIMEOUT, describe))
         .await;
     if described.is_err_and(|error| error.code() == Code::NotFound) {
-        propose(node, &Command::DeleteTopic(wire::DeleteTopic { name })).await?;
+        execute(node, wire::DeleteTopic { name }).await?;
     }
     Ok(())
 }
@@ -200,21 +195,12 @@ async fn update_local(
     {
         split_queues(node, &topic, count).await?;
     }
-    let command = Command::UpdateTopic(update);
     loop {
-        match propose_metadata_change(node, &command).await? {
-            // One command adds a limited number of queues, so repeat it until all exist.
-            CommandReply::Topic(topic)
-                if queue_count.is_some_and(|count| topic.queue_count < count) => {}
-            CommandReply::Topic(topic) => {
-                let topic = Some(changed_topic_to_wire(node, &topic));
-                return Ok(wire::UpdateTopicResponse {
-                    topic,
-                    executed: true,
-                    ..Default::default()
-                });
-            }
-            other => panic!("unexpected reply to UpdateTopic: {other:?}"),
+        let topic = propose_metadata_change(node, update.clone()).await?;
+        // One command adds a limited number of queues, so repeat it until all exist.
+        if queue_count.is_none_or(|count| topic.queue_count >= count) {
+            let topic = Some(changed_topic_to_wire(node, &topic));
+            return Ok(wire::UpdateTopicResponse { topic, executed: true, ..Default::default() });
         }
     }
 }
@@ -224,15 +210,11 @@ async fn split_queues(
     topic: &wire::TopicRecord,
     queue_count: u32,
 ) -> Result<(), Status> {
-    let command =
-        Command::SplitQueues(wire::SplitQueues { topic_id: topic.id().get(), queue_count });
+    let command = wire::SplitQueues { topic_id: topic.id().get(), queue_count };
     let mut count = topic.queue_count;
     // One command adds a limited number of queues.
     while count < queue_count {
-        count = match propose(node, &command).await? {
-            CommandReply::Topic(topic) => topic.queue_count,
-            other => panic!("unexpected reply to SplitQueues: {other:?}"),
-        };
+        count = execute(node, command).await?.queue_count;
     }
     Ok(())
 }
@@ -350,9 +332,9 @@ pub async fn delete(
             let impact = run_blocking(node, move |node| impact::of_topic_deletion(node, &name));
             return impact.await.map(Some);
         }
-        let delete = Command::DeleteTopic(wire::DeleteTopic { name });
-        let deleted = propose_metadata_change(node, &delete).await;
-        deleted.map(|_| None).map_err(or_not_found(topic_not_found(&request.name)))
+        let delete = wire::DeleteTopic { name };
+        let deleted = propose_metadata_change(node, delete).await;
+        deleted.map(|()| None).map_err(or_not_found(topic_not_found(&request.name)))
     };
     let impact = refine_not_found(node, &request.name, deleted.await).await?;
     Ok(wire::DeleteTopicResponse { impact, executed: request.execute, ..Default::default() })
@@ -383,22 +365,17 @@ pub(crate) async fn undelete(
             names::shell_quote(&deleted_name)
         )));
     }
-    let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name });
+    let undelete = wire::UndeleteTopic { topic_id: deleted.id, name };
     // The UID identifies a topic across broker groups. If a live topic has this UID now, reusing it
     // would make other broker groups treat the restore as a rename of that topic.
     let same_uid =
         node.state.filter_map_topics(|topic| (topic.record.uid == deleted.uid).then_some(()));
     let id = if same_uid.is_empty() { deleted.uid } else { new_id() };
-    let version = wire::MetadataVersion { id, ..Default::default() };
-    match propose(node, &Command::Versioned(Box::new(undelete), version)).await? {
-        CommandReply::Topic(topic) => {
-            if is_ordered {
-                node.wait_for_topic_listed(&topic.name).await;
-            }
-            Ok(changed_topic_to_wire(node, &topic))
-        }
-        other => panic!("unexpected reply to UndeleteTopic: {other:?}"),
+    let topic = execute(node, LocalChange { change: undelete, id }).await?;
+    if is_ordered {
+        node.wait_for_topic_listed(&topic.name).await;
     }
+    Ok(changed_topic_to_wire(node, &topic))
 }
 
 /// Turns `NotFound` into `Unavailable` if the topic is in another broker group that has no leader.

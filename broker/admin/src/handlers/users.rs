@@ -10,7 +10,6 @@ use super::{apply_error_status, invalid_argument, propose_metadata_change};
 use raftmq_core::node::Node;
 use raftmq_state::ApplyError;
 use raftmq_state::acl::{AccessControl, validate_policy, validate_resource};
-use raftmq_state::command::Command;
 
 pub async fn create(node: &Node, request: wire::CreateUserRequest) -> Result<wire::User, Status> {
     names::validate_user(&request.name).map_err(invalid_argument)?;
@@ -55,8 +54,7 @@ pub async fn delete(
     if node.config.bootstrap_user.as_ref().is_none_or(|first| first.access_key != request.name) {
         check_not_last_super_user(node, &request.name)?;
     }
-    propose_metadata_change(node, &Command::DeleteUser(wire::DeleteUser { name: request.name }))
-        .await?;
+    propose_metadata_change(node, wire::DeleteUser { name: request.name }).await?;
     Ok(wire::DeleteUserResponse {})
 }
 
@@ -126,7 +124,7 @@ fn find_user(node: &Node, name: &str) -> Result<wire::UserRecord, Status> {
 async fn put(node: &Node, user: wire::UserRecord) -> Result<wire::User, Status> {
     let response = to_wire(&user);
     let put = wire::PutUser { replaces: user.revision, user: Some(user) };
-    propose_metadata_change(node, &Command::PutUser(put)).await?;
+    propose_metadata_change(node, put).await?;
     Ok(response)
 }
 

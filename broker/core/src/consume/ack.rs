@@ -15,7 +15,7 @@ use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 use raftmq_state::command::Command;
-use raftmq_state::{CommandReply, Delivery, RELEASE_BATCH_MAX, State, command};
+use raftmq_state::{Delivery, RELEASE_BATCH_MAX, State, command};
 
 /// A request to acknowledge deliveries. Each one succeeds or fails independently.
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,10 +65,9 @@ impl BrokerRequest for Ack {
         for submitted in submitted {
             outcomes.push(match submitted {
                 Err(error) => Err(error),
-                Ok(submitted) => match submitted.outcome().await? {
-                    CommandReply::Rejected(rejection) => Err(rejection.into()),
-                    _ => Ok(()),
-                },
+                Ok(submitted) => {
+                    submitted.outcome().await?.into_result().map(drop).map_err(Into::into)
+                }
             });
         }
         Ok(outcomes)
@@ -122,17 +121,13 @@ impl BrokerRequest for ChangeInvisible {
         let ids = resolve_ids(node, &self.group, &self.topic)?;
         let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
         let now_ms = clock::not_before(node.state.read().time_ms);
-        let command = Command::ChangeInvisible(wire::ChangeInvisible {
+        let command = wire::ChangeInvisible {
             receipt: Some(receipt),
             visible_at_ms: now_ms + self.invisible.as_millis() as u64,
             suspended: self.suspend,
-        });
-        match node.proposer.propose(&command).await?.into_result()? {
-            CommandReply::InvisibleTimeChanged { nonce } => {
-                Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
-            }
-            other => panic!("unexpected reply to an invisible time change: {other:?}"),
-        }
+        };
+        let nonce = node.proposer.execute(command).await??;
+        Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
     }
 }
 
@@ -158,9 +153,8 @@ impl BrokerRequest for ForwardToDeadLetter {
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
         let ids = resolve_ids(node, &self.group, &self.topic)?;
         let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
-        let command =
-            Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted: false });
-        node.proposer.propose(&command).await?.into_result()?;
+        let command = wire::DeadLetter { receipt: Some(receipt), exhausted: false };
+        node.proposer.execute(command).await??;
         count_dead_letter(node, receipt.ids());
         Ok(())
     }
@@ -196,9 +190,9 @@ impl BrokerRequest for ClientTermination {
                 return Ok(());
             }
             let command = command::encode(&command).with_changes(count.min(RELEASE_BATCH_MAX));
-            match node.proposer.propose_encoded(command).await? {
-                CommandReply::Processed { count } if count >= RELEASE_BATCH_MAX as u64 => (),
-                _ => return Ok(()),
+            let reply = node.proposer.propose_encoded(command).await?;
+            if reply.of::<wire::ReleaseClient>()? < RELEASE_BATCH_MAX as u64 {
+                return Ok(());
             }
         }
     }

@@ -31,7 +31,7 @@ use crate::request::{
 use raftmq_state as state;
 use raftmq_state::acl::user_hash_of_client;
 use raftmq_state::command::{CHANGES_MAX, Command};
-use raftmq_state::{ApplyError, CommandReply, State};
+use raftmq_state::{ApplyError, State};
 
 /// The number of idle lite topics per parent at which a sweep stops searching.
 const EXPIRED_MAX: usize = 10_000;
@@ -75,7 +75,7 @@ pub async fn queue_ids(
         reserve_lite_topics(node, client_key, topic_id, new.len())?;
         new.truncate(CHANGES_MAX);
         let create = wire::CreateLiteTopics { topic_id: topic_id.get(), names: new };
-        node.proposer.propose(&Command::CreateLiteTopics(create)).await?.into_result()?;
+        node.proposer.execute(create).await??;
     }
 }
 
@@ -183,15 +183,10 @@ impl BrokerRequest for SubscribeLite {
         let _reservation =
             (bytes > NAMES_BYTES_MAX).then(|| node.disk_budget.reserve(&[bytes])).transpose()?;
         for command in split_into_commands(&change) {
-            match node.proposer.propose(&command).await? {
-                CommandReply::SubscribedLite { displaced } => {
-                    raftmq_env::task::spawn(notify_displaced(node.clone(), displaced));
-                }
-                CommandReply::Rejected(rejection) => {
-                    return Err(map_rejection(rejection, &self.topic, &self.group).into());
-                }
-                other => panic!("unexpected reply to a lite topic subscription: {other:?}"),
-            }
+            let reply = node.proposer.execute(command).await?;
+            let displaced =
+                reply.map_err(|rejection| map_rejection(rejection, &self.topic, &self.group))?;
+            raftmq_env::task::spawn(notify_displaced(node.clone(), displaced));
         }
         Ok(())
     }
@@ -318,12 +313,13 @@ fn unsubscribe_change(
 /// Returns the commands that remove all subscriptions of a client in one group and parent topic.
 pub(crate) fn unsubscribe_all(node: &Node, ids: GroupTopic, client_id: &str) -> Vec<Command> {
     let queue_ids = copy_subscriptions(node, ids, client_id);
-    split_into_commands(&unsubscribe_change(node, ids, client_id, &queue_ids))
+    let parts = split_into_commands(&unsubscribe_change(node, ids, client_id, &queue_ids));
+    parts.into_iter().map(Command::SubscribeLite).collect()
 }
 
 /// Splits a subscription change into commands. Each command both adds and removes, so that a client
 /// that replaces subscriptions stays within its quota.
-fn split_into_commands(change: &wire::SubscribeLite) -> Vec<Command> {
+fn split_into_commands(change: &wire::SubscribeLite) -> Vec<wire::SubscribeLite> {
     let mut added = change.added.chunks(NAMES_MAX);
     let mut removed = change.removed.chunks(NAMES_MAX);
     let parts = (0..added.len().max(removed.len())).map(|_| wire::SubscribeLite {
@@ -332,7 +328,7 @@ fn split_into_commands(change: &wire::SubscribeLite) -> Vec<Command> {
         removed: removed.next().unwrap_or_default().to_vec(),
         ..*change
     });
-    parts.map(Command::SubscribeLite).collect()
+    parts.collect()
 }
 
 /// Notifies clients that another client has taken over a lite topic, so that they do not subscribe
@@ -362,8 +358,7 @@ pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
     for (topic_id, queue_ids) in node.spawn_blocking(find_idle).await.unwrap_or_default() {
         let queue_ids = queue_ids.into_iter().map(QueueId::get).collect();
         let expire = wire::ExpireLiteTopics { topic_id: topic_id.get(), queue_ids };
-        let command = Command::ExpireLiteTopics(expire);
-        if let Ok(CommandReply::Processed { count }) = node.proposer.propose(&command).await {
+        if let Ok(Ok(count)) = node.proposer.execute(expire).await {
             metrics::counter!("raftmq_lite_topics_expired_total", node.labels()).increment(count);
         }
     }
@@ -488,7 +483,7 @@ mod tests {
             let commands = commands(numbers.clone()).unwrap();
             assert_eq!(commands.len(), command_count);
             for command in commands {
-                node.proposer.propose(&command).await.unwrap();
+                node.proposer.execute(command).await.unwrap().unwrap();
             }
             let remaining = unsubscribe_change(
                 &node,

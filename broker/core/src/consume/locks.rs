@@ -21,8 +21,6 @@ use crate::admission::state::{CLIENT_RECORD_BYTES, Item};
 use crate::clients::connections::{ConnectionId, QueueKey};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
-use raftmq_state::CommandReply;
-use raftmq_state::command::Command;
 
 /// The lifetime of a queue lock. A client treats a lock as lost and stops consuming 30 s after the
 /// last renewal, so no other client may get the queue before then. The remaining time allows for
@@ -231,10 +229,7 @@ async fn propose(
     let mut locked = Vec::with_capacity(queues.len());
     for queues in queues.chunks(QUEUES_MAX) {
         let command = wire::LockQueues { queues: queues.to_vec(), ..command.clone() };
-        match node.proposer.propose(&Command::LockQueues(command)).await?.into_result()? {
-            CommandReply::Locked(results) => locked.extend(results),
-            other => panic!("unexpected reply to a lock command: {other:?}"),
-        }
+        locked.extend(node.proposer.execute(command).await??);
     }
     Ok(locked)
 }

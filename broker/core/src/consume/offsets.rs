@@ -18,8 +18,8 @@ use crate::log::clock;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state as state;
+use raftmq_state::Queue;
 use raftmq_state::command::Command;
-use raftmq_state::{CommandReply, Queue};
 
 /// Checks that `offset` is within the queue or at its end, and returns it.
 pub(super) fn check_offset(offset: i64, queue: Queue) -> Result<QueueOffset, RequestError> {
@@ -200,10 +200,8 @@ impl BrokerRequest for CommitOffset {
         let command = commit_command(node, &position, &found, offset, group_pulls);
         let Some(command) = command else { return Ok(()) };
         reserve_cursors(node, caller, position.ids, [found.queue_id])?;
-        match node.proposer.propose(&command).await? {
-            CommandReply::Rejected(rejection) => Err(rejection.into()),
-            _ => Ok(()),
-        }
+        node.proposer.propose(&command).await?.into_result()?;
+        Ok(())
     }
 }
 

@@ -19,7 +19,7 @@ use crate::log::{Record, clock};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state::command::{Command, NewMessage, Visibility};
-use raftmq_state::{ApplyError, CommandReply, command};
+use raftmq_state::{ApplyError, command};
 
 /// The delays in seconds that remoting clients select by level, starting at level 1. These are the
 /// defaults of RocketMQ's `messageDelayLevel`.
@@ -150,18 +150,17 @@ pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<Top
     if let Ok(topic_id) = node.topic_id(name) {
         return Ok(topic_id);
     }
-    let command = Command::CreateTopic(wire::CreateTopic {
+    let command = wire::CreateTopic {
         name: name.to_owned(),
         queue_count: 1,
         message_types: vec![MessageType::Normal.into()],
         ..Default::default()
-    });
-    match node.proposer.propose(&command).await? {
-        CommandReply::Topic(topic) => Ok(topic.id()),
+    };
+    match node.proposer.execute(command).await? {
+        Ok(topic) => Ok(topic.id()),
         // A concurrent request created the topic first.
-        CommandReply::Rejected(ApplyError::Exists(_)) => Ok(node.topic_id(name)?),
-        CommandReply::Rejected(rejection) => Err(rejection.into()),
-        other => panic!("unexpected reply to a topic creation: {other:?}"),
+        Err(ApplyError::Exists(_)) => Ok(node.topic_id(name)?),
+        Err(rejection) => Err(rejection.into()),
     }
 }
 

@@ -40,7 +40,7 @@ use tokio::time::Instant;
 
 use crate::log::clock;
 use raftmq_state::command::{COMMANDS_MAX, Command, EncodedCommand};
-use raftmq_state::{CommandReply, SharedState, command};
+use raftmq_state::{ApplyError, CommandReply, Proposal, SharedState, command};
 
 /// The maximum total size of the commands in one entry.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -98,7 +98,8 @@ pub(crate) fn for_client<F: Future>(
     CLIENT.scope(xxhash_rust::xxh3::xxh3_64(address.as_bytes()), work)
 }
 
-struct Proposal {
+/// A command that waits to be added to an entry.
+struct Queued {
     /// The fair queuing key. Commands with `None` are charged to no client and keep their relative
     /// order.
     client: Option<u64>,
@@ -153,7 +154,7 @@ pub struct Proposer {
 /// The sending side of a command queue, bounded by count and by size.
 #[derive(Clone)]
 struct Queue {
-    proposals: mpsc::UnboundedSender<Proposal>,
+    proposals: mpsc::UnboundedSender<Queued>,
     slots: Arc<Semaphore>,
     /// One permit for each byte that may still be queued.
     byte_budget: Arc<Semaphore>,
@@ -193,7 +194,7 @@ impl Queue {
 pub struct Slot {
     permit: OwnedSemaphorePermit,
     is_urgent: bool,
-    proposals: mpsc::UnboundedSender<Proposal>,
+    proposals: mpsc::UnboundedSender<Queued>,
     arrivals: Arc<Arrivals>,
     raft: RaftHandle,
 }
@@ -229,7 +230,7 @@ impl Slot {
                 let _slot_permit = self.permit;
                 let _bytes_permit = bytes_permit;
                 let proposal =
-                    Proposal { client, command, is_urgent, reply, _slot_permit, _bytes_permit };
+                    Queued { client, command, is_urgent, reply, _slot_permit, _bytes_permit };
                 // A failed send drops `reply`, so the receiver reports that the proposer has
                 // stopped.
                 let _ = self.proposals.send(proposal);
@@ -297,7 +298,21 @@ impl Proposer {
         self.small.slot().await
     }
 
-    /// Submits `command` once the queue has capacity, and waits until it has been applied.
+    /// Proposes a command and returns its typed reply, or the reason why the state machine rejected
+    /// it.
+    ///
+    /// # Errors
+    /// The outer error means that the command was not applied, or that its outcome is unknown.
+    pub async fn execute<P: Proposal>(
+        &self,
+        proposal: P,
+    ) -> Result<Result<P::Reply, ApplyError>, ProposeError> {
+        let command = proposal.into_command();
+        self.propose(&command).await.map(CommandReply::of::<P>)
+    }
+
+    /// Submits `command` once the queue has capacity, and waits until it has been applied. A
+    /// caller that needs the result of the command uses [`Self::execute`].
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -392,10 +407,10 @@ async fn wait_for_completion<F: Future<Output = ()>>(inflight: &mut Vec<Pin<Box<
 /// The receiving side of a command queue. Under a backlog, it orders commands by start-time fair
 /// queuing.
 struct FairQueue {
-    receiver: mpsc::UnboundedReceiver<Proposal>,
+    receiver: mpsc::UnboundedReceiver<Queued>,
     /// The backlog, ordered by (virtual start time, sequence number). A client's command starts
     /// where its previous command ends, so clients that have used less go first.
-    backlog: BTreeMap<(u64, u64), Proposal>,
+    backlog: BTreeMap<(u64, u64), Queued>,
     /// The virtual start time of the most recently dequeued command.
     virtual_time: u64,
     /// The virtual start time of the next command of each client that is ahead of `virtual_time`.
@@ -404,13 +419,13 @@ struct FairQueue {
 }
 
 impl FairQueue {
-    fn new(receiver: mpsc::UnboundedReceiver<Proposal>) -> Self {
+    fn new(receiver: mpsc::UnboundedReceiver<Queued>) -> Self {
         let (backlog, next_starts) = Default::default();
         Self { receiver, backlog, virtual_time: 0, next_starts, next_sequence: 0 }
     }
 
     /// Waits for the next command. Returns `None` once all senders have been dropped.
-    async fn next(&mut self) -> Option<Proposal> {
+    async fn next(&mut self) -> Option<Queued> {
         match self.try_next() {
             Some(next) => Some(next),
             None => self.receiver.recv().await,
@@ -418,7 +433,7 @@ impl FairQueue {
     }
 
     /// Returns the next command without waiting.
-    fn try_next(&mut self) -> Option<Proposal> {
+    fn try_next(&mut self) -> Option<Queued> {
         let Some(((start, _), next)) = self.backlog.pop_first() else {
             return self.receiver.try_recv().ok();
         };
@@ -448,7 +463,7 @@ impl FairQueue {
 /// The commands of one entry.
 #[derive(Default)]
 struct Batch {
-    proposals: Vec<Proposal>,
+    proposals: Vec<Queued>,
     cost: usize,
     size: usize,
     changes: usize,
@@ -465,7 +480,7 @@ impl Batch {
                 && self.changes + command.changes.max(1) <= ENTRY_CHANGES_MAX
     }
 
-    fn push(&mut self, proposal: Proposal) {
+    fn push(&mut self, proposal: Queued) {
         let command = &proposal.command;
         self.cost += command.cost();
         self.size += command.size();
@@ -498,7 +513,7 @@ struct Batcher {
     /// The commands of the next entry. Between entries, it holds waiting progress commands.
     batch: Batch,
     /// A command that did not fit into the previous entry.
-    overflow: Option<Proposal>,
+    overflow: Option<Queued>,
     /// Whether a large command goes next if both queues have commands.
     large_first: bool,
     /// Whether the previous entry was full, which enables fair queuing.
@@ -528,10 +543,10 @@ impl Batcher {
 
     /// Waits for the first command of the next entry. Returns `None` once all senders have been
     /// dropped.
-    async fn next(&mut self) -> Option<Proposal> {
+    async fn next(&mut self) -> Option<Queued> {
         // Let a large command overtake a small command in `overflow`. Otherwise large commands
         // would starve for as long as every entry leaves a small command behind.
-        let is_small = |proposal: &Proposal| proposal.command.cost() < LARGE_BYTES;
+        let is_small = |proposal: &Queued| proposal.command.cost() < LARGE_BYTES;
         let may_overtake = self.large_first && self.overflow.as_ref().is_some_and(is_small);
         let large = if may_overtake { self.large.try_next() } else { None };
         let next = match large.or_else(|| self.overflow.take()) {
@@ -553,7 +568,7 @@ impl Batcher {
 
     /// Adds `first` and all queued commands that fit to the batch. The first command that does not
     /// fit is kept for the next entry.
-    fn fill(&mut self, first: Proposal) {
+    fn fill(&mut self, first: Queued) {
         if self.is_backlogged {
             self.small.schedule_received();
             self.large.schedule_received();
@@ -610,7 +625,7 @@ async fn propose(
 ) -> impl Future<Output = ()> + Send + use<> {
     let proposals = batch.proposals.into_iter();
     let (mut commands, mut replies): (Vec<_>, Vec<_>) =
-        proposals.map(|Proposal { command, reply, .. }| (command, reply)).unzip();
+        proposals.map(|Queued { command, reply, .. }| (command, reply)).unzip();
     if let Some(extend) = extend {
         for (command, reply) in extend(&commands, time_ms, ENTRY_CHANGES_MAX - batch.changes) {
             commands.push(command);
@@ -717,25 +732,25 @@ mod tests {
     }
 
     /// Submits a 512-byte command that is identified by `number`.
-    fn submit(proposals: &mpsc::UnboundedSender<Proposal>, client: Option<u64>, number: u8) {
+    fn submit(proposals: &mpsc::UnboundedSender<Queued>, client: Option<u64>, number: u8) {
         submit_with_changes(proposals, client, number, 1);
     }
 
     fn submit_with_changes(
-        proposals: &mpsc::UnboundedSender<Proposal>,
+        proposals: &mpsc::UnboundedSender<Queued>,
         client: Option<u64>,
         number: u8,
         changes: usize,
     ) {
         let command = EncodedCommand { kind: number, body: vec![0; 504].into(), changes };
-        proposals.send(Proposal { client, ..proposal(command) }).unwrap();
+        proposals.send(Queued { client, ..proposal(command) }).unwrap();
     }
 
-    fn proposal(command: EncodedCommand) -> Proposal {
+    fn proposal(command: EncodedCommand) -> Queued {
         let (reply, _) = oneshot::channel();
         let _slot_permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         let is_urgent = !command.is_progress();
-        Proposal { client: None, command, is_urgent, reply, _slot_permit, _bytes_permit: None }
+        Queued { client: None, command, is_urgent, reply, _slot_permit, _bytes_permit: None }
     }
 
     fn idle_batcher() -> Batcher {
@@ -743,11 +758,11 @@ mod tests {
         Batcher::new(small, large)
     }
 
-    fn ack() -> Proposal {
+    fn ack() -> Queued {
         proposal(command::encode(&Command::Ack(wire::Ack::default())))
     }
 
-    fn send() -> Proposal {
+    fn send() -> Queued {
         proposal(EncodedCommand { kind: command::SEND, body: Default::default(), changes: 1 })
     }
 
@@ -769,7 +784,7 @@ mod tests {
             batcher.fill(ack());
             assert!(batcher.batch.is_minor());
             assert_eq!(batcher.hold_until(), waits.then_some(now + PROGRESS_DELAY_MAX));
-            batcher.fill(Proposal { is_urgent: true, ..ack() });
+            batcher.fill(Queued { is_urgent: true, ..ack() });
             assert!(batcher.batch.is_minor() && batcher.hold_until().is_none());
             batcher.fill(send());
             assert!(!batcher.batch.is_minor());

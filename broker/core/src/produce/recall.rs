@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
-use raftmq_state::CommandReply;
-use raftmq_state::command::Command;
 
 /// A request to cancel the delayed message that a recall handle identifies. It is rejected if the
 /// message was already delivered or never existed. Repeating a successful recall succeeds too, at
@@ -34,14 +32,9 @@ impl BrokerRequest for Recall {
         let (_, timer) = handle::decode_recall(&self.recall_handle)
             .filter(|(handle_topic_id, _)| *handle_topic_id == topic_id)
             .ok_or_else(|| RequestError::ForeignRecallHandle(self.topic.clone()))?;
-        let command =
-            Command::Recall(wire::Recall { topic_id: topic_id.get(), timer: Some(timer) });
-        match node.proposer.propose(&command).await?.into_result()? {
-            CommandReply::Recalled { message_id } => {
-                node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_recalled_total", 1)]);
-                Ok(String::from_utf8_lossy(&message_id).into_owned())
-            }
-            other => panic!("unexpected reply to a recall: {other:?}"),
-        }
+        let command = wire::Recall { topic_id: topic_id.get(), timer: Some(timer) };
+        let message_id = node.proposer.execute(command).await??;
+        node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_recalled_total", 1)]);
+        Ok(String::from_utf8_lossy(&message_id).into_owned())
     }
 }

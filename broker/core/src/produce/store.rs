@@ -3,7 +3,7 @@
 use raftmq_proto::ids::TopicId;
 use raftmq_raft_store::ProposeError;
 use raftmq_state::command::{self, Command, NewMessage};
-use raftmq_state::{ApplyError, CommandReply, Sent};
+use raftmq_state::{ApplyError, Sent};
 
 use crate::node::Node;
 use crate::request::HandleError;
@@ -16,21 +16,18 @@ pub(super) async fn store(
     messages: Vec<NewMessage>,
 ) -> Result<(Vec<Sent>, Vec<NewMessage>), HandleError> {
     let command = Command::Send(command::Send { topic_id, messages });
-    match (node.proposer.propose(&command).await?, command) {
-        (CommandReply::Sent(sent), Command::Send(mut send)) => {
-            let rest = send.messages.split_off(sent.len());
+    // The command is proposed by reference, because the caller may need the remaining messages.
+    match node.proposer.propose(&command).await?.of::<command::Send>() {
+        Ok(sent) => {
+            let rest = command.into_messages().split_off(sent.len());
             Ok((sent, rest))
         }
         // The lite topic (a named queue that is created on first use) expired, or the topic moved
         // to another broker group. A retry recreates the lite topic or finds the new broker group.
         // If the topic is not writable, `check_topic` rejects the retry and names the remedy.
-        (
-            CommandReply::Rejected(
-                ApplyError::LiteTopicGone | ApplyError::TopicMoved | ApplyError::TopicNotWritable,
-            ),
-            _,
-        ) => Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown)),
-        (CommandReply::Rejected(rejection), _) => Err(rejection.into()),
-        (other, _) => panic!("unexpected reply to a send: {other:?}"),
+        Err(ApplyError::LiteTopicGone | ApplyError::TopicMoved | ApplyError::TopicNotWritable) => {
+            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
+        }
+        Err(rejection) => Err(rejection.into()),
     }
 }

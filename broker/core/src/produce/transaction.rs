@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
-use raftmq_state::CommandReply;
-use raftmq_state::command::Command;
 
 /// A request to commit or roll back a transaction. It is rejected if the transaction is unknown or
 /// already has the opposite outcome.
@@ -56,15 +54,12 @@ impl EndTransaction {
             TransactionResolution::Rollback
         };
         let topic_id = node.topic_id(&self.topic)?;
-        let command = Command::EndTransaction(wire::EndTransaction {
+        let command = wire::EndTransaction {
             topic_id: topic_id.get(),
             transaction_id: Bytes::from(self.transaction_id.clone()),
             resolution: resolution.into(),
-        });
-        let ended = match node.proposer.propose(&command).await?.into_result()? {
-            CommandReply::TransactionEnded(ended) => ended,
-            other => panic!("unexpected reply to ending a transaction: {other:?}"),
         };
+        let ended = node.proposer.execute(command).await??;
         let was_committed = ended.outcome() == Outcome::Committed;
         if was_committed == self.commit {
             let name = if was_committed {

@@ -20,9 +20,9 @@ use crate::consume;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources};
 use crate::tasks::metadata_sync::new_id;
+use raftmq_state::ApplyError;
 use raftmq_state::command::Command;
 use raftmq_state::metadata::AUTO_CREATED_VERSION;
-use raftmq_state::{ApplyError, CommandReply};
 
 /// The topic count at which automatic creation of topics and consumer groups stops; each consumer
 /// group counts as two topics. A client that generates names must not exhaust the memory of every
@@ -228,11 +228,16 @@ pub(super) async fn ensure_group(
 
 async fn create(node: &Node, kind: &str, name: &str, command: Command) -> Result<(), HandleError> {
     let version = wire::MetadataVersion { id: new_id(), ..AUTO_CREATED_VERSION };
-    match node.proposer.propose(&Command::Versioned(Box::new(command), version)).await? {
+    match node
+        .proposer
+        .propose(&Command::Versioned(Box::new(command), version))
+        .await?
+        .into_result()
+    {
         // A concurrent request created it first.
-        CommandReply::Rejected(ApplyError::Exists(_)) => (),
-        CommandReply::Rejected(error) => return Err(error.into()),
-        _ => tracing::info!(kind, name, "auto-created a resource on first use"),
+        Err(ApplyError::Exists(_)) => (),
+        Err(error) => return Err(error.into()),
+        Ok(_) => tracing::info!(kind, name, "auto-created a resource on first use"),
     }
     Ok(())
 }

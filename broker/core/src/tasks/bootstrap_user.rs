@@ -7,7 +7,6 @@ use raftmq_raft_store::ProposeError;
 use tokio_util::sync::CancellationToken;
 
 use crate::node::Node;
-use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
 use raftmq_state::metadata::{AUTO_CREATED_VERSION, Kind};
 
@@ -79,15 +78,14 @@ async fn create(node: &Node) -> Result<(), ProposeError> {
     let warn = |error: &ProposeError| {
         tracing::warn!(%error, "failed to create the first user; retrying");
     };
-    match reply.inspect_err(warn)? {
-        CommandReply::Done => {
+    match reply.inspect_err(warn)?.of::<wire::PutUser>() {
+        Ok(()) => {
             tracing::info!(target: "audit", user = first.access_key, "created the first user");
         }
         // For example, a user with this name exists but is disabled or not a super user.
-        outcome => {
-            let error = outcome.into_result().err().map(tracing::field::display);
+        Err(error) => {
             let user = first.access_key;
-            tracing::error!(user, error, next = REMEDY, "failed to create the first user");
+            tracing::error!(user, %error, next = REMEDY, "failed to create the first user");
         }
     }
     Ok(())

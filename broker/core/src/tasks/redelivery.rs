@@ -26,8 +26,7 @@ use crate::log::clock;
 use crate::node::Node;
 use raftmq_state::command::Command;
 use raftmq_state::{
-    CommandReply, ConsumerState, DELETED_TOPIC_TTL_MS, Delivery, Inflight, RENEWAL_LEAD_MS,
-    RENEWAL_MS, Topic,
+    ConsumerState, DELETED_TOPIC_TTL_MS, Delivery, Inflight, RENEWAL_LEAD_MS, RENEWAL_MS, Topic,
 };
 
 /// The interval between scans while there is work.
@@ -369,9 +368,8 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     }
     let has_all_exhausted = due.exhausted.len() < DUE_MAX;
     let exhausted = due.exhausted.into_iter().map(async |receipt| {
-        let command =
-            Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted: true });
-        if let Ok(CommandReply::Done) = node.proposer.propose(&command).await {
+        let command = wire::DeadLetter { receipt: Some(receipt), exhausted: true };
+        if let Ok(Ok(())) = node.proposer.execute(command).await {
             ack::count_dead_letter(node, receipt.ids());
         }
     });
@@ -531,10 +529,7 @@ pub(crate) mod tests {
     ) -> wire::Receipt {
         let pop = new_pop(vec![take_new(0, offsets)], visible_at_ms);
         let pop = wire::Pop { renew_client_id: client_id.to_owned(), ..pop };
-        let popped = match node.proposer.propose(&Command::Pop(pop)).await {
-            Ok(CommandReply::Popped(popped)) => popped,
-            other => panic!("{other:?}"),
-        };
+        let popped = node.proposer.execute(pop).await.unwrap().unwrap();
         let last = popped.last().unwrap();
         let queue_id = last.queue_id;
         let offset = last.offset.get();

@@ -45,7 +45,7 @@ use crate::log::clock::now_ms;
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command, Relocate, RelocatedRecord};
-use raftmq_state::{CommandReply, QueueCursor, TrimBudget, TrimCandidate};
+use raftmq_state::{Completion, QueueCursor, TrimBudget, TrimCandidate};
 
 /// The maximum number of records that one command relocates. Together with the byte limit, it
 /// bounds how long one entry blocks the applier (the task that applies committed log entries).
@@ -182,16 +182,16 @@ async fn trim_queues(node: &Node, before_log_index: LogIndex, pinned_since_ms: u
         }
         let candidates = state::trim_candidates(&node.state.read(), &queues);
         read_ahead(node, before_log_index, &candidates).await;
-        let command = Command::TrimQueues(wire::TrimQueues {
+        let command = wire::TrimQueues {
             before_log_index: before_log_index.get(),
             held_since_ms: pinned_since_ms,
             queues,
-        });
+        };
         loop {
-            match node.proposer.propose(&command).await {
+            match node.proposer.execute(command.clone()).await {
                 // One command drops the delivery state of a limited number of unacknowledged
                 // messages, so repeat it.
-                Ok(CommandReply::Processed { .. }) => (),
+                Ok(Ok(Completion::Partial)) => (),
                 Ok(_) => break,
                 Err(_) => return,
             }
@@ -231,10 +231,8 @@ async fn trim_before(
         let step = next_cut(node, before_log_index);
         let candidates = state::trim_candidates_by_index(&node.state.read(), step);
         read_ahead(node, step, &candidates).await;
-        match node.proposer.propose(&Command::Trim(trim(step))).await {
-            // `Processed` means that the command reached its work limit before it finished, so
-            // repeat it.
-            Ok(CommandReply::Processed { .. }) => continue,
+        match node.proposer.execute(trim(step)).await {
+            Ok(Ok(Completion::Partial)) => continue,
             Ok(_) => (),
             Err(error) => {
                 tracing::debug!(%error, "failed to propose a trim; retrying in the next round");

@@ -18,8 +18,8 @@ use crate::log::clock;
 use crate::node::Node;
 use crate::produce::transaction;
 use crate::request::HandleError;
-use raftmq_state::command::{CHANGES_MAX, Command};
-use raftmq_state::{CommandReply, FiredTimers, TransactionCheck};
+use raftmq_state::command::CHANGES_MAX;
+use raftmq_state::{FiredTimers, TransactionCheck};
 
 /// The maximum time between two clock checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,7 +84,7 @@ fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
 
 async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, HandleError> {
     let config = &node.config;
-    let command = Command::FireTimers(wire::FireTimers {
+    let command = wire::FireTimers {
         until_ms,
         count,
         check_interval_ms: config.transaction_check_interval.as_millis() as u64,
@@ -93,12 +93,8 @@ async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, Han
             check_max => check_max,
         },
         counts_delivered_checks: true,
-    });
-    match node.proposer.propose(&command).await? {
-        CommandReply::Fired(fired) => Ok(fired),
-        CommandReply::Rejected(error) => Err(error.into()),
-        other => panic!("unexpected reply to a timer command: {other:?}"),
-    }
+    };
+    Ok(node.proposer.execute(command).await??)
 }
 
 fn handle_fired(node: &Node, fired: FiredTimers, checks: &mpsc::Sender<TransactionCheck>) {
@@ -120,6 +116,7 @@ mod tests {
     use super::*;
     use crate::node::test_util::single_node_fixture;
     use raftmq_proto::ids::{QueueOffset, TopicId};
+    use raftmq_state::command::Command;
     use raftmq_state::command::{NewMessage, Send, Visibility};
 
     #[test]

@@ -5,6 +5,7 @@
 //! them on a blocking thread and selects again. All requests of one consumer group for one topic
 //! share a dispatcher, whose permits let one of them at a time read the index or evaluate filters.
 
+use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 
 use super::{Delivered, PopAttempt};
@@ -18,7 +19,7 @@ use crate::log::clock;
 use crate::log::proposer::ProposeResult;
 use crate::node::Node;
 use crate::request::HandleError;
-use raftmq_state::{CommandReply, IndexEntry, Popped, Topic};
+use raftmq_state::{IndexEntry, Popped, Topic};
 
 impl PopAttempt<'_> {
     /// Pops up to `count` messages that are available now, without waiting for new ones.
@@ -66,13 +67,9 @@ impl PopAttempt<'_> {
 
     /// Returns the messages that a pop has granted.
     pub(super) fn granted(&self, outcome: ProposeResult) -> Result<Vec<Popped>, HandleError> {
-        match outcome? {
-            CommandReply::Popped(popped) => Ok(popped),
-            CommandReply::Rejected(rejection) => {
-                Err(map_rejection(rejection, &self.receive.topic, &self.receive.group).into())
-            }
-            other => panic!("unexpected reply to a pop: {other:?}"),
-        }
+        outcome?.of::<wire::Pop>().map_err(|rejection| {
+            map_rejection(rejection, &self.receive.topic, &self.receive.group).into()
+        })
     }
 
     /// Selects up to `count` messages and submits their pop. Returns `None` if no message is
