@@ -65,6 +65,7 @@ mod node;
 pub mod objects;
 pub mod offline;
 pub mod outages;
+mod problems;
 mod segments;
 pub mod snapshot;
 mod start_clock;
@@ -82,6 +83,7 @@ pub use node::{
     ChangeError, FatalError, ForwardingServer, Leadership, Member, MemberInfo, PeerRoutes,
     ProposeError, RaftGroup, RaftHandle, RecordLocation, StartError,
 };
+pub use problems::{Problem, Problems};
 pub use start_clock::clock_ahead_ms;
 pub use types::{Body, Node, NodeId, Reply, TypeConfig};
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 
+use crate::problems::Problem;
 use crate::types::NodeId;
 
 /// The age of an outage at its first summary, which is its first warning.
@@ -29,8 +30,8 @@ pub enum Outage {
     Leader,
     /// The broker group with this name has no registered leader.
     BrokerGroup(String),
-    /// The component with this name reports a problem in the status of the node.
-    Problem(String),
+    /// A component reports this problem in the status of the node.
+    Problem(Problem),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +84,7 @@ impl OutageLog {
                 lines.extend(is_logged.then(|| (outage.clone(), Phase::Ended, age)));
                 return false;
             };
-            // A component uses one name for different problems.
+            // The description of a problem can change.
             let may_change =
                 matches!(outage, Outage::Problem(_)) && progress.logged.len() < DESCRIPTIONS_MAX;
             if (!is_logged || may_change) && progress.logged.insert(cause.clone()) {
@@ -141,8 +142,8 @@ fn log(outage: &Outage, phase: Phase, age: Duration, cause: Option<&str>) {
             "broker group is still down",
             "broker group is up again"
         ),
-        Outage::Problem(source) => log!(
-            [source,],
+        Outage::Problem(problem) => log!(
+            [source = problem.to_string(),],
             "node problem detected",
             "node problem persists",
             "node problem cleared"
@@ -180,7 +181,7 @@ mod tests {
 
     #[test]
     fn changing_problem_is_logged_a_limited_number_of_times() {
-        let problem = Outage::Problem("membership".to_owned());
+        let problem = Outage::Problem(Problem::Membership);
         let logged = lines(&problem, |second| Some(second.to_string()));
         let began = logged.iter().filter(|(_, phase)| *phase == Phase::Began);
         assert_eq!(began.count(), DESCRIPTIONS_MAX);

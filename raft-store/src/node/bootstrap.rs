@@ -35,6 +35,7 @@ use crate::commit_log::{FlushMode, Identity, LogPosition};
 use crate::group_id::new_group_id;
 use crate::network::probe::{fetch_statuses, is_empty_node, node_from_status};
 use crate::network::{TargetIdentity, peer_client};
+use crate::problems::Problem;
 use crate::start_clock::StartClock;
 use crate::timer::until_aligned;
 use crate::types::{self, Node, NodeId};
@@ -54,8 +55,6 @@ const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which a node increments its volume epoch, a counter on disk that the membership
 /// also records. A restored copy of the volume that missed an increment has too low an epoch.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
-/// The key under which the node status shows why this node cannot join or create a group.
-const PROBLEM_SOURCE: &str = "membership";
 /// Covers the leader's wait for an old process with this node id to die and two membership changes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time after which a node that is not a member reports that its join request is pending.
@@ -80,7 +79,7 @@ pub(super) async fn maintain_membership(member: Arc<Member>) {
         }
         let pause = if member.is_settled() {
             // Clear an earlier join rejection, which a peer sends if it cannot reach this node yet.
-            member.set_problem(PROBLEM_SOURCE, String::new());
+            member.problems.clear(Problem::Membership);
             if Instant::now() >= epoch_due && !member.is_only_voter() {
                 epoch_due = Instant::now() + EPOCH_INTERVAL;
                 let _ = member.log.increment_epoch().await;
@@ -106,12 +105,14 @@ pub(super) async fn maintain_membership(member: Arc<Member>) {
 /// Returns whether this node, the sole voter, is not a copy of a node that is still running.
 async fn is_sole_instance(member: &Member) -> bool {
     let Err(JoinError(reason, message)) = member.check_moved(&join_request(member)).await else {
-        member.set_problem(PROBLEM_SOURCE, String::new());
+        member.problems.clear(Problem::Membership);
         return true;
     };
     match reason {
         Reason::Fatal => member.stop_permanently(message).await,
-        Reason::RetryLater | Reason::NotAMember => member.set_problem(PROBLEM_SOURCE, message),
+        Reason::RetryLater | Reason::NotAMember => {
+            member.problems.set(Problem::Membership, message)
+        }
     }
     false
 }
@@ -176,7 +177,7 @@ fn compare_clocks(
              correct the system clock and restart the node",
             ahead_ms / 1000
         );
-        member.set_problem("clock", text);
+        member.problems.set(Problem::ClockAhead, text);
     }
 }
 
@@ -219,11 +220,11 @@ async fn create_if_all_are_empty(
             "waiting for {}: a broker group is created when all initial members are up and empty",
             missing.join(", ")
         );
-        member.set_problem(PROBLEM_SOURCE, text);
+        member.problems.set(Problem::Membership, text);
     } else if !is_empty_node(&member.status()) {
         let text = "this node has lost part of its log, and no member of its broker group is \
                     reachable";
-        member.set_problem(PROBLEM_SOURCE, text.to_owned());
+        member.problems.set(Problem::Membership, text.to_owned());
     } else if nodes.keys().next() == Some(&config.node_id) {
         create_group(member, nodes).await;
     }
@@ -264,7 +265,7 @@ async fn store_first_entry(member: &Member, group_id: u64, nodes: BTreeMap<NodeI
 async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
     let mut contacted = BTreeSet::new();
     let mut leadership = Leadership::None;
-    let mut problem = String::new();
+    let mut rejection = None;
     while let Some(contact) = contacts.pop_front() {
         if !contacted.insert(contact.clone()) {
             continue;
@@ -279,13 +280,13 @@ async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
                         peer_address: response.leader_peer_address.clone(),
                     };
                 }
-                problem = response.rejection.clone();
+                rejection = Some(response.rejection.clone()).filter(|text| !text.is_empty());
                 handle_join_response(member, response).await;
             }
             Err(error) => tracing::debug!(contact, error, "join request failed"),
         }
     }
-    member.set_problem(PROBLEM_SOURCE, problem);
+    member.problems.update(Problem::Membership, rejection);
     leadership
 }
 
@@ -319,7 +320,7 @@ async fn send_join_request(member: &Member, contact: &str) -> Result<wire::JoinR
                 TAKEOVER_DELAY.as_secs()
             );
             // The reason for an earlier rejection is more precise.
-            member.problems.lock().entry(PROBLEM_SOURCE.to_owned()).or_insert(text);
+            member.problems.set_if_absent(Problem::Membership, text);
         }
         result = tokio::time::timeout(JOIN_TIMEOUT - JOIN_NOTICE_DELAY, request).await;
     }
@@ -440,7 +441,7 @@ impl Member {
             let node_id = self.config.node_id;
             let broker_group_id = format!("{group_id:016x}");
             tracing::info!(node_id, broker_group_id, "node joined the broker group");
-            self.set_problem(PROBLEM_SOURCE, String::new());
+            self.problems.clear(Problem::Membership);
             self.raft.runtime_config().elect(self.may_lead());
         }
     }
@@ -498,7 +499,7 @@ impl Member {
             (self.config.on_fatal)(&error.unwrap_or_else(|| io::Error::other(text.clone())));
         } else {
             let problem = format!("{text}; delete the data of the node whose log is wrong");
-            self.set_problem("history", problem);
+            self.problems.set(Problem::ConflictingHistory, problem);
         }
         Err(Status::failed_precondition(text))
     }

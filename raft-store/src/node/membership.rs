@@ -28,6 +28,7 @@ use crate::network::probe::{
     node_from_status, request_status,
 };
 use crate::node::recovery::startup_log_server::volume_from_error;
+use crate::problems::Problem;
 use crate::timer::sleep_aligned;
 use crate::types::{Node, NodeId};
 use crate::{feature_level, types};
@@ -442,13 +443,14 @@ impl Member {
             return;
         }
         let has_others = voters.any(|node_id| node_id != self.config.node_id);
-        let text = if has_others && self.config.members.len() == 1 {
-            "`members` names only this node, which would create a second broker group after \
-             losing its disk; add the other nodes to `members` and restart this node"
+        if has_others && self.config.members.len() == 1 {
+            let text = "`members` names only this node, which would create a second broker group \
+                        after losing its disk; add the other nodes to `members` and restart this \
+                        node";
+            self.problems.set(Problem::MembersSetting, text.to_owned());
         } else {
-            ""
-        };
-        self.set_problem("members", text.to_owned());
+            self.problems.clear(Problem::MembersSetting);
+        }
         if has_others != identity.has_peers {
             // A failed log write terminates the process.
             let _ = self.log.store_identity(Identity { has_peers: has_others, ..identity }).await;

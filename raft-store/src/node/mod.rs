@@ -63,6 +63,7 @@ use crate::commit_log::{CommitLog, LogPosition, OpenError};
 use crate::config::RaftConfig;
 use crate::log_store::LogStore;
 use crate::network::{AddressBook, Network, PEER_MESSAGE_BYTES_MAX};
+use crate::problems::Problems;
 use crate::segments::{Segments, Throttle};
 use crate::snapshot::{Incoming, SnapshotDirectory};
 use crate::state::{Applied, StateStore};
@@ -205,8 +206,8 @@ pub struct Member {
     leadership_notify: tokio::sync::Notify,
     /// Wakes the task that transfers leadership away from a slow disk.
     slow_disk_notify: tokio::sync::Notify,
-    /// The problems shown in the node status, by reporting component.
-    problems: Mutex<BTreeMap<String, String>>,
+    /// The problems shown in the node status.
+    pub problems: Problems,
     /// The reason why the group rejected this node, which must then exit.
     exit_reason: Arc<OnceLock<String>>,
     /// Announces an imminent leadership transfer; see [`Member::subscribe_to_transfers`].
@@ -342,7 +343,7 @@ impl RaftGroup {
             reported_leadership: Mutex::default(),
             leadership_notify: tokio::sync::Notify::new(),
             slow_disk_notify: tokio::sync::Notify::new(),
-            problems: Mutex::default(),
+            problems: Problems::default(),
             exit_reason,
             transfer_subscriber: Mutex::default(),
             stopping: Mutex::default(),

@@ -32,8 +32,9 @@ async fn poll_outages(member: Arc<Member>) {
         } else {
             Box::pin(probe_peers(&member)).await
         };
-        let problems = member.problems.lock().clone();
-        current.extend(problems.into_iter().map(|(source, text)| (Outage::Problem(source), text)));
+        let problems = member.problems.current();
+        current
+            .extend(problems.into_iter().map(|(problem, text)| (Outage::Problem(problem), text)));
         // A node that was removed does not count as reachable again.
         log.retain(|outage| match outage {
             Outage::Peer(node_id, _) | Outage::Replication(node_id, _) => {

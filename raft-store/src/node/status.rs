@@ -90,16 +90,6 @@ impl Member {
         known.map_or(self.config.feature_level, |node| node.feature_level)
     }
 
-    /// Sets the problem that the component `source` reports in the status. Empty `text` clears it.
-    pub fn set_problem(&self, source: &str, text: String) {
-        let mut problems = self.problems.lock();
-        if text.is_empty() {
-            problems.remove(source);
-        } else {
-            problems.insert(source.to_owned(), text);
-        }
-    }
-
     /// Returns the status of this node.
     pub fn status(&self) -> wire::NodeStatusResponse {
         let metrics = self.metrics();
@@ -141,8 +131,8 @@ impl Member {
             Ok(()) => {
                 let found =
                     self.failed_installation().into_iter().chain(self.segments.failure_summary());
-                let reported = self.problems.lock();
-                reported.values().cloned().chain(found).collect::<Vec<_>>().join("; ")
+                let reported = self.problems.current();
+                reported.into_values().chain(found).collect::<Vec<_>>().join("; ")
             }
         };
         let matched = metrics.replication.iter().flatten();

@@ -15,6 +15,7 @@ use raftmq_env::{fs, task};
 use super::Member;
 use crate::ballast;
 use crate::network::probe::request_status;
+use crate::problems::Problem;
 use crate::timer::sleep_aligned;
 use crate::types::NodeId;
 
@@ -100,7 +101,7 @@ pub(super) async fn watch_free_space(member: Arc<Member>) {
                 tracing::warn!(%error, "failed to delete the ballast file");
             }
         }
-        member.set_problem("disk", full.unwrap_or_default());
+        member.problems.update(Problem::DiskFull, full);
     }
 }
 

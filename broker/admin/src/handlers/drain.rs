@@ -19,6 +19,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::Problem;
 use tokio::time::Instant;
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -113,7 +114,7 @@ async fn forget(node: &Node, name: String) -> Result<(), Status> {
     }
     let join = wire::JoinCluster { broker_groups: vec![known], ..Default::default() };
     propose(node, &Command::JoinCluster(join)).await?;
-    node.set_data_loss_warning(&name, String::new());
+    node.raft.problems.clear(Problem::DataLoss(name));
     Ok(())
 }
 

@@ -85,12 +85,6 @@ impl Node {
         (known_id != 0 && known_id < id && !is_recovered_group(id)).then_some(known_id)
     }
 
-    /// Sets the warning that the broker group `name` has lost its data, or clears it if `text` is
-    /// empty.
-    pub(crate) fn set_data_loss_warning(&self, name: &str, text: String) {
-        self.raft.set_problem(&format!("lost data of {name}"), text);
-    }
-
     /// Returns a channel to the leader of `other`, after checking that its process responds. A hung
     /// process still accepts requests, and could execute a change much later.
     ///

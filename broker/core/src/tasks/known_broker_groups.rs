@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::Problem;
 use raftmq_raft_store::outages::{Outage, OutageLog};
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_state::command::Command;
@@ -35,7 +36,7 @@ pub(super) async fn run(node: &Node) {
             node.cluster_view.is_group_up.lock().clear();
             outages = OutageLog::default();
             for name in std::mem::take(&mut warned).into_keys() {
-                node.set_data_loss_warning(&name, String::new());
+                node.raft.problems.clear(Problem::DataLoss(name));
             }
         } else if let Some(listed) = node.query_name_servers().await {
             // A broker group that the name servers have not accepted is not part of their cluster.
@@ -78,7 +79,7 @@ fn report_data_loss(node: &Node, others: &[OtherBrokerGroup], warned: &mut BTree
         let id = other.route.broker_group_id;
         let Some(lost_id) = node.lost_id_of(other) else {
             if warned.remove(name).is_some() {
-                node.set_data_loss_warning(name, String::new());
+                node.raft.problems.clear(Problem::DataLoss(name.clone()));
             }
             continue;
         };
@@ -94,7 +95,7 @@ fn report_data_loss(node: &Node, others: &[OtherBrokerGroup], warned: &mut BTree
             "broker group {name} restarted with empty data directories: its ID changed from \
              {old_id} to {new_id}, and its earlier data is gone; {remedy}"
         );
-        node.set_data_loss_warning(name, text);
+        node.raft.problems.set(Problem::DataLoss(name.clone()), text);
         if warned.insert(name.clone(), id) != Some(id) {
             tracing::warn!(
                 broker_group = name.as_str(),

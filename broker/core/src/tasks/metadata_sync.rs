@@ -23,6 +23,7 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::definitions_client::DefinitionsClient;
 use raftmq_proto::raftmq::definitions_server::Definitions;
+use raftmq_raft_store::Problem;
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_raft_store::{Leadership, ProposeError};
 use tokio::time::Instant;
@@ -89,7 +90,7 @@ async fn sync_periodically(node: &Node) {
             Some(_) => merged.sync(node).await,
             None => Ok(()),
         };
-        node.raft.set_problem("definitions", outcome.err().unwrap_or_default());
+        node.raft.problems.update(Problem::MetadataSync, outcome.err());
     }
 }
 
@@ -133,7 +134,7 @@ async fn complete_returns(node: &Node) {
             complete_return(node).await;
         }
         is_returning.send_replace(false);
-        node.raft.set_problem("return", String::new());
+        node.raft.problems.clear(Problem::SendsHeld);
     }
 }
 
@@ -158,7 +159,7 @@ async fn complete_return(node: &Node) {
                 "the leader holds sends after an outage until it knows which topics other broker \
                  groups have deleted: {cause}"
             );
-            node.raft.set_problem("return", text);
+            node.raft.problems.set(Problem::SendsHeld, text);
         }
         tokio::time::sleep(RETURN_RETRY_INTERVAL).await;
     }

@@ -19,6 +19,7 @@ use std::time::Duration;
 use raftmq_env::net::Channel;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::{GroupRoute, RegisterRequest, RegisterResponse};
+use raftmq_raft_store::Problem;
 use raftmq_raft_store::timer::sleep_aligned;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -59,7 +60,7 @@ pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
         let warning = registered
             .err()
             .map(|error| format!("failed to register with name server {name_server}: {error}"));
-        node.raft.set_problem(&name_server, warning.unwrap_or_default());
+        node.raft.problems.update(Problem::Registration(name_server.clone()), warning);
         let topic_count = node.state.read().topics.len() as u32;
         let pause_end = Instant::now() + HEARTBEAT_INTERVAL.min(PAUSE_PER_TOPIC * topic_count);
         let changed = async {

@@ -33,6 +33,7 @@ use futures::future::join_all;
 use raftmq_env::time;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::Problem;
 use raftmq_raft_store::state::manifest::SegmentRecord;
 use raftmq_raft_store::state::{StateStore, manifest};
 use raftmq_raft_store::timer::until_aligned;
@@ -92,7 +93,7 @@ pub async fn run(node: Node, stop: CancellationToken) {
         if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
             tracing::warn!(error, "failed to delete expired segments");
         }
-        node.raft.set_problem("tiered_storage_url", node.raft.tier_failure().unwrap_or_default());
+        node.raft.problems.update(Problem::TieredStorage, node.raft.tier_failure());
     }
 }
 

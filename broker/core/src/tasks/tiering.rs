@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::manifest::{SegmentRecord, State};
+use raftmq_raft_store::{LogIndex, Problem};
 use tokio_util::sync::CancellationToken;
 
 use super::retention;
@@ -110,7 +110,7 @@ fn report_inherited(node: &Node, count: usize) {
         "{count} segments are still being copied from an older broker group's folder in \
          tiered_storage_url; keep that folder"
     );
-    node.raft.set_problem("inherited", if count > 0 { text } else { String::new() });
+    node.raft.problems.update(Problem::InheritedSegments, (count > 0).then_some(text));
 }
 
 /// Returns the first log index at or after `from` that this broker group has not uploaded, and the

@@ -20,6 +20,7 @@ use tonic::{Status, Streaming};
 use crate::network::probe::STATUS_TIMEOUT;
 use crate::node::server::snapshot::{ChunkStream, guarded_stream};
 use crate::node::{Member, install};
+use crate::problems::Problem;
 use crate::segments::{CHUNK_BYTES, Peers, Sources};
 use crate::snapshot::Incoming;
 use crate::timer::sleep_aligned;
@@ -32,8 +33,6 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum wait for this node to reach a peer's applied index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The key under which this module reports problems in the node status.
-const PROBLEM_SOURCE: &str = "state";
 /// The subdirectory into which a running node downloads a snapshot to rebuild its state.
 pub(crate) const REBUILD_DIR: &str = "rebuild";
 
@@ -128,7 +127,7 @@ async fn compare(
     });
     let sources: Vec<_> =
         differing.into_iter().filter(is_quorum).map(|status| status.peer_address.clone()).collect();
-    member.set_problem(PROBLEM_SOURCE, problem.clone().unwrap_or_default());
+    member.problems.update(Problem::StateDiffers, problem.clone());
     metrics::gauge!("raftmq_state_differs").set(f64::from(problem.is_some()));
     Some((problem?, sources)).filter(|(_, sources)| !sources.is_empty())
 }
@@ -138,7 +137,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
     tracing::error!(reason, "this node is quarantined and is rebuilding its state");
     metrics::counter!("raftmq_state_rebuilds_total").increment(1);
     let problem = format!("this node is rebuilding its state, because {reason}");
-    member.set_problem(PROBLEM_SOURCE, problem);
+    member.problems.set(Problem::StateDiffers, problem);
     member.set_quarantined(true);
     for attempt in 0.. {
         // This is a no-op unless the node is the leader.
@@ -160,7 +159,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
         tokio::time::sleep(INTERVAL).await;
     }
     tracing::warn!("this node has rebuilt its state and is serving again");
-    member.set_problem(PROBLEM_SOURCE, String::new());
+    member.problems.clear(Problem::StateDiffers);
     member.set_quarantined(false);
 }
 

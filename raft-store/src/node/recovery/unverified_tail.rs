@@ -15,11 +15,10 @@ use tonic::Status;
 use crate::commit_log::LogPosition;
 use crate::network::probe::fetch_verified_status;
 use crate::node::{Member, Metrics};
+use crate::problems::Problem;
 use crate::types::{self, Node};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The key under which this module sets and clears its warning in the node status.
-const PROBLEM_SOURCE: &str = "log";
 
 /// Waits until the log tail is verified, then enables elections.
 pub(crate) async fn verify_tail(member: Arc<Member>) {
@@ -28,12 +27,12 @@ pub(crate) async fn verify_tail(member: Arc<Member>) {
     }
     let text = "the log tail may be lost; this node starts no election until a leader or all \
                 other voters have reported their log positions";
-    member.set_problem(PROBLEM_SOURCE, text.to_owned());
+    member.problems.set(Problem::UnverifiedTail, text.to_owned());
     while !is_log_complete(&member).await {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     match member.log.mark_tail_verified().await {
-        Ok(()) => member.set_problem(PROBLEM_SOURCE, String::new()),
+        Ok(()) => member.problems.clear(Problem::UnverifiedTail),
         Err(error) => tracing::warn!(%error, "failed to mark the log complete; elections stay off"),
     }
     member.raft.runtime_config().elect(member.may_lead());

@@ -1,0 +1,93 @@
+//! The problems that the components of a node report in its status.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use raftmq_env::sync::Mutex;
+
+/// A condition that the node status shows as a warning until its component clears it. The status
+/// lists problems in the order of the variants.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Problem {
+    /// This node cannot register with the name server at this address.
+    Registration(String),
+    /// The clock of this node is ahead of the clocks of the voters.
+    ClockAhead,
+    /// The leader cannot merge the definitions of other broker groups.
+    MetadataSync,
+    /// A write is blocked because the disk is full.
+    DiskFull,
+    /// The log of this node conflicts with the log of a peer.
+    ConflictingHistory,
+    /// Segments are still in the tiered storage folder of an older broker group.
+    InheritedSegments,
+    /// The tail of the log may be lost, so this node starts no election.
+    UnverifiedTail,
+    /// The broker group with this name has restarted without its data.
+    DataLoss(String),
+    /// The `members` setting names only this node, although the broker group has other voters.
+    MembersSetting,
+    /// This node cannot join or create a broker group.
+    Membership,
+    /// The leader holds sends until it has synchronized metadata after an outage.
+    SendsHeld,
+    /// The state of this node differs from that of its peers, or is being rebuilt.
+    StateDiffers,
+    /// Tiered storage fails or is not configured.
+    TieredStorage,
+}
+
+/// Formats the value of the log field `source`.
+impl fmt::Display for Problem {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Registration(address) => formatter.write_str(address),
+            Self::ClockAhead => formatter.write_str("clock"),
+            Self::MetadataSync => formatter.write_str("definitions"),
+            Self::DiskFull => formatter.write_str("disk"),
+            Self::ConflictingHistory => formatter.write_str("history"),
+            Self::InheritedSegments => formatter.write_str("inherited"),
+            Self::UnverifiedTail => formatter.write_str("log"),
+            Self::DataLoss(broker_group) => write!(formatter, "lost data of {broker_group}"),
+            Self::MembersSetting => formatter.write_str("members"),
+            Self::Membership => formatter.write_str("membership"),
+            Self::SendsHeld => formatter.write_str("return"),
+            Self::StateDiffers => formatter.write_str("state"),
+            Self::TieredStorage => formatter.write_str("tiered_storage_url"),
+        }
+    }
+}
+
+/// The current problems of a node, each with its description for operators.
+#[derive(Default)]
+pub struct Problems(Mutex<BTreeMap<Problem, String>>);
+
+impl Problems {
+    /// Reports `problem`, or replaces its description.
+    pub fn set(&self, problem: Problem, description: String) {
+        self.0.lock().insert(problem, description);
+    }
+
+    /// Stops reporting `problem`.
+    pub fn clear(&self, problem: Problem) {
+        self.0.lock().remove(&problem);
+    }
+
+    /// Records the result of a check: sets `problem` if there is a description, or else clears it.
+    pub fn update(&self, problem: Problem, description: Option<String>) {
+        match description {
+            Some(description) => self.set(problem, description),
+            None => self.clear(problem),
+        }
+    }
+
+    /// Reports `problem` unless it already has a description.
+    pub(crate) fn set_if_absent(&self, problem: Problem, description: String) {
+        self.0.lock().entry(problem).or_insert(description);
+    }
+
+    /// Returns a copy of the current problems.
+    pub(crate) fn current(&self) -> BTreeMap<Problem, String> {
+        self.0.lock().clone()
+    }
+}
