@@ -308,8 +308,11 @@ impl RemotingConsumers {
 /// Fails if a message was broadcast twice, which happens if the consumer loses its offset.
 fn ensure_no_duplicates(events: &[Value]) -> anyhow::Result<()> {
     let mut seen = HashSet::new();
-    for body in bodies_in_order(events) {
-        ensure!(seen.insert(body), "{body} was broadcast twice");
+    // A retried send may be stored twice, so messages are identified by their positions.
+    for event in events {
+        let queue = event["queue"].as_str().context("the event has no queue")?;
+        let offset = event["offset"].as_u64().context("the event has no offset")?;
+        ensure!(seen.insert((queue, offset)), "offset {offset} of {queue} was broadcast twice");
     }
     Ok(())
 }

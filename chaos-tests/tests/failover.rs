@@ -351,7 +351,10 @@ async fn evaluate(
         problems.push(format!("{topic}: acknowledged messages were lost: {lost:?}"));
     }
     // A frozen node that resumes forwards old requests, which the leader may no longer recognize.
-    if cell.failure == Failure::Killed && !stored_twice.is_empty() {
+    // The retry of a remoting send that has timed out on a healthy node is stored again.
+    let is_slow = |send: &&ExternalOperation| send.end_ns - send.begin_ns >= 2_000_000_000;
+    let may_repeat = flow.client.is_remoting() && affected.iter().any(is_slow);
+    if cell.failure == Failure::Killed && !may_repeat && !stored_twice.is_empty() {
         problems.push(format!("{topic}: messages were stored twice: {stored_twice:?}"));
     }
     if cell.failed_sends_max(flow.client, flow.mode).is_some_and(|max| failed.len() > max) {

@@ -38,7 +38,6 @@ use raftmq_core::admission::memory::{
     RequestPermit, ResponsePermit, parsed_json_bytes, response_budget_exceeded,
 };
 use raftmq_core::clients::QueuedNotification;
-use raftmq_core::clients::sends::TrackedSend;
 use raftmq_core::config::Config;
 use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
 use raftmq_core::request::{AuthContext, RequestContext, RequestError, Resources};
@@ -102,8 +101,6 @@ const REQUEST_OVERHEAD_BYTES: usize = 2 << 10;
 struct PendingResponse {
     frame: Frame,
     permit: Arc<ResponsePermit>,
-    /// The successful send that is complete once this response is written.
-    send: Option<TrackedSend>,
     /// The reservation of the request, which covers a response that is too small for `permit`.
     request_permit: Option<RequestPermit>,
 }
@@ -316,16 +313,14 @@ async fn wait_for_frame(
     tokio::time::timeout(TRANSFER_TIMEOUT, read_frame(reader, reserve)).await?
 }
 
-/// Writes and flushes `responses`, and returns the sends that they complete. `buffer` is scratch
-/// space, and is empty before and after a successful call.
+/// Writes and flushes `responses`. `buffer` is scratch space, and is empty before and after a
+/// successful call.
 async fn write_responses(
     writer: &mut (impl AsyncWrite + Unpin),
     buffer: &mut Vec<u8>,
     responses: impl Iterator<Item = PendingResponse>,
-) -> io::Result<Vec<TrackedSend>> {
-    let mut sends = Vec::new();
-    for PendingResponse { frame, permit, send, request_permit: _held } in responses {
-        sends.extend(send);
+) -> io::Result<()> {
+    for PendingResponse { frame, permit, request_permit: _held } in responses {
         let start = buffer.len();
         frame.encode_head(buffer);
         permit.resize_unless_small(buffer.len() - start + frame.body.len());
@@ -336,8 +331,7 @@ async fn write_responses(
         }
     }
     write_buffer(writer, buffer, &[]).await?;
-    tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await??;
-    Ok(sends)
+    tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await?
 }
 
 /// Writes `buffer` and then `body` with vectored writes, and clears `buffer`.
@@ -422,10 +416,6 @@ impl Session {
             if !reservation.add(overhead_bytes) {
                 return Err(io::ErrorKind::OutOfMemory.into());
             }
-            if is_send(frame.code) {
-                // The end of the connection may be read before the send's task has started.
-                self.is_sending.store(true, Ordering::Relaxed);
-            }
             if frame.is_response() {
                 self.handle_client_response(&frame);
                 continue;
@@ -508,7 +498,7 @@ impl Session {
                 Some((notification, permit)) = notifications.recv() => {
                     let frame = Box::pin(members::notification(self, notification, &permit)).await;
                     let Some(frame) = frame else { continue };
-                    batch.push(PendingResponse { frame, permit, send: None, request_permit: None });
+                    batch.push(PendingResponse { frame, permit, request_permit: None });
                 }
             }
             // A task that was just woken runs before all others (tokio's LIFO slot). Yielding lets
@@ -519,9 +509,7 @@ impl Session {
                 let queued = std::iter::from_fn(|| responses.try_recv().ok());
                 batch.extend(queued.take(RESPONSE_BATCH_MAX - batch.len()));
             }
-            for send in write_responses(writer, &mut buffer, batch.drain(..)).await? {
-                self.complete_send(send);
-            }
+            write_responses(writer, &mut buffer, batch.drain(..)).await?;
         }
         // A node that is stopping may have ignored some requests. It skips the graceful shutdown, so
         // that the connection is reset.
@@ -538,17 +526,10 @@ impl Session {
         let started = std::time::Instant::now();
         let mut caller = self.context(deadline);
         ticket.wait().await;
-        let mut tracked = None;
         let mut result = match self.admit(&mut caller, &request).await {
             Ok(()) if produce::stores_messages(&request) => {
-                let send = tracked.insert(
-                    self.begin_send(produce::born_ms(&request), produce::message_count(&request)),
-                );
-                produce::send(
-                    &ClientRequest { session: self, caller: &caller, frame: &request },
-                    send,
-                )
-                .await
+                produce::send(&ClientRequest { session: self, caller: &caller, frame: &request })
+                    .await
             }
             Ok(()) => self.dispatch(&caller, &request).await,
             Err(error) => Err(error),
@@ -563,20 +544,7 @@ impl Session {
             result = Err(response_budget_exceeded().into());
         }
         ticket.complete();
-        let tracked = tracked.filter(|_| result.is_ok());
-        let mut response = self.respond(&request, result, caller.response_permit, started);
-        self.complete_after(response.as_mut(), tracked);
-        response
-    }
-
-    /// Completes a successful send once `response` is written, or now if it has no response. A node
-    /// that freezes in between must not assume that the producer has the response.
-    fn complete_after(&self, response: Option<&mut PendingResponse>, send: Option<TrackedSend>) {
-        match (response, send) {
-            (Some(response), send) => response.send = send,
-            (None, Some(send)) => self.complete_send(send),
-            (None, None) => (),
-        }
+        self.respond(&request, result, caller.response_permit, started)
     }
 
     /// Handles mergeable single-message sends with one request to the leader. Returns `None` if
@@ -591,15 +559,11 @@ impl Session {
         for request in requests {
             self.admit(&mut caller, request).await.ok()?;
         }
-        let tracked = self.begin_send(produce::born_ms(requests.first()?), requests.len());
-        let results = produce::send_merged(self, &caller, requests, &tracked).await?;
-        let tracked = results.iter().all(Result::is_ok).then_some(tracked);
+        let results = produce::send_merged(self, &caller, requests).await?;
         let responses = requests.iter().zip(results).map(|(request, result)| {
             self.respond(request, result, caller.response_permit.clone(), started)
         });
-        let mut responses: Vec<_> = responses.collect();
-        self.complete_after(responses.iter_mut().flatten().next_back(), tracked);
-        Some(responses)
+        Some(responses.collect())
     }
 
     /// Records the outcome of a request in the metrics and builds its response. Returns `None` if
@@ -634,7 +598,6 @@ impl Session {
         (!request.is_one_way() && !would_lose).then_some(PendingResponse {
             frame,
             permit,
-            send: None,
             request_permit: None,
         })
     }
@@ -913,7 +876,6 @@ mod tests {
         let responses = frames.iter().map(|frame| PendingResponse {
             frame: frame.clone(),
             permit: memory.response_permit("c", ""),
-            send: None,
             request_permit: None,
         });
         // The small capacity causes partial writes.
@@ -1039,18 +1001,18 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn send_whose_response_is_never_written_is_stored_once() {
+    async fn send_whose_response_is_never_written_is_stored_again() {
         let (node, raft, _directory) =
             single_node_fixture_with(|config| config.auto_create_topics = true).await;
         node.wait_for_leadership().await;
         let session = session(&node);
         let send = Frame::request(codes::SEND_MESSAGE_V2).with("b", "t").with_body("x");
         let send = send.with("i", properties::encode([("UNIQ_KEY", "one")]));
-        for _ in 0..2 {
+        for offset in 0..2 {
             let deadline = Instant::now() + 10 * REQUEST_TIMEOUT;
             let unwritten =
                 session.handle(send.clone(), Ticket::default(), deadline).await.unwrap();
-            assert_eq!(unwritten.frame.int_field("queueOffset"), Some(0));
+            assert_eq!(unwritten.frame.int_field("queueOffset"), Some(offset));
         }
         raft.shutdown().await;
     }

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::ids::{QueueId, QueueOffset};
@@ -340,7 +339,6 @@ fn language(request: &Frame) -> &'static str {
 /// Handles `UNREGISTER_CLIENT` (`UnregisterClientRequestHeader`), which removes one producer or
 /// consumer of a client.
 pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    request.session.is_sending.store(false, Ordering::Relaxed);
     let clients = &request.node().clients;
     let client_id = request.field("clientID");
     let client_key = request.client_key(client_id);

@@ -26,7 +26,6 @@ use crate::session::Session;
 use crate::{codes, members, message};
 use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exceeded};
 use raftmq_core::clients::notification::{Notification, Recipient};
-use raftmq_core::clients::sends::TrackedSend;
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::{EndTransaction, Recall, SendMessages, Stored};
 use raftmq_core::request::{
@@ -91,9 +90,11 @@ impl<'a> SendHeader<'a> {
     }
 }
 
-/// Returns the start of a send by the producer's clock, as Unix time in milliseconds, or 0.
-pub(super) fn born_ms(request: &Frame) -> i64 {
-    SendHeader::new(request).int_field("bornTimestamp", "g")
+/// Returns the send ID of the first message of a request. Its further messages get consecutive IDs.
+/// The ID is random, so that it is unique across nodes and restarts.
+fn first_send_id() -> u64 {
+    // The ID 0 means "none", and the upper half of the range leaves room to count.
+    (rand::random::<u64>() >> 1) + 1
 }
 
 /// Returns whether the request sends messages to a topic, as opposed to a reply to a client.
@@ -115,10 +116,7 @@ pub(super) fn overhead_bytes(request: &Frame) -> usize {
 }
 
 /// Handles `SEND_MESSAGE`, `SEND_MESSAGE_V2` and `SEND_BATCH_MESSAGE`.
-pub(super) async fn send(
-    request: &ClientRequest<'_>,
-    tracked: &TrackedSend,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
     let sent = if header.is_batch() { decode_batch(request)? } else { vec![header.message()] };
     // The response holds one ID per message, so a large batch would add much to the memory that
@@ -133,6 +131,7 @@ pub(super) async fn send(
     let topic = destination_topic(request.session, &header);
     let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);
     let user = request.caller.access.user.as_deref();
+    let first_send_id = first_send_id();
     let mut messages = sent
         .into_iter()
         .enumerate()
@@ -142,7 +141,7 @@ pub(super) async fn send(
                 user,
                 &header,
                 message,
-                tracked.send_id(index),
+                first_send_id + index as u64,
                 is_dead_letter,
             )
         })
@@ -217,13 +216,19 @@ pub(super) async fn send_merged(
     session: &Session,
     caller: &RequestContext,
     requests: &[Frame],
-    tracked: &TrackedSend,
 ) -> Option<Vec<Result<Frame, RemotingError>>> {
     let mut messages = Vec::<Record>::with_capacity(requests.len());
     let mut queues = Vec::with_capacity(requests.len());
+    let first_send_id = first_send_id();
     for (index, header) in requests.iter().map(SendHeader::new).enumerate() {
-        let message =
-            from_client(session, None, &header, header.message(), tracked.send_id(index), false);
+        let message = from_client(
+            session,
+            None,
+            &header,
+            header.message(),
+            first_send_id + index as u64,
+            false,
+        );
         // The metrics attribute a request to the type of its first message, so all types must
         // match.
         let is_other_type =
@@ -291,8 +296,8 @@ async fn validate(
 /// Takes the next chunk of a batch, limited to the messages and keys that fit in one log entry.
 ///
 /// Other requests wait while an entry is applied, so entries must be small. Converting all messages
-/// at once would also take many times their encoded size in memory. If a batch fails midway, the
-/// stored chunks are deduplicated on retry.
+/// at once would also take many times their encoded size in memory. If a batch fails midway, its
+/// retry may store the first chunks again.
 fn next_chunk(messages: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
     let mut chunk: Vec<Record> = Vec::new();
     let mut keys = 0;
@@ -313,7 +318,7 @@ fn from_client(
     send_id: u64,
     is_dead_letter: bool,
 ) -> Record {
-    let born_ms = born_ms(header.request);
+    let born_ms = header.int_field("bornTimestamp", "g");
     let node_id = session.service.node.config.node_id;
     let [client, node] = &session.address_strings;
     message::from_client(message::IncomingMessage {

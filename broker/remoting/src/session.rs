@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use raftmq_core::clients::connections::{ConnectionId, Outlet};
 use raftmq_core::clients::notification::{ClientQueryResponse, Notification, Responder};
-use raftmq_core::clients::sends::{DelayEstimator, TrackedSend};
 use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
@@ -95,10 +94,6 @@ pub(super) struct Session {
     pub(super) connection_id: ConnectionId,
     /// The consumer groups in which the client has acquired queue locks on this connection.
     locked_groups: Mutex<BTreeSet<String>>,
-    /// Whether the client has sent a message since it last unregistered. A client that shuts down
-    /// unregisters first, and then does not retry any send.
-    pub(super) is_sending: AtomicBool,
-    send_delays: Mutex<DelayEstimator>,
     /// The sends that wait at a rate limit.
     pub(super) held_sends: HeldSends,
 }
@@ -141,14 +136,11 @@ impl Session {
         let [peer_address, local_address] = addresses;
         let address_strings = addresses.map(|address| address.to_string());
         let (client, joined_groups, is_java, disconnected) = Default::default();
-        service.node.sends.connection_opened(&address_strings[0]);
         let outlet =
             Outlet { address: address_strings[0].clone(), notifications: notifications.clone() };
         Self {
             connection_id: service.node.connections.open(outlet),
             locked_groups: Mutex::default(),
-            is_sending: AtomicBool::default(),
-            send_delays: Mutex::default(),
             held_sends: HeldSends::new(&service.node.memory.limits),
             readers: Readers::new(service.node.memory.tracked_queues.clone()),
             service,
@@ -344,21 +336,6 @@ impl Session {
         self.detach_client(previous.filter(|previous| previous.id != caller.client_key));
     }
 
-    /// Starts tracking the sends of `count` messages, of which the earliest began at `born_ms` by
-    /// the producer's clock.
-    pub(super) fn begin_send(&self, born_ms: i64, count: usize) -> TrackedSend {
-        let delay = self.send_delays.lock().delay(born_ms);
-        self.service.node.sends.begin(count, delay)
-    }
-
-    /// Records that a successful send needs no further response to be written. If the client has
-    /// disconnected, the response counts as missed.
-    pub(super) fn complete_send(&self, tracked: TrackedSend) {
-        if !self.disconnected.is_cancelled() {
-            tracked.succeed();
-        }
-    }
-
     /// Records that the client has acquired a queue lock in the consumer group.
     pub(super) fn record_locked(&self, group: String) {
         let mut groups = self.locked_groups.lock();
@@ -369,11 +346,7 @@ impl Session {
 
     /// Records that no further request will be read. Earlier requests may still be in progress.
     pub(super) fn end_of_requests(&self) {
-        let node = &self.service.node;
-        node.connections.close(self.connection_id);
-        if self.is_sending.load(Ordering::Relaxed) {
-            node.sends.connection_broke(&self.address_strings[0]);
-        }
+        self.service.node.connections.close(self.connection_id);
     }
 
     /// Schedules the release of the connection's queue locks, after the client closed it at

@@ -306,12 +306,13 @@ async fn a_transaction_can_be_retried_with_the_same_message_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resent_batch_is_stored_once_only_after_a_broken_connection() {
-    let cluster = Cluster::start(3).await;
+async fn a_resent_batch_is_stored_once_only_after_its_node_has_failed() {
+    let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
     cluster.wait_for_convergence().await;
     let leader = cluster.leader().await;
-    let mut broken = Client::connect(&cluster, (leader + 1) % 3).await;
+    let failing = (leader + 1) % 3;
+    let mut broken = Client::connect(&cluster, failing).await;
     let mut client = Client::connect(&cluster, (leader + 2) % 3).await;
     let batch = ["a", "b"].map(|body| BatchMessage {
         flag: 0,
@@ -322,6 +323,7 @@ async fn a_resent_batch_is_stored_once_only_after_a_broken_connection() {
     let sent = broken.invoke(codes::SEND_MESSAGE, &fields, encode_batch(&batch)).await;
     assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
     broken.close().await;
+    cluster.stop_node(failing).await;
     for expected in [&["a", "b"][..], &["a", "b", "a", "b"]] {
         let sent = client.invoke(codes::SEND_MESSAGE, &fields, encode_batch(&batch)).await;
         assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
@@ -1151,32 +1153,18 @@ async fn a_lock_moves_to_another_node_only_for_a_consumer_with_the_same_start_ti
     assert!(new_route.gets_lock("g", "id", 0).await);
 }
 
-/// A node that resumes after a pause finds such connections in its listen queue.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_send_on_an_already_closed_connection_is_deduplicated_against_its_retry() {
-    let cluster = Cluster::start(1).await;
+async fn a_retry_after_a_broken_connection_to_a_healthy_node_is_stored_again() {
+    let cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
-    let mut client = Client::new(&cluster).await;
-    let mut slow_closes = 0;
-    for number in 0..10 {
-        let attempt = |born_ms: u64| {
-            let send = Frame::request(codes::SEND_MESSAGE).with("bname", "broker-a.0");
-            let send = send.with("topic", "t").with("queueId", 0).with("bornTimestamp", born_ms);
-            let id = properties::encode([("UNIQ_KEY", number.to_string().as_str())]);
-            send.with("properties", id).with_body(number.to_string()).encode()
-        };
-        client.0.write_all(&attempt(1_100)).await.unwrap();
-        client.wait_for_frame(codes::SUCCESS).await;
-        let mut abandoned = Client::new(&cluster).await;
-        let started = Instant::now();
-        abandoned.0.write_all(&attempt(1_000)).await.unwrap();
-        abandoned.0.shutdown().await.unwrap();
-        // If this thread is preempted between the two calls, the connection was in fact still open.
-        slow_closes += usize::from(started.elapsed() > Duration::from_millis(100));
-        while let Ok(Some(_)) = read_frame(&mut abandoned.0, |_| true).await {}
+    cluster.wait_for_convergence().await;
+    let leader = cluster.leader().await;
+    for node in [(leader + 1) % 3, leader] {
+        let mut client = Client::connect(&cluster, node).await;
+        assert_eq!(client.send("t", &[("UNIQ_KEY", "one")], "a").await.code, codes::SUCCESS);
+        client.close().await;
     }
-    let stored = client.bodies("t").await.len();
-    assert!(slow_closes < 10 && (10..=10 + slow_closes).contains(&stored), "{stored} messages");
+    assert_eq!(Client::connect(&cluster, leader).await.bodies("t").await, ["a", "a"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

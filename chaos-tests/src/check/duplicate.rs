@@ -1,8 +1,8 @@
 //! Checks that no message is stored twice or redelivered without cause.
 //!
-//! A retried send has the same message ID, so the broker must store the message once. A dead letter
-//! is a copy in another topic and is counted separately. A retried receive with the same attempt ID
-//! may return the same deliveries again.
+//! A retried send has the same message ID, so the broker must store the message once. The retries
+//! of official remoting clients are exempt. A dead letter is a copy in another topic and is counted
+//! separately. A retried receive with the same attempt ID may return the same deliveries again.
 //!
 //! The broker decides on a delivery at some point between the invocation and the completion of the
 //! `receive`, so the checker reports only definite violations:
@@ -29,7 +29,8 @@ use super::{Checker, Expectations, Finding};
 /// The invisible time of a `receive` with an `invisible_ms` of 0 is unknown and is not checked.
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Duplicate);
-    let stored = check_stored_once(view, &mut report);
+    let repeated = view.repeated_remoting_sends();
+    let stored = check_stored_once(view, &repeated, &mut report);
     let mut delivered = 0;
     let mut redelivered = 0;
     let dead_letters: HashSet<(&str, &str)> = view
@@ -39,6 +40,9 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     for (key, chain) in &view.chains {
         // A deleted group or topic loses its consumption state when it is re-created.
         if view.is_group_deleted(key.0) || view.is_topic_deleted(key.1) {
+            continue;
+        }
+        if repeated.contains(&(key.1, key.2)) {
             continue;
         }
         delivered += chain.deliveries.len();
@@ -64,11 +68,18 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
 type PositionsByKey<'a> = HashMap<(&'a str, &'a str), Vec<(MessagePosition<'a>, u64)>>;
 
 /// Reports values and message IDs that are stored at several positions. Returns the number of
-/// values with a known position.
-fn check_stored_once(view: &HistoryView<'_>, report: &mut FindingBuilder) -> usize {
+/// values with a known position. `exempt` holds the topic and value of each message to skip.
+fn check_stored_once(
+    view: &HistoryView<'_>,
+    exempt: &HashSet<(&str, &str)>,
+    report: &mut FindingBuilder,
+) -> usize {
     let mut values = PositionsByKey::new();
     let mut ids = PositionsByKey::new();
     for seen in view.sightings() {
+        if exempt.contains(&(seen.position.topic, seen.value)) {
+            continue;
+        }
         let namespace = dead_letter_group(seen.position.topic).unwrap_or_default();
         for (positions_by_key, key) in [(&mut values, seen.value), (&mut ids, seen.message_id)] {
             // Some clients do not expose message IDs.

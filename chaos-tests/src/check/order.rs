@@ -40,8 +40,13 @@ fn queues<'v>(view: &'v HistoryView<'_>) -> BTreeMap<(&'v str, u32), Vec<QueuedS
             MessageKind::Normal | MessageKind::Fifo { .. } | MessageKind::Lite { .. }
         )
     };
+    // The acknowledgement of a message that is stored twice gives the position of neither copy.
+    let repeated = view.repeated_remoting_sends();
     // A retry with the same message ID is deduplicated, so only the first send counts.
     for send in view.messages.values().map(|message| &message.send).filter(is_immediate) {
+        if repeated.contains(&(send.topic, send.value)) {
+            continue;
+        }
         if let Some((position, event_index)) = view.positions().get(&(send.topic, send.value)) {
             let queue = queues.entry((position.topic, position.queue_id)).or_default();
             queue.push(QueuedSend { send, position: *position, event_index: *event_index });

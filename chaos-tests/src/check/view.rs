@@ -9,6 +9,7 @@ use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use super::chain::{ChainKey, DeliveryChain, chains};
 use super::operation::{Operation, Outcome, pair_events};
 use super::window::{Window, windows};
+use crate::driver::Client;
 use crate::history::{Action, Delivery, Event, MessageKind};
 
 /// The operations and observations of a history, grouped by type. It is built once for all
@@ -318,6 +319,24 @@ impl<'a> HistoryView<'a> {
             .chain(delivered)
             .chain(pulled)
             .filter(|sighting| !self.is_topic_deleted(sighting.position.topic))
+    }
+
+    /// Returns the topic and value of each message of an official remoting client that was seen at
+    /// several positions. The broker stores a retry of such a client again unless it can prove the
+    /// retry. The topics of an official client start with its name.
+    pub(super) fn repeated_remoting_sends(&self) -> HashSet<(&'a str, &'a str)> {
+        let mut first_positions = HashMap::new();
+        let mut repeated = HashSet::new();
+        for seen in self.sightings() {
+            let topic = seen.position.topic;
+            let key = (topic, seen.value);
+            if Client::REMOTING.iter().any(|client| topic.starts_with(client.name()))
+                && *first_positions.entry(key).or_insert(seen.position) != seen.position
+            {
+                repeated.insert(key);
+            }
+        }
+        repeated
     }
 
     pub(super) fn positions(&self) -> &Positions<'a> {

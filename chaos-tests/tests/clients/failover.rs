@@ -33,6 +33,9 @@ const MESSAGES_PER_GROUP: usize = 20;
 /// killed broker when it was a follower gets a new route within 30 s. It does not need one, because
 /// it sends to other broker names until then.
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
+/// The duration of a send from which one of its attempts may have timed out on a healthy node. The
+/// client's retry is then stored again.
+const SLOW_SEND: Duration = Duration::from_secs(2);
 const SEND_INTERVAL: Duration = Duration::from_millis(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for the routes to reflect the state of the leader's followers.
@@ -75,6 +78,7 @@ pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> 
     start_producer(&driver, &topic).await?;
     let mut sent = BTreeSet::new();
     let mut longest = Duration::ZERO;
+    let mut repeats_max = 0;
     let sent_count = Cell::new(0);
     let sending = async {
         for number in 0.. {
@@ -82,6 +86,7 @@ pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> 
             let begin = Instant::now();
             driver.send("producer", &topic, &[&body], json!({})).await?;
             longest = longest.max(begin.elapsed());
+            repeats_max += begin.elapsed().div_duration_f64(SLOW_SEND) as usize;
             sent.insert(body);
             sent_count.set(sent.len());
             tokio::time::sleep(SEND_INTERVAL).await;
@@ -132,14 +137,15 @@ pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> 
     let total = broadcast.len();
     let distinct = sorted_bodies(&broadcast).into_iter().collect::<BTreeSet<_>>();
     ensure!(
-        total == distinct.len(),
+        total <= distinct.len() + repeats_max,
         "received {total} broadcast messages, but only {} distinct ones",
         distinct.len()
     );
     ensure_order_of_queues(&merged_events(&driver, &ORDERLY)).context("orderly consumers")?;
     let stored = cluster.stored_messages(&topic).await?;
     let ids: BTreeSet<_> = stored.iter().map(|message| &message.id).collect();
-    ensure!(ids.len() == stored.len(), "{} messages are stored twice", stored.len() - ids.len());
+    let repeats = stored.len() - ids.len();
+    ensure!(repeats <= repeats_max, "{repeats} messages are stored twice");
     Ok(())
 }
 

@@ -20,7 +20,6 @@ pub mod listing;
 pub mod notification;
 mod notify;
 mod profile;
-pub mod sends;
 mod sources;
 
 use std::collections::{BTreeSet, HashMap};

@@ -58,7 +58,7 @@ pub async fn assemble(
         unnoticed_resets: Arc::default(),
         last_slow_read: Arc::default(),
         connections: Arc::default(),
-        sends: Arc::default(),
+        inferred_retries: Arc::new(raftmq_env::sync::Mutex::new(lru::LruCache::unbounded())),
         rate_limiter: Arc::default(),
         throughput: Arc::default(),
         counters: Arc::default(),

@@ -16,18 +16,12 @@ use super::Node;
 use crate::clients::connections::{ConnectionId, QueueKey};
 use crate::clients::listing::{ClientFilter, ClientPage};
 use crate::clients::notification::ClientQuery;
-use crate::clients::sends::{ResponseState, SendAttempt};
 use crate::peers::request_with_timeout;
 
 /// The timeout of a query. It leaves time to complete a lock request, for which clients wait 1 s.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for a consumer to report its start time, which is below `QUERY_TIMEOUT`.
 const CONSUMER_START_TIMEOUT: Duration = Duration::from_millis(400);
-/// The interval at which a query about responses checks whether its node has become unreachable,
-/// and the delay before it is repeated.
-const RESPONSES_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The timeout of one query about responses, which is about as long as a send may take.
-const RESPONSES_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for a node to list its clients.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of shared client IDs that a node examines or reports.
@@ -36,8 +30,6 @@ const SHARED_IDS_MAX: usize = 1000;
 /// A query to the node that holds the connections in question.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ConnectionQuery {
-    /// Requests the state of the responses to send attempts, each given with its age.
-    Responses(Vec<(SendAttempt, Duration)>),
     /// Asks whether a connection is open.
     IsOpen(ConnectionId),
     /// Requests the time at which the consumer of `group` behind a connection was created.
@@ -53,7 +45,6 @@ pub(crate) enum ConnectionQuery {
 /// The response to a [`ConnectionQuery`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ConnectionReport {
-    Responses(Vec<ResponseState>),
     Found(bool),
     ConsumerStart(Option<u64>),
     SharedIds(Vec<SharedClientId>),
@@ -73,9 +64,6 @@ impl Node {
     /// Executes a query about this node's connections.
     pub(crate) async fn report_connections(&self, query: &ConnectionQuery) -> ConnectionReport {
         match query {
-            ConnectionQuery::Responses(attempts) => ConnectionReport::Responses(
-                attempts.iter().map(|(send, age)| self.sends.response_state(send, *age)).collect(),
-            ),
             ConnectionQuery::IsOpen(id) => ConnectionReport::Found(self.connections.is_open(*id)),
             ConnectionQuery::ConsumerStart { connection, client_id, group } => {
                 let start_ms = self.query_consumer_start(*connection, client_id, group).await;
@@ -193,37 +181,6 @@ impl Node {
     fn reachable_member(&self, node_id: u64) -> Option<MemberInfo> {
         let mut members = self.raft.members().into_iter();
         members.find(|member| member.node_id == node_id && !member.unreachable)
-    }
-
-    /// Returns the state of the response to each attempt, or `None` if the node that received the
-    /// attempts is unreachable. Waits for a node that is merely slow, because a guess could lose or
-    /// duplicate a message. The caller's deadline limits the wait.
-    pub(crate) async fn response_states(
-        &self,
-        node_id: u64,
-        attempts: Vec<(SendAttempt, Duration)>,
-    ) -> Option<Vec<ResponseState>> {
-        let member = self.reachable_member(node_id)?;
-        let query = ConnectionQuery::Responses(attempts);
-        let reported = async {
-            loop {
-                let report = self.query_connections(&member, &query, RESPONSES_QUERY_TIMEOUT).await;
-                if let Some(ConnectionReport::Responses(states)) = report {
-                    return states;
-                }
-                tokio::time::sleep(RESPONSES_POLL_INTERVAL).await;
-            }
-        };
-        let unreachable = async {
-            while self.reachable_member(node_id).is_some() {
-                tokio::time::sleep(RESPONSES_POLL_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            states = reported => Some(states),
-            () = unreachable => None,
-        }
     }
 
     /// Returns whether a node is reachable and one of its connections is open. Returns `None` if a

@@ -46,7 +46,6 @@ use crate::admission::rate::RateLimiter;
 use crate::admission::workers::Workers;
 use crate::clients::ClientRegistry;
 use crate::clients::connections::ConnectionTable;
-use crate::clients::sends::SendTracker;
 use crate::config::Config;
 use crate::dispatch::Dispatchers;
 use crate::dispatch::pulls::{PullCommitBuffer, UnnoticedResets, WaitingPulls};
@@ -109,8 +108,9 @@ pub struct Node {
     pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
     /// The open connections of this node's remoting clients.
     pub connections: Arc<ConnectionTable>,
-    /// The sends of this node's remoting clients whose response may have been missed.
-    pub sends: Arc<SendTracker>,
+    /// The send ID of each retry that this node has inferred as the leader, by the send ID of the
+    /// stored message.
+    pub(crate) inferred_retries: Arc<Mutex<lru::LruCache<u64, u64>>>,
     pub(crate) rate_limiter: Arc<RateLimiter>,
     pub(crate) throughput: Arc<Throughput>,
     pub(crate) counters: Arc<Counters>,

@@ -6,21 +6,20 @@
 //!
 //! - It has the same send ID as a stored message: a node has repeated the request on a new leader,
 //!   or `raftmq migrate` or `raftmq mirror` has repeated a copy.
-//! - It has the same content as the latest message with its ID, and the response to the earlier of
-//!   the two attempts may have been missed (`clients::sends`). Each missed response accounts for
-//!   one retry.
+//! - It has the same content as the latest message with its ID, that message was stored within
+//!   `RETRY_WINDOW`, and the node that owed its response has failed. This accounts for one retry.
 //!
-//! `docs/decisions/0008-message-id-window.md` explains the rules.
+//! Any other retry is stored again, as in RocketMQ. `docs/decisions/0008-message-id-window.md`
+//! explains the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
+use raftmq_env::time::Instant;
 use raftmq_proto::ids::TopicId;
 use raftmq_raft_store::state::StateStore;
 
 use super::store::store;
-use crate::clients::sends::{CLOSE_WINDOW, LATE, ResponseState, SendAttempt};
 use crate::log::{Record, clock};
 use crate::node::Node;
 use crate::request::HandleError;
@@ -29,13 +28,15 @@ use raftmq_state::command::{IdRule, NewMessage};
 use raftmq_state::key_index::DedupEntry;
 use raftmq_state::{IndexEntry, Sent, SharedState, command, key_index};
 
-/// The time within which a send can be the retry of one whose response was possibly, but not
-/// certainly, missed. It covers several attempts that each time out.
-const UNCERTAIN_RETRY_WINDOW: Duration = Duration::from_secs(30);
+/// The time within which a send can be the retry of one whose node has failed. It covers several
+/// attempts that each time out.
+const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// The time for which a node must have outlived a send for its response to count as delivered.
 const OUTLIVED_MIN: Duration = Duration::from_secs(3);
-/// The time that a busy node may need to notice that a client has closed a connection.
-const CLOSE_DETECTION_DELAY: Duration = Duration::from_millis(200);
+/// The interval at which the leader checks whether a node has responded or become unreachable.
+const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The maximum number of inferred retries that a node remembers.
+const INFERRED_RETRIES_MAX: usize = 65_536;
 
 /// The result of a message, and the replacement ID under which it is stored (empty if none).
 type Outcome = (Sent, String);
@@ -54,40 +55,29 @@ struct StoredSend {
     /// The outcome for a duplicate of the message.
     outcome: Outcome,
     content_hash: u64,
-    attempt: SendAttempt,
-    /// Whether the message entered its queue later than it was sent, so that `attempt.handled_ms`
-    /// is too late.
-    is_requeued: bool,
-}
-
-/// A message that has the same ID and content as a stored one.
-struct Candidate {
-    /// The position of the message among those being examined.
-    index: usize,
-    stored: StoredSend,
-    /// The last attempt that got `stored` as its result.
-    previous: SendAttempt,
-    current: SendAttempt,
-    /// The time since the leader handled `previous`.
-    age: Duration,
-    /// Whether the producer has deliberately sent this content more than once before.
-    is_repetitive: bool,
+    send_id: u64,
+    /// The node that owed the producer the response, or 0 if there is none.
+    responder_node_id: u64,
+    /// The time at which the send was applied, as Unix time in milliseconds.
+    applied_ms: u64,
 }
 
 /// Stores `messages` in order, except for retries, and returns the outcome of each. `records` has
-/// the record of each message. The ID of the first message must be known to the state machine.
+/// the record of each message. The ID of the first message must be known to the state machine,
+/// according to a command that the caller proposed after `started`.
 pub(super) async fn store_rest(
     node: &Node,
     topic_id: TopicId,
     records: &[Record],
     messages: Vec<NewMessage>,
+    started: Instant,
 ) -> Result<Vec<Outcome>, HandleError> {
     let mut outcomes = BTreeMap::new();
     let mut pending: Vec<(usize, NewMessage)> = messages.into_iter().enumerate().collect();
     // Another round is needed only if a concurrent request has used one of the IDs.
     while !pending.is_empty() {
         let examined: Vec<&Record> = pending.iter().map(|(index, _)| &records[*index]).collect();
-        let verdicts = examine(node, topic_id, &examined).await;
+        let verdicts = examine(node, topic_id, &examined, started).await;
         let mut proposed = Vec::new();
         let mut messages = Vec::new();
         for ((index, mut message), verdict) in pending.into_iter().zip(verdicts) {
@@ -121,7 +111,12 @@ pub(super) async fn store_rest(
 }
 
 /// Returns the verdict for each record. The ID of the first must be known to the state machine.
-async fn examine(node: &Node, topic_id: TopicId, records: &[&Record]) -> Vec<Verdict> {
+async fn examine(
+    node: &Node,
+    topic_id: TopicId,
+    records: &[&Record],
+    started: Instant,
+) -> Vec<Verdict> {
     let log_time_ms = node.state.read().time_ms;
     let ids: Vec<String> = records.iter().map(|record| record.message_id.clone()).collect();
     let state = node.state.clone();
@@ -132,7 +127,6 @@ async fn examine(node: &Node, topic_id: TopicId, records: &[&Record]) -> Vec<Ver
     };
     let found = node.raft.query_state(find).await;
     let mut verdicts = Vec::new();
-    let mut candidates = Vec::new();
     let mut seen = BTreeSet::new();
     for (index, (record, found)) in records.iter().zip(found).enumerate() {
         // Only one message of a request can be the retry of the latest message with an ID.
@@ -144,7 +138,7 @@ async fn examine(node: &Node, topic_id: TopicId, records: &[&Record]) -> Vec<Ver
             continue;
         };
         let first = read(node, first, String::new()).await;
-        if let Some(own) = first.as_ref().filter(|first| first.attempt.send_id == record.send_id) {
+        if let Some(own) = first.as_ref().filter(|first| first.send_id == record.send_id) {
             verdicts.push(Verdict::Duplicate(own.outcome.clone()));
             continue;
         }
@@ -155,114 +149,60 @@ async fn examine(node: &Node, topic_id: TopicId, records: &[&Record]) -> Vec<Ver
         }
         let content_hash = command::content_hash(record);
         let is_equal = |stored: &StoredSend| stored.content_hash == content_hash;
-        let (is_repetitive, stored) = match latest {
-            Some((id, row)) => (first.as_ref().is_some_and(is_equal), read(node, row, id).await),
-            None => (false, first),
+        let stored = match latest {
+            // The producer has deliberately sent this content more than once before.
+            Some(_) if first.as_ref().is_some_and(is_equal) => continue,
+            Some((id, row)) => read(node, row, id).await,
+            None => first,
         };
         let Some(stored) = stored.filter(is_equal) else { continue };
-        let previous = node.sends.latest_retry(stored.attempt.send_id);
-        let previous = previous.unwrap_or_else(|| stored.attempt.clone());
-        let current = attempt(record, clock::not_before(log_time_ms));
-        if previous.send_id == current.send_id {
+        let age_ms = clock::not_before(log_time_ms).saturating_sub(stored.applied_ms);
+        let age = Duration::from_millis(age_ms);
+        if age < RETRY_WINDOW
+            && stored.responder_node_id != 0
+            && stored.send_id != record.send_id
+            && has_failed(node, stored.responder_node_id, age, started).await
+            && claim_retry(node, stored.send_id, record.send_id)
+        {
             verdicts[index] = Verdict::Duplicate(stored.outcome);
-        } else if previous.node_id != 0 {
-            let mut age_ms = current.handled_ms.saturating_sub(previous.handled_ms);
-            if stored.is_requeued {
-                age_ms = age_ms.max(current.born_ms.saturating_sub(previous.born_ms));
-            }
-            let age = Duration::from_millis(age_ms);
-            candidates.push(Candidate { index, stored, previous, current, age, is_repetitive });
         }
-    }
-    let mut states = response_states(node, &candidates).await;
-    if candidates.iter().zip(&states).any(|(candidate, state)| candidate.may_precede_close(*state))
-    {
-        tokio::time::sleep(CLOSE_DETECTION_DELAY).await;
-        states = response_states(node, &candidates).await;
-    }
-    for (candidate, state) in candidates.into_iter().zip(states) {
-        if !candidate.is_retry(state) {
-            continue;
-        }
-        let is_overtaken = candidate.is_overtaken();
-        let Candidate { index, stored, previous, current, .. } = candidate;
-        let is_recorded = is_overtaken
-            || node.sends.record_retry(stored.attempt.send_id, previous.send_id, current);
-        verdicts[index] =
-            if is_recorded { Verdict::Duplicate(stored.outcome) } else { Verdict::Propose };
     }
     verdicts
 }
 
-impl Candidate {
-    /// Returns whether the current attempt is the earlier one, for example because it was stuck in
-    /// a frozen node while the producer retried on another node.
-    fn is_overtaken(&self) -> bool {
-        self.current.born_ms < self.previous.born_ms
+/// Returns whether the node `node_id` may have failed before it responded to a send of this `age`.
+///
+/// A retry can arrive before the leader has noticed the failure. This therefore waits until the node
+/// is unreachable or has responded since `started`. A healthy node does so at once, because the
+/// leader has replicated an entry since then. The deadline of the request limits the wait.
+async fn has_failed(node: &Node, node_id: u64, age: Duration, started: Instant) -> bool {
+    if node_id == node.config.node_id {
+        // This node has failed only if it has restarted since the send.
+        return node.clients.uptime() < age;
     }
-
-    /// Returns the attempt that the producer made first, and its age.
-    fn earlier(&self) -> (&SendAttempt, Duration) {
-        if self.is_overtaken() {
-            (&self.current, Duration::ZERO)
-        } else {
-            (&self.previous, self.age)
+    loop {
+        let waited = started.elapsed();
+        let silence = node.raft.silence(node_id);
+        let members = node.raft.members();
+        if !members.iter().any(|member| member.node_id == node_id && !member.unreachable) {
+            return silence.is_none_or(|silence| age < silence + OUTLIVED_MIN);
         }
-    }
-
-    /// Returns whether the producer's own clock shows that the earlier attempt was late. This
-    /// reveals time spent in socket buffers even if the connection had no earlier sends.
-    fn is_late_for_producer(&self) -> bool {
-        let [previous, current] = [&self.previous, &self.current];
-        let [previous_host, current_host] = [previous, current]
-            .map(|attempt| attempt.address.rsplit_once(':').map(|(host, _)| host));
-        let interval = Duration::from_millis(current.born_ms.abs_diff(previous.born_ms));
-        previous_host == current_host
-            && previous.born_ms.min(current.born_ms) != 0
-            && interval >= self.earlier().1 + LATE
-    }
-
-    /// Returns whether the current attempt may be a retry that arrived before the other node noticed
-    /// the end of the earlier connection. A Java client closes a connection and retries at once.
-    fn may_precede_close(&self, state: ResponseState) -> bool {
-        !self.is_retry(state)
-            && !self.is_repetitive
-            && self.age < CLOSE_WINDOW
-            && self.previous.address != self.current.address
-    }
-
-    /// Returns whether one attempt is a retry of the other, given the state of the earlier one's
-    /// response.
-    fn is_retry(&self, state: ResponseState) -> bool {
-        let is_uncertain = state == ResponseState::Uncertain || self.is_late_for_producer();
-        state == ResponseState::Missed
-            || is_uncertain && !self.is_repetitive && self.earlier().1 < UNCERTAIN_RETRY_WINDOW
+        if silence.is_some_and(|silence| silence < waited) {
+            return false;
+        }
+        tokio::time::sleep(LIVENESS_POLL_INTERVAL).await;
     }
 }
 
-/// Returns the state of the response to the earlier attempt of each candidate.
-async fn response_states(node: &Node, candidates: &[Candidate]) -> Vec<ResponseState> {
-    let mut by_node = BTreeMap::<u64, Vec<usize>>::new();
-    for (index, candidate) in candidates.iter().enumerate() {
-        by_node.entry(candidate.earlier().0.node_id).or_default().push(index);
+/// Records `send_id` as the retry of the stored send. Returns `false` if that send already has
+/// another retry, so that a failure drops at most one repetition of a message.
+fn claim_retry(node: &Node, stored_send_id: u64, send_id: u64) -> bool {
+    let mut retries = node.inferred_retries.lock();
+    let is_claimed = *retries.get_or_insert(stored_send_id, || send_id) == send_id;
+    if retries.len() > INFERRED_RETRIES_MAX {
+        retries.pop_lru();
     }
-    let queries = by_node.into_iter().map(|(node_id, indexes)| async move {
-        let attempts = indexes.iter().map(|index| candidates[*index].earlier());
-        let attempts: Vec<_> = attempts.map(|(attempt, age)| (attempt.clone(), age)).collect();
-        // If the node is unreachable, the time of its last heartbeat shows which sends it outlived.
-        let silence = node.raft.silence(node_id);
-        let assumed = attempts.iter().map(|(_, age)| match silence {
-            Some(silence) if *age >= silence + OUTLIVED_MIN => ResponseState::Delivered,
-            _ => ResponseState::Uncertain,
-        });
-        let assumed: Vec<_> = assumed.collect();
-        indexes.into_iter().zip(node.response_states(node_id, attempts).await.unwrap_or(assumed))
-    });
-    let mut states = vec![ResponseState::Delivered; candidates.len()];
-    for (index, state) in join_all(queries).await.into_iter().flatten() {
-        states[index] = state;
-    }
-    states
+    is_claimed
 }
 
 /// A row of the message ID table, with the index entry of its message. There is none if the message
@@ -303,19 +243,10 @@ async fn read(node: &Node, (row, entry): Row, new_id: String) -> Option<StoredSe
     Some(StoredSend {
         outcome: (row.to_duplicate(), new_id),
         content_hash: command::content_hash(&record),
-        attempt: attempt(&record, entry.stored_ms),
-        is_requeued: entry.requeued_index.is_some(),
-    })
-}
-
-fn attempt(record: &Record, handled_ms: u64) -> SendAttempt {
-    SendAttempt {
         send_id: record.send_id,
-        node_id: record.responder_node_id,
-        address: record.born_host.clone(),
-        born_ms: record.born_ms.unwrap_or(0),
-        handled_ms,
-    }
+        responder_node_id: record.responder_node_id,
+        applied_ms: row.time_ms,
+    })
 }
 
 #[cfg(test)]
@@ -324,7 +255,6 @@ mod tests {
     use raftmq_proto::raftmq as wire;
 
     use super::*;
-    use crate::clients::sends::TrackedSend;
     use crate::node::test_util::single_node_fixture;
     use crate::produce::SendMessages;
     use crate::request::{BrokerRequest, RequestContext};
@@ -343,11 +273,6 @@ mod tests {
         wire::Message { topic, message_id, body: body.into(), send_id, ..Default::default() }
     }
 
-    /// Returns a message that this node has received in the request `tracked`.
-    fn received(id: &str, body: &'static str, tracked: &TrackedSend) -> wire::Message {
-        wire::Message { responder_node_id: 1, ..message(id, body, tracked.send_id(0)) }
-    }
-
     /// Stores the messages in a queue and returns their offsets.
     async fn send(node: &Node, queue_id: u32, messages: Vec<wire::Message>) -> Vec<u64> {
         let messages = messages.into_iter().map(Record::new).collect();
@@ -357,50 +282,25 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn each_missed_response_accounts_for_one_retry() {
+    async fn only_the_send_of_a_failed_node_accounts_for_one_retry() {
         let (node, raft, _directory) = single_node_fixture().await;
         create_topic(&node).await;
-        // Each attempt has its body, whether its response is delivered, and the expected offset.
+        // Each attempt has its body, its node and the expected offset. Node 9 has failed.
         let attempts = [
-            ("on", false, 0),
-            ("on", false, 0),
-            ("on", true, 0),
-            ("on", true, 1),
-            ("off", false, 2),
-            ("off", true, 2),
-            ("on", false, 3),
-            ("off", true, 4),
-            ("on", true, 5),
+            ("on", 1, 0),
+            ("on", 1, 1),
+            ("off", 9, 2),
+            ("off", 1, 2),
+            ("off", 1, 3),
+            ("idle", 9, 4),
+            ("off", 1, 5),
+            ("idle", 1, 6),
         ];
-        for (number, (body, is_delivered, offset)) in attempts.into_iter().enumerate() {
-            let tracked = node.sends.begin(1, Duration::ZERO);
+        for (send_id, (body, responder_node_id, offset)) in (1..).zip(attempts) {
             // The second round is the request that a node repeats on a new leader.
             for _ in 0..2 {
-                let offsets = send(&node, 0, vec![received("one", body, &tracked)]).await;
-                assert_eq!(offsets, [offset], "attempt {number}");
-            }
-            if is_delivered {
-                tracked.succeed();
-            }
-        }
-        raft.shutdown().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn attempts_that_were_stuck_before_the_node_read_them_are_stored_once() {
-        let (node, raft, _directory) = single_node_fixture().await;
-        create_topic(&node).await;
-        // Each pair of attempts arrives together, and has these creation times.
-        let hour_ms = 3_600_000;
-        for (id, born_ms, offsets) in
-            [("a", [1, hour_ms], [0, 0]), ("b", [hour_ms, 1], [1, 1]), ("c", [2, 1], [2, 3])]
-        {
-            for (born_ms, offset) in born_ms.into_iter().zip(offsets) {
-                let tracked = node.sends.begin(1, Duration::ZERO);
-                let message =
-                    wire::Message { born_ms: Some(born_ms), ..received(id, "x", &tracked) };
-                assert_eq!(send(&node, 0, vec![message]).await, [offset], "{id}");
-                tracked.succeed();
+                let message = wire::Message { responder_node_id, ..message("one", body, send_id) };
+                assert_eq!(send(&node, 0, vec![message]).await, [offset], "send {send_id}");
             }
         }
         raft.shutdown().await;

@@ -157,7 +157,8 @@ impl BrokerRequest for SendMessages {
         let mut new_ids = Vec::new();
         if !rest.is_empty() {
             new_ids.resize(sent.len(), String::new());
-            let storing = retries::store_rest(node, topic_id, &self.messages[sent.len()..], rest);
+            let records = &self.messages[sent.len()..];
+            let storing = retries::store_rest(node, topic_id, records, rest, started);
             for (outcome, new_id) in Box::pin(storing).await? {
                 sent.push(outcome);
                 new_ids.push(new_id);
