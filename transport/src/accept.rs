@@ -22,8 +22,9 @@ use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::handshake::{HandshakeError, Protocol, handshake};
 use crate::limits::Limits;
 use crate::metrics::{PortMetrics, RejectReason};
+use crate::role::Role;
 use crate::tls;
-use crate::tls::{Certificates, Role};
+use crate::tls::Certificates;
 
 /// A bound port that does not accept connections yet.
 pub struct Listener {

@@ -12,8 +12,8 @@ use rcgen::{
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-use crate::connect::NODE_NAME;
-use crate::tls::{BROKER_NAME, NAME_SERVER_NAME, Role, TlsError};
+use crate::role::{BROKER_NAME, NAME_SERVER_NAME, NODE_NAME, Role};
+use crate::tls::TlsError;
 
 const NAME: &str = "RaftMQ CA";
 const DAY: Duration = Duration::from_secs(86_400);

@@ -26,12 +26,7 @@ use tower::service_fn;
 use tracing::debug;
 
 use crate::crc_stream::{CRC_MAGIC, CrcStream};
-use crate::tls::{Role, role_from_chain};
-
-/// The DNS name that every broker and name server certificate contains in addition to the names
-/// that clients use. Connections within the cluster verify this name instead of the address, so
-/// that a server can change its address.
-pub const NODE_NAME: &str = "raftmq-node";
+use crate::role::{NODE_NAME, Role, role_from_chain};
 
 /// The delay before the next address of a host is tried in parallel. It must be short enough that a
 /// caller does not time out while the first address stalls.

@@ -16,7 +16,7 @@ use tonic::transport::server::Connected;
 use crate::connection_slots::{ConnectionInfo, ConnectionSlot};
 use crate::handshake::{Negotiated, Transport};
 use crate::metrics::OpenGuard;
-use crate::tls;
+use crate::role::role_from_chain;
 
 /// An accepted plaintext or TLS connection. It occupies a slot, which counts against the port's
 /// connection limit, until it is dropped.
@@ -41,9 +41,7 @@ impl Connection {
     ) -> Self {
         let Negotiated { transport, role, prefix, .. } = negotiated;
         let certified_role = match &transport {
-            Transport::Tls(stream) => {
-                Some(tls::role_from_chain(stream.get_ref().1.peer_certificates()))
-            }
+            Transport::Tls(stream) => Some(role_from_chain(stream.get_ref().1.peer_certificates())),
             Transport::Plain(_) | Transport::Crc(_) => None,
         };
         slot.record_handshake(role, certified_role);

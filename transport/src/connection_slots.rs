@@ -34,8 +34,8 @@ use crate::limits::TRANSFER_TIMEOUT;
 use crate::quota::{Quota, QuotaPermit, UserId};
 use crate::requests::Requester;
 use crate::response_body::hold_data_until_sent;
+use crate::role::Role;
 use crate::streams::ConnectionStreams;
-use crate::tls::Role;
 
 /// The limit for a connection's cancellation counter, which each cancelled request increments and
 /// each completed request decrements. A client that exceeds it wastes server time and is

@@ -14,8 +14,9 @@ use tokio_rustls::{TlsAcceptor, rustls};
 
 use crate::connect::Stream;
 use crate::crc_stream::{CRC_MAGIC, CrcStream};
-use crate::tls::{Certificates, Role};
-use crate::{probe, tls};
+use crate::probe;
+use crate::role::{Role, role_from_chain};
+use crate::tls::Certificates;
 
 /// The content type of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -206,7 +207,7 @@ async fn negotiate(
         let acceptor = TlsAcceptor::from(tls.server_config(required_role));
         let mut stream = acceptor.accept(tcp).await.map_err(HandshakeError::Tls)?;
         let granted_role =
-            granted_role.max(tls::role_from_chain(stream.get_ref().1.peer_certificates()));
+            granted_role.max(role_from_chain(stream.get_ref().1.peer_certificates()));
         if required_role.is_some_and(|role| granted_role < role) {
             return Err(HandshakeError::WrongRole(granted_role));
         }

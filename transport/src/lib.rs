@@ -44,6 +44,7 @@ pub mod probe;
 mod quota;
 mod requests;
 mod response_body;
+mod role;
 mod streams;
 mod tls;
 
@@ -51,8 +52,7 @@ pub use self::metrics::RejectionLogLimiter;
 pub use accept::{Incoming, Listener};
 pub use authority::{Authority, IssuedCertificate};
 pub use connect::{
-    NODE_NAME, broker_channel, broker_crc_channel, broker_stream, channel, crc_channel,
-    is_loopback, stream,
+    broker_channel, broker_crc_channel, broker_stream, channel, crc_channel, is_loopback, stream,
 };
 pub use connection::Connection;
 pub use connection_slots::{ConnectionInfo, RequestGuard, track_response};
@@ -66,8 +66,8 @@ pub use requests::{
     Requester, Tenant,
 };
 pub use response_body::{hold_data_until_sent, hold_until_sent};
+pub use role::{BROKER_NAME, NAME_SERVER_NAME, NODE_NAME, Role};
 pub use streams::{StreamBudget, read_ahead};
 pub use tls::{
-    BROKER_NAME, Certificates, NAME_SERVER_NAME, Plaintext, Role, Tls, TlsError,
-    earliest_certificate_expiry, init_operator_tls, reload,
+    Certificates, Plaintext, Tls, TlsError, earliest_certificate_expiry, init_operator_tls, reload,
 };

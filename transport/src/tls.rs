@@ -10,26 +10,24 @@
 //! Every configuration selects the `ring` provider explicitly, so that no other crate can change
 //! the cryptography through feature unification or a process-wide default.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use tokio_rustls::rustls;
-use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem};
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use tracing::{error, info};
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, Tag};
 
 use crate::connect;
-use crate::connect::NODE_NAME;
+use crate::role::{NODE_NAME, Role, has_name, role_from_chain};
 
 /// The interval at which certificate files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
@@ -70,49 +68,6 @@ pub enum Plaintext {
     Clients,
     /// All connections must use TLS.
     None,
-}
-
-/// The DNS name that marks the certificate of a broker.
-pub const BROKER_NAME: &str = "raftmq-broker";
-/// The DNS name that marks the certificate of a name server.
-pub const NAME_SERVER_NAME: &str = "raftmq-namesrv";
-
-/// The privilege level of a connection, derived from its client certificate. Roles are ordered from
-/// least to most privileged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
-    /// No certificate was presented, or it claims to belong to both a broker and a name server.
-    Anonymous,
-    /// The certificate was issued by the CA and contains [`NAME_SERVER_NAME`]. It allows only
-    /// forwarding requests on behalf of a client's address.
-    NameServer,
-    /// The certificate was issued by the CA and contains the name of no server role.
-    Operator,
-    /// The certificate was issued by the CA and contains [`BROKER_NAME`]. Under
-    /// [`Plaintext::All`], every connection has this role.
-    Broker,
-}
-
-impl Role {
-    /// Returns the DNS name that marks the certificate of a server with this role.
-    pub(crate) fn dns_name(self) -> Option<&'static str> {
-        match self {
-            Role::Broker => Some(BROKER_NAME),
-            Role::NameServer => Some(NAME_SERVER_NAME),
-            Role::Anonymous | Role::Operator => None,
-        }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Role::Anonymous => "an anonymous client",
-            Role::NameServer => "a name server",
-            Role::Operator => "an operator",
-            Role::Broker => "a broker",
-        })
-    }
 }
 
 /// A shared handle to a server's current certificates, which reflects reloads.
@@ -305,23 +260,6 @@ impl Certificates {
     pub(crate) fn trusts_all(&self) -> bool {
         self.0.plaintext == Plaintext::All
     }
-}
-
-/// Returns the role that the leaf certificate of a verified `chain` proves.
-pub(crate) fn role_from_chain(chain: Option<&[CertificateDer<'static>]>) -> Role {
-    let Some(certificate) = chain.and_then(|chain| chain.first()) else { return Role::Anonymous };
-    match [BROKER_NAME, NAME_SERVER_NAME].map(|name| has_name(certificate, name)) {
-        [true, false] => Role::Broker,
-        [false, true] => Role::NameServer,
-        [false, false] => Role::Operator,
-        [true, true] => Role::Anonymous,
-    }
-}
-
-fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
-    ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
-        ServerName::try_from(name).is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
-    })
 }
 
 /// An error from loading, generating or validating a certificate.
@@ -635,6 +573,7 @@ pub(crate) fn read_expiry(certificate: BERReader<'_, '_>) -> ASN1Result<i64> {
 mod tests {
     use super::*;
     use crate::authority::Authority;
+    use crate::role::{BROKER_NAME, NAME_SERVER_NAME};
 
     fn names() -> Vec<String> {
         vec!["localhost".to_owned(), "127.0.0.1".to_owned()]

@@ -26,8 +26,6 @@ use crate::peers::request_with_timeout;
 
 /// The timeout for a request to a name server.
 pub(crate) const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum size of a page of metadata from another broker group.
-pub(crate) const METADATA_BYTES_MAX: usize = 16 << 20;
 /// The time to live of the cached broker group list that is used to forward sends and replies.
 const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The maximum wait for a name server to list a new topic. RocketMQ's tools time out topic creation

@@ -19,8 +19,7 @@ use raftmq_state::{Queue, QueueCursor, State};
 use tokio::time::Instant;
 
 use super::Node;
-use super::broker_groups::OtherBrokerGroup;
-use super::cluster_view::METADATA_BYTES_MAX;
+use super::broker_groups::{METADATA_BYTES_MAX, OtherBrokerGroup};
 use crate::peers::request_with_timeout;
 
 /// The timeout of one page of metadata, and the maximum time for which a caller waits for a refresh.

@@ -32,7 +32,7 @@ use tonic::{Request, Response, Status};
 
 use crate::log::clock;
 use crate::node::Node;
-use crate::node::cluster_view::METADATA_BYTES_MAX;
+use crate::node::broker_groups::METADATA_BYTES_MAX;
 use crate::peers::{BrokerGroupChannel, request_with_timeout};
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
