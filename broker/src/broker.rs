@@ -229,6 +229,16 @@ impl Broker {
         self.node.state.long_lock_hold_count.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of pulls that are long polling on this node. It is intended for tests.
+    pub fn waiting_pull_count(&self) -> usize {
+        self.node.waiting_pull_count()
+    }
+
+    /// Returns the number of retention rounds that this node has started. It is intended for tests.
+    pub fn retention_round_count(&self) -> u64 {
+        self.node.retention_round_count()
+    }
+
     /// Returns the node's memory budgets. It is intended for tests.
     pub fn memory(&self) -> &MemoryBudget {
         &self.node.memory

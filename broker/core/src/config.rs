@@ -78,6 +78,14 @@ macro_rules! broker_settings {
              remoting_listen"
             => remoting_advertise_port: Option<u16> = None;
 
+        // The default leaves time for a leader election, which starts at most 1.5 s after the
+        // leader fails. It is below the 3 s after which clients time out and close the connection,
+        // which would fail all other requests on it and leave no time for a retry.
+        remoting_request_timeout("DURATION"): DurationSetting,
+            "Timeout of remoting requests other than long polls and queue locks; keep it below the \
+             timeout of the clients, which is 3 s by default"
+            => remoting_request_timeout: Duration = Duration::from_millis(2_450);
+
         peer_listen("HOST:PORT"): String,
             "Listen address for the other nodes of the broker group"
             => peer_listen: String = "127.0.0.1:8082".to_owned();

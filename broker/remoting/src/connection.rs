@@ -32,7 +32,7 @@ use crate::codes::RemotingError;
 use crate::ordering::{RequestSequencer, Ticket};
 use crate::permissions::request_name;
 use crate::request::ClientRequest;
-use crate::session::{REQUEST_TIMEOUT, Session};
+use crate::session::Session;
 use crate::{admin, codes, consume, members, pop, produce, route};
 use raftmq_core::admission::memory::{
     RequestPermit, ResponsePermit, parsed_json_bytes, response_budget_exceeded,
@@ -166,7 +166,7 @@ impl<'a> SendCoalescer<'a> {
         let can_merge = requests.len() > 1 && produce::can_merge(self.session, first);
         let session = self.session.clone();
         let responses = self.responses.clone();
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let deadline = session.request_deadline();
         if !can_merge {
             return session.spawn_each(requests, permits, deadline, &responses);
         }
@@ -443,7 +443,7 @@ impl Session {
                 continue;
             }
             let ticket = sequencer.enqueue(&frame);
-            let deadline = Instant::now() + request_timeout(frame.code);
+            let deadline = Instant::now() + request_timeout(&self.service.node.config, frame.code);
             self.spawn_request(frame, ticket, (permit, reservation), deadline, &responses);
         }
     }
@@ -746,8 +746,8 @@ async fn wait_for_drain(stop: &CancellationToken, requests: &Semaphore, sends: &
     }
 }
 
-fn request_timeout(code: i32) -> Duration {
-    if code == codes::LOCK_BATCH_MQ { LOCK_TIMEOUT } else { REQUEST_TIMEOUT }
+fn request_timeout(config: &Config, code: i32) -> Duration {
+    if code == codes::LOCK_BATCH_MQ { LOCK_TIMEOUT } else { config.remoting_request_timeout }
 }
 
 fn is_send(code: i32) -> bool {
@@ -819,6 +819,9 @@ mod tests {
     use raftmq_core::clients::{ClientKind, test_profile};
     use raftmq_core::node::Node;
     use raftmq_core::node::test_util::{single_node_fixture, single_node_fixture_with};
+
+    /// A request timeout that is not reached even on a busy machine.
+    const TEST_TIMEOUT: Duration = Duration::from_secs(25);
 
     fn session(node: &Node) -> Session {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
@@ -894,12 +897,12 @@ mod tests {
 
     #[test]
     fn lock_timeout_is_shorter_than_the_client_timeout() {
-        assert!(request_timeout(codes::LOCK_BATCH_MQ) < Duration::from_secs(1));
+        assert!(request_timeout(&Config::default(), codes::LOCK_BATCH_MQ) < Duration::from_secs(1));
     }
 
     #[test]
     fn send_timeout_outlasts_an_election_and_leaves_time_to_retry() {
-        let timeout_ms = request_timeout(codes::SEND_MESSAGE_V2).as_millis();
+        let timeout_ms = request_timeout(&Config::default(), codes::SEND_MESSAGE_V2).as_millis();
         assert!((2_400..2_500).contains(&timeout_ms), "{timeout_ms}");
     }
 
@@ -924,7 +927,7 @@ mod tests {
     async fn every_supported_request_has_a_permission() {
         let (node, raft, _directory) = single_node_fixture().await;
         let session = session(&node);
-        let caller = session.context(Instant::now() + REQUEST_TIMEOUT);
+        let caller = session.context(Instant::now() + TEST_TIMEOUT);
         let all = (0..1200).chain(3000..3100).chain(200_000..200_200);
         for code in all.filter(|code| request_name(*code).lookup_permission().is_none()) {
             let result = session.dispatch(&caller, &Frame::request(code)).await;
@@ -945,7 +948,7 @@ mod tests {
             let mut request = Frame::request(codes::CONSUMER_SEND_MSG_BACK).with("group", "g");
             request.language = language.to_owned();
             let response = session(&node)
-                .handle(request, Ticket::default(), Instant::now() + REQUEST_TIMEOUT)
+                .handle(request, Ticket::default(), Instant::now() + TEST_TIMEOUT)
                 .await;
             assert_eq!(response.is_some(), expects_response, "{language}");
         }
@@ -990,7 +993,7 @@ mod tests {
         };
         assert!(produce::can_merge(&session, &send("t", "a")));
         assert_eq!(produce::rate_limit(&session, &send("limited", "a")), Some(("limited", 1)));
-        let deadline = Instant::now() + 10 * REQUEST_TIMEOUT;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         assert!(session.handle_merged(&[send("t", "a"), send("t", "b")], deadline).await.is_some());
         assert!(session.handle_merged(&[send("t", "c"), send("t", "")], deadline).await.is_none());
         let signed = send("t", "a").with("AccessKey", "other");
@@ -1009,7 +1012,7 @@ mod tests {
         let send = Frame::request(codes::SEND_MESSAGE_V2).with("b", "t").with_body("x");
         let send = send.with("i", properties::encode([("UNIQ_KEY", "one")]));
         for offset in 0..2 {
-            let deadline = Instant::now() + 10 * REQUEST_TIMEOUT;
+            let deadline = Instant::now() + TEST_TIMEOUT;
             let unwritten =
                 session.handle(send.clone(), Ticket::default(), deadline).await.unwrap();
             assert_eq!(unwritten.frame.int_field("queueOffset"), Some(offset));
@@ -1027,16 +1030,14 @@ mod tests {
         let batch = Frame::request(codes::SEND_BATCH_MESSAGE).with("b", "t");
         let batch = batch.with_body(encode_batch(&vec![sent; 200]));
         let unread = session
-            .handle(batch.clone(), Ticket::default(), Instant::now() + 10 * REQUEST_TIMEOUT)
+            .handle(batch.clone(), Ticket::default(), Instant::now() + TEST_TIMEOUT)
             .await
             .unwrap();
         assert_eq!(unread.frame.code, codes::SUCCESS, "{}", unread.frame.remark);
         assert!(node.memory.response_bytes() > 200 * 32);
         unread.permit.resize(32 << 20);
-        let rejected = session
-            .handle(batch, Ticket::default(), Instant::now() + REQUEST_TIMEOUT)
-            .await
-            .unwrap();
+        let rejected =
+            session.handle(batch, Ticket::default(), Instant::now() + TEST_TIMEOUT).await.unwrap();
         assert_eq!(rejected.frame.code, codes::SERVICE_NOT_AVAILABLE);
         raft.shutdown().await;
     }
@@ -1055,10 +1056,7 @@ mod tests {
         let list_members = async || {
             let request = Frame::request(codes::GET_CONSUMER_LIST_BY_GROUP);
             let request = request.with("consumerGroup", "g");
-            session
-                .handle(request, Ticket::default(), Instant::now() + REQUEST_TIMEOUT)
-                .await
-                .unwrap()
+            session.handle(request, Ticket::default(), Instant::now() + TEST_TIMEOUT).await.unwrap()
         };
         let unread = list_members().await;
         assert_eq!(unread.frame.code, codes::SUCCESS, "{}", unread.frame.remark);

@@ -43,12 +43,6 @@ const REBALANCE_DELAY: Duration = Duration::from_secs(11);
 /// The maximum size of `locked_groups`. The locks of further groups are not released before they
 /// expire.
 const LOCKED_GROUPS_MAX: usize = 256;
-/// The timeout of most requests.
-///
-/// It leaves time for a leader election, which by default starts at most 1.5 s after the leader
-/// fails. It is below the 3 s after which clients time out and close the connection, which would
-/// fail all other requests on it and leave no time for a retry.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_450);
 /// The maximum body size in bytes of a response from a client, which can contain the stack traces
 /// of many threads.
 const CLIENT_RESPONSE_BYTES_MAX: usize = 2 << 20;
@@ -160,6 +154,11 @@ impl Session {
             is_java,
             disconnected,
         }
+    }
+
+    /// Returns the deadline of an ordinary request that starts now.
+    pub(super) fn request_deadline(&self) -> Instant {
+        Instant::now() + self.service.node.config.remoting_request_timeout
     }
 
     /// Creates the context for a request on this connection that must complete by `deadline`.
@@ -371,8 +370,7 @@ impl Session {
         let clients = &self.service.node.clients;
         clients.connection_closed(&id, &self.address_strings[0]);
         if stream.is_some_and(|stream| clients.stream_closed(&id, stream)) {
-            let caller =
-                RequestContext { client_key: id, ..self.context(Instant::now() + REQUEST_TIMEOUT) };
+            let caller = RequestContext { client_key: id, ..self.context(self.request_deadline()) };
             self.service.disconnected(&caller);
         }
     }

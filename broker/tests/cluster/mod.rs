@@ -6,6 +6,7 @@
 
 #![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
+use std::fmt::Debug;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::LazyLock;
@@ -15,6 +16,7 @@ use std::time::{Duration, Instant};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use raftmq_broker::{Broker, Config, Member, StartError, Tls};
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::receive_message_response::Content;
 use raftmq_proto::{raftmq as wire, v2};
@@ -26,6 +28,14 @@ use tonic::transport::Channel;
 /// machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The broker's timeout for remoting requests in tests, which a stalled write does not reach.
+const REMOTING_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Restores the default timeout for remoting requests, for a test that waits for it to expire.
+pub fn use_default_remoting_timeout(config: &mut Config) {
+    config.remoting_request_timeout = Config::default().remoting_request_timeout;
+}
+
 /// Prints a latency. Tests do not assert on it. Instead, `benchmarks/limits.sh` compares the
 /// printed value with the limit for `name` in `benchmarks/limits.txt`.
 pub fn report_latency(name: &str, latency: Duration) {
@@ -34,11 +44,62 @@ pub fn report_latency(name: &str, latency: Duration) {
 
 /// Polls `condition` until it returns true. Panics after [`TEST_TIMEOUT`].
 pub async fn wait_for(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    wait_for_ok(description, async || condition().await.then_some(()).ok_or(false)).await;
+}
+
+/// Repeats `attempt` until it succeeds, and returns its value. Panics with the last error after
+/// [`TEST_TIMEOUT`].
+pub async fn wait_for_ok<T, E: Debug>(
+    description: &str,
+    mut attempt: impl AsyncFnMut() -> Result<T, E>,
+) -> T {
     let started = Instant::now();
-    while !condition().await {
-        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    loop {
+        let result = attempt().await;
+        let elapsed = started.elapsed();
+        match result {
+            Ok(value) => return value,
+            Err(last) => {
+                assert!(elapsed < TEST_TIMEOUT, "timed out waiting until {description}: {last:#?}");
+            }
+        }
+        // Short pauses at first keep the latencies that tests report accurate.
+        let pause = (elapsed / 10).clamp(Duration::from_millis(10), Duration::from_millis(100));
+        tokio::time::sleep(pause).await;
     }
+}
+
+/// Returns the next remoting frame that satisfies `is_wanted`, and skips all others.
+pub async fn read_frame_where(stream: &mut TcpStream, is_wanted: impl Fn(&Frame) -> bool) -> Frame {
+    loop {
+        let read = tokio::time::timeout(TEST_TIMEOUT, read_frame(stream, |_| true)).await;
+        let read = read.expect("timed out waiting for a frame");
+        let frame = read.unwrap().expect("the connection was closed");
+        if is_wanted(&frame) {
+            return frame;
+        }
+    }
+}
+
+/// Sends a remoting request and returns its response. Skips notifications from the broker.
+pub async fn invoke(stream: &mut TcpStream, request: &Frame) -> Frame {
+    stream.write_all(&request.encode()).await.unwrap();
+    read_frame_where(stream, Frame::is_response).await
+}
+
+/// Sends a remoting request like [`invoke`], and repeats it while the broker is unavailable, such
+/// as during an election. A repeated send may be stored more than once.
+pub async fn invoke_with_retry(stream: &mut TcpStream, request: &Frame) -> Frame {
+    wait_for_ok("the broker is available", async || {
+        let response = invoke(stream, request).await;
+        // Some clients get a success with a remark if an offset query finds no leader.
+        let is_deferred = request.code == codes::QUERY_CONSUMER_OFFSET
+            && response.code == codes::SUCCESS
+            && !response.remark.is_empty();
+        let is_unavailable = response.code == codes::SERVICE_NOT_AVAILABLE || is_deferred;
+        if is_unavailable { Err(response) } else { Ok(response) }
+    })
+    .await
 }
 
 /// An in-process broker group. A stopped node keeps its configuration and data, and its entry in
@@ -77,6 +138,7 @@ impl Cluster {
                     admin_listen: format!("{host}:28083"),
                     http_listen: format!("{host}:28084"),
                     tls: Tls::Off,
+                    remoting_request_timeout: REMOTING_REQUEST_TIMEOUT,
                     ..Config::single(directory.path().join(node_id.to_string()))
                 };
                 configure(&mut config);
@@ -164,14 +226,12 @@ impl Cluster {
     /// Waits for a leader and returns its zero-based index.
     pub async fn leader(&self) -> usize {
         let running = self.nodes.iter().position(Option::is_some).unwrap();
-        for _ in 0..600 {
+        wait_for_ok("there is a leader", async || {
             let statuses = self.status(running).await;
-            if let Some(status) = statuses.iter().find(|status| status.is_leader()) {
-                return status.node_id as usize - 1;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        panic!("timed out waiting for a leader");
+            let leader = statuses.iter().find(|status| status.is_leader());
+            leader.map(|status| status.node_id as usize - 1).ok_or(statuses)
+        })
+        .await
     }
 
     /// Transfers leadership until node `index` is the leader. The leader rejects a transfer to a
@@ -200,35 +260,46 @@ impl Cluster {
     /// Returns the number of retained messages in `topic`, queried through node `index`.
     pub async fn retained_messages(&self, index: usize, topic: &str) -> u64 {
         let request = wire::DescribeTopicRequest { name: topic.into(), local: false };
-        let started = Instant::now();
-        let topic = loop {
+        let topic = wait_for_ok("the topic is described", async || {
             match self.admin(index).await.describe_topic(request.clone()).await {
                 // A slow purge can keep the leader from confirming its leadership in time.
-                Err(status) if status.code() == tonic::Code::Unavailable => {
-                    assert!(started.elapsed() < TEST_TIMEOUT, "{status}");
-                }
-                response => break response.unwrap().into_inner(),
+                Err(status) if status.code() == tonic::Code::Unavailable => Err(status),
+                response => Ok(response.unwrap().into_inner()),
             }
-        };
+        })
+        .await;
         topic.queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum()
     }
 
     /// Waits until all running nodes have the same applied index and state hash.
     pub async fn wait_for_convergence(&self) {
         let running = self.nodes.iter().position(Option::is_some).unwrap();
-        let mut last = Vec::new();
-        for _ in 0..600 {
-            last = self.status(running).await;
-            let first = &last[0];
-            let same = last.iter().all(|status| {
+        wait_for_ok("the nodes converge", async || {
+            let statuses = self.status(running).await;
+            let first = &statuses[0];
+            let same = statuses.iter().all(|status| {
                 (status.applied_index, status.state_hash) == (first.applied_index, first.state_hash)
             });
-            if same && last.len() == self.nodes.iter().flatten().count() {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            let is_complete = statuses.len() == self.nodes.iter().flatten().count();
+            if same && is_complete { Ok(()) } else { Err(statuses) }
+        })
+        .await;
+    }
+
+    /// Waits until a pull is long polling on one of the nodes.
+    pub async fn wait_for_waiting_pull(&self) {
+        let is_waiting = |node: &Broker| node.waiting_pull_count() > 0;
+        wait_for("a pull is waiting", async || self.nodes.iter().flatten().any(is_waiting)).await;
+    }
+
+    /// Waits until every running node has started and completed `count` further retention rounds.
+    pub async fn wait_for_retention_rounds(&self, count: u64) {
+        let nodes = || self.nodes.iter().flatten();
+        let started: Vec<u64> = nodes().map(Broker::retention_round_count).collect();
+        for (node, started) in nodes().zip(started) {
+            let has_run = async || node.retention_round_count() > started + count;
+            wait_for("retention has run", has_run).await;
         }
-        panic!("the nodes did not converge: {last:#?}");
     }
 }
 

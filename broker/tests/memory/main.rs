@@ -21,7 +21,7 @@ mod streams;
 mod wire;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -30,7 +30,7 @@ use prost_reflect::MethodDescriptor;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
 
-use self::cluster::{Cluster, TEST_TIMEOUT};
+use self::cluster::{Cluster, TEST_TIMEOUT, use_default_remoting_timeout, wait_for_ok};
 use self::inputs::Row;
 use self::wire::Outcome;
 
@@ -67,6 +67,8 @@ impl Bench {
             config.segment_bytes = u64::MAX;
             // Transaction checks rewrite the timers of many half messages at once.
             config.transaction_timeout = Duration::from_secs(3600);
+            // A request that times out is an accepted outcome, and must not prolong the test.
+            use_default_remoting_timeout(config);
         })
         .await;
         let mut bench = Self { cluster, failures: Vec::new(), _exclusive };
@@ -96,14 +98,15 @@ impl Bench {
                     }
                     None => {
                         let frame = inputs::remoting_frame(row.code(), &fields, &row.body());
-                        let started = Instant::now();
-                        loop {
+                        wait_for_ok("the request finishes in time", async || {
                             let sent = wire::remoting(&config.client_listen, &frame).await;
-                            let has_timed_out = sent.0.starts_with(REMOTING_TIMEOUT);
-                            if !has_timed_out || started.elapsed() > TEST_TIMEOUT {
-                                break sent;
+                            if sent.0.starts_with(REMOTING_TIMEOUT) {
+                                Err(sent.0)
+                            } else {
+                                Ok(sent)
                             }
-                        }
+                        })
+                        .await
                     }
                 };
                 assert!(is_expected(&outcome, &row.expected), "{}: {outcome}", row.label);

@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code as Grpc, Request};
 
 use crate::cluster;
-use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, resource};
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, resource, wait_for};
 
 fn credentials(name: &str) -> Credentials {
     Credentials { access_key: name.to_owned(), secret_key: format!("secret-of-{name}") }
@@ -38,15 +38,6 @@ fn user(name: &str, is_super: bool) -> wire::CreateUserRequest {
     wire::CreateUserRequest { name: name.to_owned(), secret, is_super, disabled: false }
 }
 
-/// Polls `condition` until it returns true.
-async fn wait_for(mut condition: impl AsyncFnMut() -> bool) {
-    let started = Instant::now();
-    while !condition().await {
-        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting for the condition");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 /// Starts three nodes with a topic `t`, a consumer group `g`, and the users `app` and `other`, who
 /// have no policies.
 async fn start() -> Cluster {
@@ -62,7 +53,7 @@ async fn start_with(count: u64, configure: impl Fn(&mut Config)) -> Cluster {
     .await;
     let mut admin = cluster.admin(0).await;
     let list = || signed_by("admin", wire::ListUsersRequest::default());
-    wait_for(async || admin.list_users(list()).await.is_ok()).await;
+    wait_for("the first user exists", async || admin.list_users(list()).await.is_ok()).await;
     let topic = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
     admin.create_topic(signed_by("admin", topic)).await.unwrap();
     let group = wire::CreateGroupRequest { name: "g".into(), ..Default::default() };
@@ -112,7 +103,7 @@ async fn policy_changes_take_effect_on_every_node() {
         let changed = Instant::now();
         let expected = if action.is_some() { Code::Ok } else { Code::Unauthorized };
         for client in &mut clients {
-            wait_for(async || send(client).await == expected).await;
+            wait_for("the node applies the policy", async || send(client).await == expected).await;
         }
         fastest = fastest.min(changed.elapsed());
     }
@@ -130,7 +121,7 @@ async fn ending_a_transaction_as_an_operator_needs_the_update_permission() {
     let mut admin = cluster.admin(0).await;
     for (action, expected) in [("Pub", Grpc::PermissionDenied), ("Update", Grpc::NotFound)] {
         allow(&cluster, "app", "Topic:t", Some(action)).await;
-        wait_for(async || {
+        wait_for("the resolution gets the expected error", async || {
             let resolved = admin.resolve_transaction(signed_by("app", request.clone())).await;
             resolved.is_err_and(|status| status.code() == expected)
         })
@@ -188,7 +179,7 @@ async fn a_user_without_policies_is_denied_in_every_protocol() {
     let response = client.query_route(signed_by("app", route)).await.unwrap();
     assert_eq!(code(&response.into_inner().status), Code::Unauthorized);
     assert_eq!(admin.list_topics(list).await.unwrap_err().code(), Grpc::Unauthenticated);
-    wait_for(async || {
+    wait_for("the listing is denied", async || {
         let error = admin.list_topics(signed_by("app", list)).await.unwrap_err();
         error.code() == Grpc::PermissionDenied
     })
@@ -223,7 +214,10 @@ async fn repeating_a_group_creation_needs_no_update_permission() {
         let body = json!({ "groupName": "new" }).to_string();
         Frame::request(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP).with_body(body)
     };
-    wait_for(async || invoke(&cluster, "app", create()).await.code == codes::SUCCESS).await;
+    wait_for("the creation is allowed", async || {
+        invoke(&cluster, "app", create()).await.code == codes::SUCCESS
+    })
+    .await;
     let repeated = invoke(&cluster, "app", create()).await;
     assert_eq!(repeated.code, codes::SUCCESS, "{}", repeated.remark);
 }
@@ -244,10 +238,15 @@ async fn cloning_offsets_needs_permission_to_see_the_source_group() {
     let clone = || {
         Frame::request(codes::CLONE_GROUP_OFFSET).with("srcGroup", "g").with("destGroup", "copy")
     };
-    wait_for(async || invoke(&cluster, "app", clone()).await.remark.contains("Get on Group:g"))
-        .await;
+    wait_for("only the group is denied", async || {
+        invoke(&cluster, "app", clone()).await.remark.contains("Get on Group:g")
+    })
+    .await;
     allow(&cluster, "app", "Group:g", Some("Get")).await;
-    wait_for(async || invoke(&cluster, "app", clone()).await.code == codes::SUCCESS).await;
+    wait_for("the clone is allowed", async || {
+        invoke(&cluster, "app", clone()).await.code == codes::SUCCESS
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -267,7 +266,10 @@ async fn remoting_tools_can_create_disabled_users_and_edit_fetched_records() {
     let enabled = json!({ "password": "", "userStatus": "enable" });
     as_admin(codes::AUTH_UPDATE_USER, enabled).await;
     let probe = || Frame::request(codes::GET_BROKER_CLUSTER_INFO);
-    wait_for(async || invoke(&cluster, "new", probe()).await.code == codes::SUCCESS).await;
+    wait_for("the new user is accepted", async || {
+        invoke(&cluster, "new", probe()).await.code == codes::SUCCESS
+    })
+    .await;
 
     allow(&cluster, "app", "Topic:t", Some("Pub")).await;
     let acl = as_admin(codes::AUTH_GET_ACL, Value::Null).await;
@@ -293,7 +295,7 @@ async fn policies_match_topics_including_their_namespace() {
         for (namespace, expected) in [(allowed, Code::Ok), (forbidden, Code::Unauthorized)] {
             let mut message = message("t", "1", "x");
             message.topic.as_mut().unwrap().resource_namespace = namespace.to_owned();
-            wait_for(async || {
+            wait_for("the send gets the expected code", async || {
                 let send = v2::SendMessageRequest { messages: vec![message.clone()] };
                 let sent = client.send_message(signed_by("app", send)).await.unwrap().into_inner();
                 code(&sent.status) == expected
@@ -317,11 +319,11 @@ async fn sending_a_retry_requires_read_access_to_its_original_topic() {
         read_frame(&mut connection, |_| true).await.unwrap().unwrap().code
     };
     allow(&cluster, "app", "Group:g", Some("Sub")).await;
-    wait_for(async || retry("").await == codes::SUCCESS).await;
+    wait_for("the retry is allowed", async || retry("").await == codes::SUCCESS).await;
     let from_t = "RETRY_TOPIC\u{1}t\u{2}";
     assert_eq!(retry(from_t).await, codes::NO_PERMISSION);
     allow(&cluster, "app", "Topic:t", Some("Sub")).await;
-    wait_for(async || retry(from_t).await == codes::SUCCESS).await;
+    wait_for("the retry from t is allowed", async || retry(from_t).await == codes::SUCCESS).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -333,7 +335,7 @@ async fn a_deny_on_one_topic_forbids_listing_the_transactions_of_all() {
         response.err().map_or(Grpc::Ok, |status| status.code())
     };
     allow(&cluster, "app", "Topic:*", Some("Get")).await;
-    wait_for(async || list("").await == Grpc::Ok).await;
+    wait_for("the listing is allowed", async || list("").await == Grpc::Ok).await;
     let deny = wire::Policy {
         resource: "Topic:secret".to_owned(),
         actions: vec!["Get".to_owned()],
@@ -343,7 +345,7 @@ async fn a_deny_on_one_topic_forbids_listing_the_transactions_of_all() {
     let update =
         wire::UpdatePoliciesRequest { user: "app".into(), removed: Vec::new(), added: vec![deny] };
     cluster.admin(0).await.update_policies(signed_by("admin", update)).await.unwrap();
-    wait_for(async || list("secret").await == Grpc::PermissionDenied).await;
+    wait_for("the topic is denied", async || list("secret").await == Grpc::PermissionDenied).await;
     assert_eq!(list("").await, Grpc::PermissionDenied);
     assert_eq!(list("t").await, Grpc::Ok);
 }
@@ -361,11 +363,11 @@ async fn a_redrive_requires_send_permission_on_the_target_topics() {
     };
     allow(&cluster, "app", "Group:g", Some("Update")).await;
     allow(&cluster, "app", "Topic:t", Some("Pub")).await;
-    wait_for(async || redrive("t").await == Grpc::Ok).await;
+    wait_for("the redrive of t is allowed", async || redrive("t").await == Grpc::Ok).await;
     assert_eq!(redrive("another").await, Grpc::PermissionDenied);
     assert_eq!(redrive("").await, Grpc::PermissionDenied);
     allow(&cluster, "app", "Topic:*", Some("Pub")).await;
-    wait_for(async || redrive("").await == Grpc::Ok).await;
+    wait_for("the redrive of all topics is allowed", async || redrive("").await == Grpc::Ok).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -378,7 +380,7 @@ async fn a_user_cannot_terminate_the_client_of_another_user() {
     };
     for name in ["app", "other"] {
         allow(&cluster, name, "Group:g", Some("Sub")).await;
-        wait_for(async || {
+        wait_for("the heartbeat is accepted", async || {
             let response = client.heartbeat(signed_by(name, heartbeat.clone())).await.unwrap();
             code(&response.into_inner().status) == Code::Ok
         })
@@ -404,8 +406,10 @@ async fn the_first_super_user_can_be_created_locally_without_credentials() {
     admin.create_user(user("admin", true)).await.unwrap();
     let error = admin.create_user(user("second", true)).await.unwrap_err();
     assert_eq!(error.code(), Grpc::Unauthenticated, "{error}");
-    wait_for(async || admin.create_user(signed_by("admin", user("app", false))).await.is_ok())
-        .await;
+    wait_for("the user is created", async || {
+        admin.create_user(signed_by("admin", user("app", false))).await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -425,7 +429,7 @@ async fn the_last_super_user_cannot_be_disabled_or_deleted() {
     admin.update_user(disable()).await.unwrap();
     // The configured first user still exists, so it would not be recreated and would stay disabled.
     let delete = || signed_by("second", wire::DeleteUserRequest { name: "second".into() });
-    wait_for(async || {
+    wait_for("the deletion is rejected", async || {
         let error = admin.delete_user(delete()).await.unwrap_err();
         error.code() == Grpc::FailedPrecondition
     })
@@ -442,7 +446,7 @@ async fn the_configured_super_user_is_created_whenever_there_is_none() {
     let mut admin = cluster.admin(0).await;
     for _ in 0..2 {
         let delete = || signed_by("admin", wire::DeleteUserRequest { name: "admin".into() });
-        wait_for(async || admin.delete_user(delete()).await.is_ok()).await;
+        wait_for("the user is deleted", async || admin.delete_user(delete()).await.is_ok()).await;
     }
 }
 
@@ -474,13 +478,13 @@ async fn a_long_poll_is_denied_after_its_users_key_changes() {
     let probe = async || {
         invoke(&cluster, "second", Frame::request(codes::GET_BROKER_CLUSTER_INFO)).await.code
     };
-    wait_for(async || probe().await == codes::SUCCESS).await;
+    wait_for("the probe is allowed", async || probe().await == codes::SUCCESS).await;
     let mut waiting = start_long_poll(&cluster, "second", "one").await;
 
     let secret = Some(wire::Secret { key: "another-secret".to_owned() });
     let change = wire::UpdateUserRequest { name: "second".into(), secret, ..Default::default() };
     admin.update_user(signed_by("admin", change)).await.unwrap();
-    wait_for(async || probe().await == codes::NO_PERMISSION).await;
+    wait_for("the probe is denied", async || probe().await == codes::NO_PERMISSION).await;
     let send = v2::SendMessageRequest { messages: vec![message("one", "1", "x")] };
     cluster.client(0).await.send_message(signed_by("admin", send)).await.unwrap();
     let response = read_frame(&mut waiting, |_| true).await.unwrap().unwrap();

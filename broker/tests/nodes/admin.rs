@@ -127,6 +127,7 @@ async fn an_offset_reset_redelivers_or_skips_messages() {
 async fn a_reset_to_a_timestamp_resumes_at_the_message_stored_at_that_time() {
     let cluster = start_with_one_queue().await;
     send(&cluster, vec![message("t", "early", "x")]).await;
+    // The two messages must have different store times.
     tokio::time::sleep(Duration::from_millis(50)).await;
     send(&cluster, vec![message("t", "late", "x")]).await;
     let received = receive(&cluster, "t").await;
@@ -255,6 +256,7 @@ async fn consumer_lag_reports_counts_by_state_and_an_age() {
     let received = receive(&cluster, "t").await;
     assert_eq!(received.len(), 32);
     cluster::ack(&mut cluster.client(0).await, "t", "g", &received[..30]).await;
+    // The messages must reach the age that is asserted below.
     tokio::time::sleep(Duration::from_millis(100)).await;
     let describe = wire::DescribeGroupRequest { name: "g".into(), local: false };
     let described = cluster.admin(0).await.describe_group(describe).await.unwrap().into_inner();

@@ -4,9 +4,8 @@ use std::io::Write;
 use std::time::Duration;
 
 use raftmq_proto::remoting::record::Record;
-use raftmq_proto::remoting::{Frame, codes, read_frame};
+use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::{raftmq as wire, v2};
-use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::cluster;
@@ -28,8 +27,7 @@ fn remoting_request(code: i32) -> Frame {
 
 async fn call(cluster: &Cluster, index: usize, request: Frame) -> Frame {
     let mut stream = TcpStream::connect(cluster.address(index)).await.unwrap();
-    stream.write_all(&request.encode()).await.unwrap();
-    read_frame(&mut stream, |_| true).await.unwrap().unwrap()
+    cluster::invoke(&mut stream, &request).await
 }
 
 fn batch(body: &[u8], count: usize) -> Vec<u8> {
@@ -40,12 +38,9 @@ fn batch(body: &[u8], count: usize) -> Vec<u8> {
 
 /// Repeats a send while it times out, which may store its messages more than once.
 async fn store(cluster: &Cluster, node: usize, send: &Frame) {
-    cluster::wait_for("the send succeeds", async || {
-        let sent = call(cluster, node, send.clone()).await;
-        assert!([codes::SUCCESS, codes::SERVICE_NOT_AVAILABLE].contains(&sent.code), "{sent:?}");
-        sent.code == codes::SUCCESS
-    })
-    .await;
+    let mut stream = TcpStream::connect(cluster.address(node)).await.unwrap();
+    let sent = cluster::invoke_with_retry(&mut stream, send).await;
+    assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

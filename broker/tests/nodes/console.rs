@@ -1,8 +1,6 @@
 //! Tests of the HTTP JSON API: its operations, and its access control with and without
 //! authentication.
 
-use std::time::{Duration, Instant};
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use raftmq_proto::remoting::{Frame, codes};
@@ -13,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_stream::StreamExt;
 
-use crate::cluster::{Cluster, TEST_TIMEOUT, request, resource};
+use crate::cluster::{Cluster, TEST_TIMEOUT, request, resource, wait_for, wait_for_ok};
 
 /// The status code, headers and JSON body of an HTTP response.
 struct HttpResponse(u16, String, Value);
@@ -52,15 +50,11 @@ async fn get_until(
     path: &str,
     is_expected: impl Fn(&Value) -> bool,
 ) -> Value {
-    let started = Instant::now();
-    loop {
+    wait_for_ok(&format!("{path} has the expected content"), async || {
         let HttpResponse(.., body) = http(cluster, node, &format!("GET /v1/{path}"), "", "").await;
-        if is_expected(&body) {
-            return body;
-        }
-        assert!(started.elapsed() < TEST_TIMEOUT, "{path}: {body}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        if is_expected(&body) { Ok(body) } else { Err(body) }
+    })
+    .await
 }
 
 /// Returns the samples of a history, or none if the response is an error.
@@ -209,15 +203,10 @@ async fn a_follower_serves_the_whole_json_api() {
     assert_eq!(overview["cluster"]["members"].as_array().unwrap().len(), 3);
     assert!(overview["send_ms"].is_number() && overview["leader_since_ms"] != 0, "{overview}");
     // Topic listings may be up to 2 s stale.
-    let started = Instant::now();
-    let page = loop {
-        let page = http_ok(&cluster, node, "GET /v1/topics?search=ORD", &Value::Null).await;
-        if page["total_count"] == 1 && page["topics"][0]["group_count"] == 1 {
-            break page;
-        }
-        assert!(started.elapsed() < TEST_TIMEOUT, "{page}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+    let page = get_until(&cluster, node, "topics?search=ORD", |page| {
+        page["total_count"] == 1 && page["topics"][0]["group_count"] == 1
+    })
+    .await;
     assert_eq!(page["topics"][0]["message_types"], json!(["NORMAL"]));
 
     for (request, expected, code) in [
@@ -300,12 +289,10 @@ async fn session_cookies_and_basic_auth_both_authenticate() {
     });
     let cluster = cluster.await;
     let basic = format!("Authorization: Basic {}\r\n", STANDARD.encode("admin:a secret:key"));
-    // Wait until the leader has created the first user.
-    let started = Instant::now();
-    while http(&cluster, 0, "GET /v1/users", &basic, "").await.0 != 200 {
-        assert!(started.elapsed() < TEST_TIMEOUT, "the first user was not created");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for("the first user is created", async || {
+        http(&cluster, 0, "GET /v1/users", &basic, "").await.0 == 200
+    })
+    .await;
     assert_eq!(http(&cluster, 0, "GET /v1/topics", "", "").await.0, 401);
     let basic = basic.replace("Basic", "basic");
     assert_eq!(http(&cluster, 0, "GET /v1/topics", &basic, "").await.0, 200);

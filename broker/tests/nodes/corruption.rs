@@ -470,7 +470,7 @@ async fn a_group_that_lost_every_state_store_keeps_its_messages() {
     let mut cluster = start_trimming(3).await;
     send_80(&cluster, 0).await;
     // Let retention run until nothing is left to delete.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.wait_for_retention_rounds(4).await;
     wait_for("every snapshot connects to every log", async || {
         let statuses = cluster.status(0).await;
         let first = statuses.iter().map(|status| status.message_first_index);

@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::cluster;
-use crate::cluster::{Cluster, code, message};
+use crate::cluster::{Cluster, code, message, wait_for};
 
 const WAIT: Duration = Duration::from_secs(5);
 
@@ -134,7 +134,7 @@ async fn a_node_that_lags_behind_the_purged_log_installs_a_snapshot() {
         let sent = vec![message("t", &format!("id-{i}"), &format!("{i}:{body}"))];
         assert_eq!(code(&cluster::send(&mut client, sent).await.status), Code::Ok);
     }
-    wait_for(async || {
+    wait_for("the leader has purged its log", async || {
         let status = cluster.status(leader).await;
         status.iter().any(|status| status.is_leader() && status.raft_first_index > 50)
     })
@@ -146,7 +146,10 @@ async fn a_node_that_lags_behind_the_purged_log_installs_a_snapshot() {
     let has_purged = |status: &wire::NodeStatusResponse| {
         status.node_id == victim as u64 + 1 && status.raft_first_index > 50
     };
-    wait_for(async || cluster.status(victim).await.iter().any(has_purged)).await;
+    wait_for("the node has installed the snapshot", async || {
+        cluster.status(victim).await.iter().any(has_purged)
+    })
+    .await;
     // The node can lead with the snapshot, and serves every retained message.
     cluster.make_leader(victim).await;
     let before = cluster.retained_messages(victim, "t").await;
@@ -216,7 +219,10 @@ async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
     })
     .await;
     for index in 0..3 {
-        wait_for(async || feature_level(&cluster, index).await == old).await;
+        wait_for("the node is at the old feature level", async || {
+            feature_level(&cluster, index).await == old
+        })
+        .await;
     }
 
     // Node 3 is stopped while node 2 is upgraded, which raises the group's level. Node 3 then
@@ -226,7 +232,10 @@ async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
     }
     cluster.configs[1].feature_level = new;
     cluster.start_node(1).await;
-    wait_for(async || feature_level(&cluster, 0).await == new).await;
+    wait_for("the node is at the new feature level", async || {
+        feature_level(&cluster, 0).await == new
+    })
+    .await;
     let topic = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
     cluster.admin(0).await.create_topic(topic).await.unwrap();
     cluster.configs[2].feature_level = old;
@@ -259,7 +268,7 @@ async fn a_node_without_a_quorum_rejects_backups() {
         cluster.stop_node((leader + other) % 3).await;
     }
     let mut admin = cluster.admin(leader).await;
-    wait_for(async || {
+    wait_for("the backup is rejected", async || {
         let begun = admin.begin_backup(wire::BeginBackupRequest { at_leader: true }).await;
         begun.is_err_and(|error| error.message().contains("recent"))
     })
@@ -284,19 +293,11 @@ async fn a_leader_rejects_a_drain_while_another_node_is_stopping() {
 }
 
 async fn wait_for_voter(cluster: &Cluster, index: usize) {
-    wait_for(async || {
+    wait_for("the node is a voter", async || {
         let statuses = cluster.status(index).await;
         statuses.iter().any(|status| status.node_id == index as u64 + 1 && status.is_voter())
     })
     .await;
-}
-
-async fn wait_for(mut condition: impl AsyncFnMut() -> bool) {
-    let started = std::time::Instant::now();
-    while !condition().await {
-        assert!(started.elapsed() < cluster::TEST_TIMEOUT, "timed out waiting for the condition");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
 }
 
 /// Floods the client, peer, admin and HTTP ports of the running nodes with idle connections.
@@ -331,7 +332,7 @@ async fn idle_connections_do_not_lock_out_peers_clients_or_admins() {
         assert_eq!(code(&response.status), Code::Ok, "{response:?}");
     }
     // A restarted follower is ready only after its first heartbeat from the leader.
-    wait_for(async || {
+    wait_for("the node is ready", async || {
         let response = cluster.http_get(0, "/readyz").await;
         assert!(response.starts_with("HTTP/1.0 "), "the HTTP port did not respond: {response:?}");
         response.starts_with("HTTP/1.0 200")

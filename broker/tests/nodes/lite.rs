@@ -218,6 +218,7 @@ async fn a_lite_topic_is_ordered_and_does_not_block_others() {
         tokio::spawn(async move { received(&mut client, "c").await })
     };
     ack(client, &first[..1]).await;
+    // The receive must stay blocked, so there is no event to wait for.
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!waiting.is_finished(), "one of the two messages is still in flight");
     let began = Instant::now();

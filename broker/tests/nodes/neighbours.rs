@@ -117,10 +117,10 @@ async fn a_dead_consumer_at_the_inflight_limit_does_not_block_other_filters() {
         assert!(counts.iter().any(|count| *count > 0), "only {delivered} messages were delivered");
     }
     send(&mut client, vec![tagged("a", "a")]).await;
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    while receive(&mut client, "a", |_| ()).await != ["a"] {
-        assert!(Instant::now() < deadline, "the live consumer received nothing");
-    }
+    cluster::wait_for("the live consumer receives its message", async || {
+        receive(&mut client, "a", |_| ()).await == ["a"]
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -220,10 +220,11 @@ async fn a_stuck_message_group_does_not_block_other_message_groups() {
     // After its invisible duration, the stuck message is redelivered with the messages that it
     // blocked.
     let mut ids = Vec::new();
-    while ids.is_empty() {
-        assert!(begin.elapsed() < TEST_TIMEOUT, "the message group is still blocked");
+    cluster::wait_for("the message group is unblocked", async || {
         ids = receive(&mut client, "*", |_| ()).await;
-    }
+        !ids.is_empty()
+    })
+    .await;
     assert_eq!(ids[..3], ["stuck", "k-0", "k-1"]);
 }
 

@@ -157,7 +157,7 @@ async fn a_pull_at_the_end_waits_for_the_next_message() {
         let begin = Instant::now();
         (pull(&mut client, (FilterType::Tag, "*"), 1, 32, WAIT).await, begin.elapsed())
     });
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    queue.cluster.wait_for_waiting_pull().await;
     queue.send(&["b"]).await;
     let (pulled, waited) = waiting.await.unwrap();
     assert_eq!((pulled.code, pulled.next_offset), (Code::Ok, Some(2)));

@@ -1,17 +1,17 @@
 //! Tests of the state that the broker keeps for each remoting consumer: its filter, its start
 //! position, and whether its offsets predate an offset reset or the topic's recreation.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::remoting::record::Record;
-use raftmq_proto::remoting::{Frame, codes, read_frame};
+use raftmq_proto::remoting::{Frame, codes};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::cluster::{Cluster, TEST_TIMEOUT};
+use crate::cluster::{self, Cluster};
 
 /// The bits in the `sysFlag` of a pull that commit an offset, enable long polling and include a
 /// filter.
@@ -88,28 +88,12 @@ impl Client {
     }
 
     async fn response(&mut self) -> Frame {
-        loop {
-            let next = tokio::time::timeout(TEST_TIMEOUT, read_frame(&mut self.0, |_| true)).await;
-            let next = next.expect("timed out waiting for a response").unwrap().unwrap();
-            if next.is_response() {
-                return next;
-            }
-        }
+        cluster::read_frame_where(&mut self.0, Frame::is_response).await
     }
 
     /// Sends a request, and repeats it while there is no leader.
     async fn invoke(&mut self, request: Frame) -> Frame {
-        let started = Instant::now();
-        loop {
-            self.0.write_all(&request.encode()).await.unwrap();
-            let response = self.response().await;
-            // Java clients get a success with a remark if an offset query finds no leader.
-            let is_deferred = response.code == codes::SUCCESS && !response.remark.is_empty();
-            if response.code != codes::SERVICE_NOT_AVAILABLE && !is_deferred {
-                return response;
-            }
-            assert!(started.elapsed() < TEST_TIMEOUT, "{response:?}");
-        }
+        cluster::invoke_with_retry(&mut self.0, &request).await
     }
 
     async fn succeed(&mut self, request: Frame) -> Frame {
@@ -150,16 +134,13 @@ impl Client {
     }
 
     async fn wait_for_member_count(&mut self, count: usize) {
-        let started = Instant::now();
-        loop {
+        cluster::wait_for_ok(&format!("the group has {count} members"), async || {
             let listed = self.invoke(request(codes::GET_CONSUMER_LIST_BY_GROUP)).await;
             let body: serde_json::Value = serde_json::from_slice(&listed.body).unwrap_or_default();
-            if body["consumerIdList"].as_array().map(Vec::len) == Some(count) {
-                return;
-            }
-            assert!(started.elapsed() < TEST_TIMEOUT, "{listed:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            let listed_count = body["consumerIdList"].as_array().map(Vec::len);
+            if listed_count == Some(count) { Ok(()) } else { Err(listed) }
+        })
+        .await;
     }
 }
 

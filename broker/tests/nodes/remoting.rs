@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::cluster;
-use crate::cluster::{Cluster, TEST_TIMEOUT};
+use crate::cluster::{Cluster, TEST_TIMEOUT, wait_for, wait_for_ok};
 
 /// The bit in the `sysFlag` of a pull that enables long polling.
 const FLAG_SUSPEND: i64 = 2;
@@ -22,6 +22,12 @@ const FLAG_SUSPEND: i64 = 2;
 const FLAG_SUBSCRIPTION: i64 = 4;
 /// The time for which a client relies on a lock without renewing it.
 const CLIENT_LOCK_TTL: Duration = Duration::from_secs(30);
+
+/// Builds a request to the first broker name, unless `fields` names another.
+fn request_frame(code: i32, fields: &[(&str, String)], body: impl Into<Vec<u8>>) -> Frame {
+    let request = Frame::request(code).with("bname", "broker-a.0").with_body(body.into());
+    fields.iter().fold(request, |request, (name, value)| request.with(name, value))
+}
 
 struct Client(TcpStream);
 
@@ -56,21 +62,8 @@ impl Client {
         fields: &[(&str, String)],
         body: impl Into<Vec<u8>>,
     ) -> Frame {
-        let request = Frame::request(code).with("bname", "broker-a.0").with_body(body.into());
-        let request =
-            fields.iter().fold(request, |request, (name, value)| request.with(name, value));
-        self.0.write_all(&request.encode()).await.unwrap();
-        loop {
-            let next = tokio::time::timeout(TEST_TIMEOUT, read_frame(&mut self.0, |_| true)).await;
-            let next = next
-                .expect("timed out waiting for a response")
-                .unwrap()
-                .expect("the connection was closed");
-            // Skip notifications from the broker.
-            if next.is_response() {
-                return next;
-            }
-        }
+        let request = request_frame(code, fields, body);
+        cluster::invoke(&mut self.0, &request).await
     }
 
     /// Retries a request while the leader is missing or slow. Any other error fails the test.
@@ -80,29 +73,15 @@ impl Client {
         fields: &[(&str, String)],
         body: &str,
     ) -> Frame {
-        let started = Instant::now();
-        loop {
-            let response = self.invoke(code, fields, body).await;
-            if response.code == codes::SUCCESS {
-                return response;
-            }
-            assert_eq!(response.code, codes::SERVICE_NOT_AVAILABLE, "{response:?}");
-            assert!(started.elapsed() < TEST_TIMEOUT, "{response:?}");
-        }
+        let request = request_frame(code, fields, body);
+        let response = cluster::invoke_with_retry(&mut self.0, &request).await;
+        assert_eq!(response.code, codes::SUCCESS, "{response:?}");
+        response
     }
 
     /// Waits for a notification or a response with the given code.
     async fn wait_for_frame(&mut self, code: i32) -> Frame {
-        loop {
-            let next = tokio::time::timeout(TEST_TIMEOUT, read_frame(&mut self.0, |_| true)).await;
-            let next = next
-                .expect("timed out waiting for a frame")
-                .unwrap()
-                .expect("the connection was closed");
-            if next.code == code {
-                return next;
-            }
-        }
+        cluster::read_frame_where(&mut self.0, |frame| frame.code == code).await
     }
 
     async fn send(&mut self, topic: &str, properties: &[(&str, &str)], body: &str) -> Frame {
@@ -135,15 +114,11 @@ impl Client {
 
     /// Waits for the message at `offset` in the retry topic of group `g`.
     async fn wait_for_retry(&mut self, offset: i64) -> Record {
-        let started = Instant::now();
-        loop {
-            let (_, mut records) = self.pull("%RETRY%g", offset, FLAG_SUBSCRIPTION).await;
-            if !records.is_empty() {
-                return records.remove(0);
-            }
-            assert!(started.elapsed() < TEST_TIMEOUT, "no retry at offset {offset}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        wait_for_ok(&format!("there is a retry at offset {offset}"), async || {
+            let (response, records) = self.pull("%RETRY%g", offset, FLAG_SUBSCRIPTION).await;
+            records.into_iter().next().ok_or(response)
+        })
+        .await
     }
 
     /// Queries messages by unique key, as RocketMQ's admin tools do.
@@ -175,12 +150,8 @@ impl Client {
 
     /// Locks queues. Like an orderly consumer, it retries if the request times out.
     async fn lock(&mut self, body: &str) -> Frame {
-        loop {
-            let response = self.invoke(codes::LOCK_BATCH_MQ, &[], body).await;
-            if response.code != codes::SERVICE_NOT_AVAILABLE {
-                return response;
-            }
-        }
+        let request = request_frame(codes::LOCK_BATCH_MQ, &[], body);
+        cluster::invoke_with_retry(&mut self.0, &request).await
     }
 
     /// Returns the JSON list of the client IDs that share the queues of group `g`.
@@ -197,21 +168,20 @@ impl Client {
     /// Waits until the members of group `g` are exactly `ids`. Returns the time of the first
     /// response with a different list, if there was one.
     async fn wait_for_members(&mut self, ids: &[&str]) -> Option<Instant> {
-        let started = Instant::now();
         let mut first_wrong = None;
         let group = [("consumerGroup", "g".to_owned())];
-        loop {
+        wait_for_ok(&format!("the members are {ids:?}"), async || {
             let response = self.invoke(codes::GET_CONSUMER_LIST_BY_GROUP, &group, "").await;
             if response.code == codes::SUCCESS {
                 let listed: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
                 if listed["consumerIdList"] == json!(ids) {
-                    return first_wrong;
+                    return Ok(first_wrong);
                 }
                 first_wrong = first_wrong.or(Some(Instant::now()));
             }
-            assert!(started.elapsed() < TEST_TIMEOUT, "{response:?}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            Err(response)
+        })
+        .await
     }
 
     /// Waits for a route that maps the three broker names of the broker group to two of its three
@@ -223,9 +193,8 @@ impl Client {
         topic: &str,
         dead: Option<usize>,
     ) -> (serde_json::Value, Vec<usize>) {
-        let started = Instant::now();
         let fields = [("topic", topic.to_owned())];
-        loop {
+        wait_for_ok("the route omits the expected node", async || {
             let response = self.invoke(codes::GET_ROUTEINFO_BY_TOPIC, &fields, "").await;
             let omitted = match dead {
                 Some(node) => node,
@@ -241,14 +210,11 @@ impl Client {
             let nodes: Vec<usize> = (0..3).filter_map(node_of).collect();
             let unused: Vec<usize> = (0..3).filter(|node| !nodes.contains(node)).collect();
             if nodes.len() == 3 && unused == [omitted] {
-                return (route, nodes);
+                return Ok((route, nodes));
             }
-            assert!(
-                started.elapsed() < TEST_TIMEOUT,
-                "expected a route with all nodes except {omitted}: {response:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            Err(format!("expected all nodes except {omitted}: {response:?}"))
+        })
+        .await
     }
 
     async fn heartbeat(&mut self, id: &str, tag: &str, version: i64) {
@@ -351,7 +317,9 @@ async fn after_a_restart_only_the_latest_send_of_a_message_object_can_be_retried
 async fn sends_wait_in_order_at_a_rate_limit_without_blocking_other_topics() {
     const RATE: i32 = 10;
     const COUNT: i32 = 600;
-    let (cluster, mut client) = start().await;
+    let cluster = Cluster::start_with(1, cluster::use_default_remoting_timeout).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let mut client = Client::new(&cluster).await;
     let limited = wire::CreateTopicRequest {
         name: "limited".into(),
         send_rate_max: RATE as u32,
@@ -575,7 +543,7 @@ async fn a_long_polling_pull_respects_a_changed_filter() {
     let mut producer = Client::new(&cluster).await;
     let mut consumer = Client::new(&cluster).await;
     let pulling = tokio::spawn(async move { consumer.pull("t", 0, FLAG_SUSPEND).await });
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    cluster.wait_for_waiting_pull().await;
     client.heartbeat("c", "new", 2).await;
     producer.send("t", &[("TAGS", "new")], "x").await;
     let (response, records) = pulling.await.unwrap();
@@ -614,13 +582,8 @@ async fn a_member_that_disconnects_during_long_polling_leaves_immediately() {
     assert!(is_listed().await);
     drop(other);
     let since = Instant::now();
-    while is_listed().await {
-        assert!(
-            since.elapsed() < Duration::from_secs(10),
-            "the pending pull keeps the member in its group"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for("the member has left", async || !is_listed().await).await;
+    assert!(since.elapsed() < Duration::from_secs(10), "the pending pull kept the member listed");
 }
 
 /// The follower must tell the leader that the old ID is gone. Otherwise the leader would list it as
@@ -634,16 +597,7 @@ async fn a_client_that_changes_its_id_counts_as_one_member() {
     let mut client = Client(TcpStream::connect(follower).await.unwrap());
     for id in ["before", "now"] {
         client.heartbeat(id, "*", 1).await;
-        let only = json!({ "consumerIdList": [id] }).to_string();
-        let since = Instant::now();
-        loop {
-            let members = client.members().await;
-            if members == only {
-                break;
-            }
-            assert!(since.elapsed() < TEST_TIMEOUT, "{members}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        client.wait_for_members(&[id]).await;
     }
 }
 
@@ -661,14 +615,11 @@ async fn every_node_lists_the_same_members_for_overlapping_groups() {
         assert_eq!(client.invoke(codes::HEART_BEAT, &[], heartbeat).await.code, codes::SUCCESS);
         clients.push(client);
     }
-    let since = Instant::now();
     for (group, ids) in [("g", ["a", "b"]), ("h", ["a", "c"])] {
         let expected = json!({ "consumerIdList": ids }).to_string();
         // A follower responds to a heartbeat before it reports the client to the leader.
-        while clients[0].members_of(group).await != expected {
-            assert!(since.elapsed() < TEST_TIMEOUT, "the members of group {group} are not {ids:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let are_listed = async || clients[0].members_of(group).await == expected;
+        wait_for(&format!("the members of group {group} are {ids:?}"), are_listed).await;
         for client in &mut clients {
             assert_eq!(client.members_of(group).await, expected);
         }
@@ -689,14 +640,11 @@ async fn processes_that_share_a_client_id_keep_their_group_memberships() {
         processes.push(client);
     }
     let only = json!({ "consumerIdList": ["same"] }).to_string();
-    let since = Instant::now();
     // Check the newest member first: a bug would evict the others once the leader has registered
     // it.
     for group in ["j", "i", "h", "g"] {
-        while processes[0].members_of(group).await != only {
-            assert!(since.elapsed() < TEST_TIMEOUT, "group {group} has lost its member");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let is_listed = async || processes[0].members_of(group).await == only;
+        wait_for(&format!("group {group} has its member"), is_listed).await;
     }
 }
 
@@ -1057,9 +1005,7 @@ async fn locks_are_released_early_only_if_their_holder_disconnects_and_stays_awa
         holder.close().await;
     }
     let mut successor = Client::connect(&cluster, node).await;
-    while !successor.gets_lock("g", "successor", 1).await {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait_for("the lock is released", async || successor.gets_lock("g", "successor", 1).await).await;
     for (group, id, queue_id, _) in &holders[..3] {
         assert!(!successor.gets_lock(group, "successor", *queue_id).await, "{id} of {group}");
     }
@@ -1320,30 +1266,17 @@ async fn a_single_queue_topic_accepts_sends_when_its_routed_node_is_dead() {
         ("queueId", "0".to_owned()),
         ("properties", "UNIQ_KEY\u{1}id\u{2}".to_owned()),
     ];
-    let started = Instant::now();
-    loop {
-        let sent = producer.invoke(codes::SEND_MESSAGE, &fields, "x").await;
-        if sent.code == codes::SUCCESS {
-            break;
-        }
-        assert_eq!(sent.code, codes::SERVICE_NOT_AVAILABLE, "{sent:?}");
-        assert!(started.elapsed() < TEST_TIMEOUT, "{sent:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    producer.invoke_with_retry(codes::SEND_MESSAGE, &fields, "x").await;
 
     // A consumer reads the message from the only queue, at the node that now has the first broker
     // name.
     let (_, nodes) = producer.wait_for_route(&cluster, "one", Some(dead)).await;
     let mut consumer = Client(TcpStream::connect(cluster.address(nodes[0])).await.unwrap());
-    let started = Instant::now();
-    loop {
+    wait_for_ok("the consumer reads the message", async || {
         let bodies = consumer.bodies("one").await;
-        if bodies == ["x"] {
-            return;
-        }
-        assert!(started.elapsed() < TEST_TIMEOUT, "{bodies:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        if bodies == ["x"] { Ok(()) } else { Err(bodies) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1364,17 +1297,8 @@ async fn large_requests_do_not_block_other_clients() {
     let one = BatchMessage { flag: 0, body: "x".into(), properties: String::new() };
     let batch = encode_batch(&vec![one; 5000]).to_vec();
     let fields = [("topic", "t".into()), ("queueId", "0".into()), ("batch", "true".into())];
-    let sending = tokio::spawn(async move {
-        let since = Instant::now();
-        loop {
-            let sent = client.invoke(codes::SEND_MESSAGE, &fields, batch.clone()).await;
-            // On a busy machine, a debug build may exceed the send timeout.
-            let timed_out = sent.code == codes::SERVICE_NOT_AVAILABLE;
-            if !timed_out || since.elapsed() > TEST_TIMEOUT {
-                return sent;
-            }
-        }
-    });
+    let sending =
+        tokio::spawn(async move { client.invoke(codes::SEND_MESSAGE, &fields, batch).await });
     let mut other = Client::new(&cluster).await;
     while !sending.is_finished() {
         let started = Instant::now();

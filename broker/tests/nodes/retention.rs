@@ -138,18 +138,12 @@ async fn flush_out_segments(cluster: &Cluster, name: &str, traffic: usize) {
     for number in 0..traffic {
         send(cluster, message("traffic", &format!("{name}-{number}"), &body)).await;
     }
-    let started = Instant::now();
-    loop {
+    cluster::wait_for_ok(&format!("the logs start after index {last} ({name})"), async || {
         let starts = log_start_indexes(cluster).await;
-        if starts.len() == 3 && starts.iter().all(|start| *start > last) {
-            return;
-        }
-        assert!(
-            started.elapsed() < TEST_TIMEOUT,
-            "{name}: the logs start at {starts:?}, not after index {last}"
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        let is_deleted = starts.len() == 3 && starts.iter().all(|start| *start > last);
+        if is_deleted { Ok(()) } else { Err(starts) }
+    })
+    .await;
 }
 
 /// Sends a delayed message that is still pending after retention has deleted both its original
@@ -486,8 +480,7 @@ async fn retention_does_not_rewrite_a_log_that_has_only_pending_messages() {
         send(&cluster, delayed).await;
     }
     let before = cluster.status(0).await[0].last_log_index;
-    // Wait until retention has run ten times.
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    cluster.wait_for_retention_rounds(10).await;
     let after = cluster.status(0).await[0].last_log_index;
     assert!(after < before + 5, "{} more entries", after - before);
 }
@@ -509,8 +502,7 @@ async fn a_retention_of_zero_keeps_messages() {
     for number in 0..10 {
         send(&cluster, message("t", &format!("id-{number}"), &body)).await;
     }
-    // Wait until retention has run ten times.
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    cluster.wait_for_retention_rounds(10).await;
     assert_eq!(offsets(&cluster, 0, "t").await, (0, 10));
 }
 
@@ -544,11 +536,8 @@ async fn retention_ignores_the_modification_time_of_segment_files() {
     cluster.start_node(0).await;
     cluster.wait_until_ready().await;
     send(&cluster, message("short", "id", "x")).await;
-    let started = Instant::now();
-    while offsets(&cluster, 0, "short").await.0 == 0 {
-        assert!(started.elapsed() < TEST_TIMEOUT, "retention did not run");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    cluster::wait_for("retention has run", async || offsets(&cluster, 0, "short").await.0 > 0)
+        .await;
     assert_eq!(offsets(&cluster, 0, "t").await, (0, 10));
 }
 
@@ -589,13 +578,10 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
             restart(&mut cluster).await;
         }
         let (_, end) = offsets(&cluster, cluster.leader().await, "short").await;
-        while offsets(&cluster, 0, "short").await != (end, end) {
-            assert!(
-                now_ms() < stored_ms + SHORT_MS + LATENESS_MAX_MS,
-                "{disruption:?}: the message did not expire"
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let has_expired = async || offsets(&cluster, 0, "short").await == (end, end);
+        cluster::wait_for(&format!("the message expires after {disruption:?}"), has_expired).await;
+        let latest_ms = stored_ms + SHORT_MS + LATENESS_MAX_MS;
+        assert!(now_ms() < latest_ms, "{disruption:?}: the message expired late");
         assert!(now_ms() >= stored_ms + SHORT_MS, "{disruption:?}: the message expired early");
         cluster.wait_for_convergence().await;
         for node in 0..3 {
@@ -617,8 +603,7 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
     admin.update_topic(update(1)).await.unwrap();
     let (_, end) = offsets(&cluster, cluster.leader().await, "long").await;
     let updated_ms = now_ms();
-    while offsets(&cluster, 0, "long").await != (end, end) {
-        assert!(now_ms() < updated_ms + LATENESS_MAX_MS, "the messages did not expire");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let have_expired = async || offsets(&cluster, 0, "long").await == (end, end);
+    cluster::wait_for("the messages expire", have_expired).await;
+    assert!(now_ms() < updated_ms + LATENESS_MAX_MS, "the messages expired late");
 }

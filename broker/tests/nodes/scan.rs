@@ -1,12 +1,12 @@
 //! Tests of the bounded search of a topic, and of following its end.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::{raftmq as wire, v2};
 
-use crate::cluster::{self, Cluster, TEST_TIMEOUT};
+use crate::cluster::{self, Cluster};
 
 /// Starts `nodes` nodes with the topic `t`.
 pub(super) async fn start(nodes: u64, queue_count: u32) -> Cluster {
@@ -39,11 +39,8 @@ pub(super) async fn expire(cluster: &Cluster, topic: &str) {
     let update =
         wire::UpdateTopicRequest { name, retention_ms, execute: true, ..Default::default() };
     cluster.admin(0).await.update_topic(update).await.unwrap();
-    let started = Instant::now();
-    while cluster.retained_messages(0, topic).await > 0 {
-        assert!(started.elapsed() < TEST_TIMEOUT, "the messages of {topic} did not expire");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let have_expired = async || cluster.retained_messages(0, topic).await == 0;
+    cluster::wait_for(&format!("the messages of {topic} expire"), have_expired).await;
 }
 
 struct Page {

@@ -22,20 +22,8 @@ impl Tool<'_> {
     /// Sends a request to the first broker name, and retries it while the leader is missing or
     /// slow.
     async fn invoke(self, request: Frame) -> Frame {
-        let request = request.with("bname", "broker-a.0").encode();
-        let exchange = async {
-            loop {
-                let mut connection = TcpStream::connect(self.0).await.unwrap();
-                connection.write_all(&request).await.unwrap();
-                let response = read_frame(&mut connection, |_| true).await.unwrap().unwrap();
-                if response.code != codes::SERVICE_NOT_AVAILABLE {
-                    return response;
-                }
-            }
-        };
-        tokio::time::timeout(TEST_TIMEOUT, exchange)
-            .await
-            .expect("timed out waiting for a response")
+        let mut connection = TcpStream::connect(self.0).await.unwrap();
+        cluster::invoke_with_retry(&mut connection, &request.with("bname", "broker-a.0")).await
     }
 
     async fn ok(self, request: Frame) -> Frame {
@@ -162,7 +150,9 @@ async fn a_follower_shows_every_acknowledged_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_a_node_serves_routes_and_diagnostics_but_no_stale_reads() {
-    let (mut cluster, node) = start(3).await;
+    let mut cluster = Cluster::start_with(3, cluster::use_default_remoting_timeout).await;
+    cluster.create_topic_and_group("t", "g").await;
+    let node = (cluster.leader().await + 1) % 3;
     Tool(cluster.address(node)).ok(on_queue(codes::GET_TOPIC_STATS_INFO)).await;
     for other in (0..3).filter(|other| *other != node) {
         cluster.nodes[other].take().unwrap().stop().await;
@@ -174,8 +164,7 @@ async fn without_a_quorum_a_node_serves_routes_and_diagnostics_but_no_stale_read
 
     let mut connection = TcpStream::connect(cluster.address(node)).await.unwrap();
     let stats = on_queue(codes::GET_TOPIC_STATS_INFO).with("bname", "broker-a.0");
-    connection.write_all(&stats.encode()).await.unwrap();
-    let response = read_frame(&mut connection, |_| true).await.unwrap().unwrap();
+    let response = cluster::invoke(&mut connection, &stats).await;
     assert_eq!(response.code, codes::SERVICE_NOT_AVAILABLE, "{response:?}");
 }
 
@@ -271,9 +260,11 @@ async fn a_pause_ends_long_polls_that_already_wait() {
         let mut admin = cluster.admin(node).await;
         let name = "g".to_owned();
         let describe = wire::DescribeGroupRequest { name, local: false };
-        while admin.describe_group(describe.clone()).await.unwrap().get_ref().filters.is_empty() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        cluster::wait_for("the receive has started", async || {
+            !admin.describe_group(describe.clone()).await.unwrap().get_ref().filters.is_empty()
+        })
+        .await;
+        cluster.wait_for_waiting_pull().await;
         tool.ok(set_enabled(false)).await;
         tool.ok(send(0)).await;
     };

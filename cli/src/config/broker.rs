@@ -242,6 +242,7 @@ fn validate(config: &Config) -> Result<(), Failure> {
     for (key, is_zero) in [
         ("segment_size", config.segment_bytes == 0),
         ("retention_check_interval", config.retention_interval.is_zero()),
+        ("remoting_request_timeout", config.remoting_request_timeout.is_zero()),
         ("scrub_interval", config.scrub_interval.is_zero()),
         ("transaction_timeout", config.transaction_timeout.is_zero()),
         ("transaction_check_interval", config.transaction_check_interval.is_zero()),

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt;
 use prost::Message;
@@ -344,15 +344,10 @@ fn dev_serves_both_protocols() {
     let send = send.with("properties", "TAGS\u{1}greeting\u{2}").with_body("hello");
     // This is the `remoting_listen` port of the only node.
     let remoting = TcpStream::connect(("127.0.0.1", port + 110)).unwrap();
-    let started = Instant::now();
-    loop {
-        let sent = remoting_request(&remoting, &send);
-        if sent.code == SUCCESS {
-            break;
-        }
-        let is_unavailable = sent.code == SERVICE_NOT_AVAILABLE;
-        assert!(is_unavailable && started.elapsed() < cluster::TEST_TIMEOUT, "{sent:?}");
-    }
+    let sent = cluster::eventually("the broker is available", || {
+        Some(remoting_request(&remoting, &send)).filter(|sent| sent.code != SERVICE_NOT_AVAILABLE)
+    });
+    assert_eq!(sent.code, SUCCESS, "{sent:?}");
     let received = retry(|| client("message receive demo --group readers")).json();
     assert_eq!(received["body"], "hello", "{received}");
     assert_eq!(received["tag"], "greeting", "{received}");

@@ -12,6 +12,7 @@ use raftmq_proto::v2::Code;
 
 use crate::cluster::Cluster;
 use crate::fake::FakeServer;
+use crate::wait::wait_for;
 
 async fn producer(endpoint: &FakeServer) -> Producer {
     Producer::start(ProducerOptions::new(vec![endpoint.address()], "demo")).await.unwrap()
@@ -229,13 +230,12 @@ async fn acks_fail_over_to_a_node_of_the_same_broker_group() {
     one.set_route(&brokers);
     // A failed receive makes the client refresh the route, which now has two more brokers.
     one.set_receive_code(Code::InternalServerError);
-    let route_refreshed = async {
-        while consumer.route().brokers.len() < 3 {
-            let _failed = consumer.receive(ReceiveOptions::default()).await;
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), route_refreshed).await.unwrap();
+    wait_for("the route is refreshed", async || {
+        let _failed = consumer.receive(ReceiveOptions::default()).await;
+        let count = consumer.route().brokers.len();
+        if count >= 3 { Ok(()) } else { Err(format!("the route has {count} brokers")) }
+    })
+    .await;
 
     one.stop().await;
     let results = consumer.ack(&received.deliveries).await.unwrap();

@@ -5,7 +5,6 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
@@ -21,6 +20,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{oneshot, watch};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Streaming};
+
+use crate::wait::wait_for;
 
 /// A handle to a running fake server.
 pub struct FakeServer {
@@ -92,9 +93,11 @@ impl FakeServer {
         if let Some(runtime) = self.runtime.lock().take() {
             runtime.shutdown_background();
         }
-        while TcpStream::connect(self.address).await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait_for("the server has stopped", async || match TcpStream::connect(self.address).await {
+            Ok(_) => Err("it accepts connections".to_owned()),
+            Err(_) => Ok(()),
+        })
+        .await;
     }
 
     pub fn address(&self) -> String {

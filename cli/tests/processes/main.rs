@@ -21,4 +21,5 @@ mod permissions;
 mod recover;
 mod released;
 mod security;
+mod wait;
 mod whole_cluster;

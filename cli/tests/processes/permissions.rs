@@ -19,6 +19,7 @@ use tokio_rustls::TlsConnector;
 use self::requests::{Generator, Subject};
 use self::transport::{Outcome, Request, connector, credentials, http, remoting};
 use crate::cluster::{Cluster, Node, PORT, TEST_TIMEOUT, command, eventually};
+use crate::wait::wait_for;
 
 const BROKER_GROUPS: [&str; 2] = ["a", "b"];
 const TOPIC: &str = "victim-topic";
@@ -118,11 +119,6 @@ async fn as_admin(node: &Node, line: &str, body: Value) -> Value {
         (status, response) => Err(format!("{status} {response}")),
     });
     serde_json::from_str(&response.await).unwrap()
-}
-
-async fn wait_for<T>(description: &str, mut attempt: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let attempt = async || attempt().await.map_err(|text| std::io::Error::other(text).into());
-    raftmq_chaos_tests::eventually(description, TEST_TIMEOUT, attempt).await.unwrap()
 }
 
 async fn wait_for_audit_line(node: &Node, texts: &[&str]) {

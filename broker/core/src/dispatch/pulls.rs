@@ -26,6 +26,11 @@ impl WaitingPulls {
         }
     }
 
+    /// Returns the number of pulls that an arriving message would wake.
+    pub(crate) fn count(&self) -> usize {
+        self.0.lock().values().map(|(_, count)| count).sum()
+    }
+
     /// Registers a waiter on `queue` until the returned guard is dropped.
     pub fn register(self: &Arc<Self>, queue: TopicQueue) -> WaitingPull {
         let mut waiting = self.0.lock();

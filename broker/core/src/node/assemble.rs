@@ -54,6 +54,7 @@ pub async fn assemble(
         clients: Arc::new(ClientRegistry::new(memory.clone())),
         dispatchers,
         pulls,
+        retention_rounds: Arc::default(),
         pull_commits: Arc::default(),
         unnoticed_resets: Arc::default(),
         last_slow_read: Arc::default(),

@@ -20,6 +20,7 @@ pub use self::assemble::assemble;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -79,7 +80,7 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
 #[derive(Default)]
 pub(crate) struct ReadRounds {
     /// The number of rounds that have started.
-    pub(crate) started: std::sync::atomic::AtomicU64,
+    pub(crate) started: AtomicU64,
     /// The number and the result of the last successful round. The read that runs a round holds the
     /// lock, and other reads wait for it.
     pub(crate) completed: tokio::sync::Mutex<(u64, raftmq_raft_store::LogIndex)>,
@@ -102,6 +103,8 @@ pub struct Node {
     pub clients: Arc<ClientRegistry>,
     pub(crate) dispatchers: Arc<Dispatchers>,
     pub(crate) pulls: Arc<WaitingPulls>,
+    /// The number of retention rounds that this node has started.
+    pub(crate) retention_rounds: Arc<AtomicU64>,
     pub(crate) pull_commits: Arc<PullCommitBuffer>,
     pub(crate) unnoticed_resets: Arc<UnnoticedResets>,
     /// The last time that this node, as a follower, took too long to read messages for a pull.
@@ -142,6 +145,16 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the number of pulls that are long polling on this node.
+    pub fn waiting_pull_count(&self) -> usize {
+        self.pulls.count()
+    }
+
+    /// Returns the number of retention rounds that this node has started.
+    pub fn retention_round_count(&self) -> u64 {
+        self.retention_rounds.load(Ordering::Relaxed)
+    }
+
     /// Returns the current term if this node is the leader and ready to serve.
     pub fn leading_term(&self) -> Option<u64> {
         match *self.leadership.borrow() {

@@ -27,6 +27,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -85,6 +86,7 @@ pub async fn run(node: Node, stop: CancellationToken) {
             () = stop.cancelled() => return,
             () = wait_for_next_round(&node, has_more) => (),
         }
+        node.retention_rounds.fetch_add(1, Ordering::Relaxed);
         let is_leader = node.leading_term().is_some();
         has_more = is_leader && run_round(&node, &mut pending).await;
         if is_leader {

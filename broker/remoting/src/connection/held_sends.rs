@@ -25,7 +25,7 @@ use crate::codes::RemotingError;
 use crate::held::{HeldSend, Reservations};
 use crate::ordering::Ticket;
 use crate::produce;
-use crate::session::{REQUEST_TIMEOUT, Session};
+use crate::session::Session;
 
 /// Passes sends to the task of their topic, whose limit is `rate_max` messages per second. Rejects
 /// those that exceed the memory limits.
@@ -36,7 +36,7 @@ pub(super) fn hold(
     sends: impl Iterator<Item = (Frame, RequestPermits)>,
     responses: &mpsc::Sender<PendingResponse>,
 ) {
-    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let deadline = session.request_deadline();
     let mut topics = session.held_sends.topics.lock();
     let channel = topics.entry(topic.clone()).or_insert_with(|| {
         let (channel, arrivals) = mpsc::unbounded_channel();
@@ -206,6 +206,7 @@ impl TopicTask {
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
+    use std::time::Duration;
 
     use raftmq_core::node::test_util::single_node_fixture_with;
     use raftmq_core::service::Service;
@@ -213,6 +214,9 @@ mod tests {
 
     use super::*;
     use crate::codes;
+
+    /// A request timeout that is not reached even on a busy machine.
+    const TEST_TIMEOUT: Duration = Duration::from_secs(25);
 
     #[tokio::test(flavor = "multi_thread")]
     async fn batches_that_are_due_are_stored_in_one_round() {
@@ -231,7 +235,7 @@ mod tests {
             let memory = node.memory.request_permit(Some(session.peer_address));
             let node_bytes = node.memory.held_send_bytes.clone().try_acquire_owned().unwrap();
             let reservations = (memory, bytes, node_bytes);
-            let deadline = Instant::now() + 10 * REQUEST_TIMEOUT;
+            let deadline = Instant::now() + TEST_TIMEOUT;
             (Instant::now(), HeldSend { request: batch.clone(), deadline, reservations })
         };
         let scheduled = (0..3).map(held).collect();

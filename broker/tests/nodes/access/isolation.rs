@@ -20,31 +20,17 @@ impl Connection {
     /// Returns the response to `request`, and skips notifications. Repeats a request that times out.
     async fn call(&mut self, request: Frame) -> Frame {
         let request = self.credentials.sign_frame(request.with("bname", "broker-a.0"));
-        let started = Instant::now();
-        loop {
-            self.stream.write_all(&request.encode()).await.unwrap();
-            let response = self.read(Frame::is_response).await;
-            if response.code != codes::SERVICE_NOT_AVAILABLE {
-                return response;
-            }
-            assert!(started.elapsed() < TEST_TIMEOUT, "{response:?}");
-        }
+        cluster::invoke_with_retry(&mut self.stream, &request).await
     }
 
     async fn read(&mut self, is_wanted: impl Fn(&Frame) -> bool) -> Frame {
-        loop {
-            let frame = tokio::time::timeout(TEST_TIMEOUT, read_frame(&mut self.stream, |_| true));
-            let frame = frame.await.unwrap().unwrap().unwrap();
-            if is_wanted(&frame) {
-                return frame;
-            }
-        }
+        cluster::read_frame_where(&mut self.stream, is_wanted).await
     }
 
     /// Repeats `request` until it succeeds, because a follower may not have a new policy yet.
     async fn succeed(&mut self, request: Frame) -> Frame {
         let mut response = Frame::request(0);
-        wait_for(async || {
+        wait_for("the request succeeds", async || {
             response = self.call(request.clone()).await;
             response.code == codes::SUCCESS
         })
@@ -123,7 +109,10 @@ async fn messages_of_a_revoked_consumer_are_released_without_using_an_attempt() 
         allow_consuming(&cluster, "app").await;
         let send = v2::SendMessageRequest { messages: vec![message("t", id, "x")] };
         cluster.client(leader).await.send_message(signed_by("admin", send)).await.unwrap();
-        wait_for(async || receive(&cluster, follower, "app", auto_renew).await.is_some()).await;
+        wait_for("the user receives the message", async || {
+            receive(&cluster, follower, "app", auto_renew).await.is_some()
+        })
+        .await;
         // A change that leaves the user authorized releases nothing.
         allow(&cluster, "app", "Topic:unrelated", Some("Pub")).await;
         assert_eq!(receive(&cluster, leader, "other", false).await, None);
@@ -131,7 +120,7 @@ async fn messages_of_a_revoked_consumer_are_released_without_using_an_attempt() 
         allow(&cluster, "app", revoked, None).await;
         let revoked_at = Instant::now();
         let mut attempt = None;
-        wait_for(async || {
+        wait_for("the other user receives the message", async || {
             attempt = receive(&cluster, leader, "other", false).await;
             attempt.is_some()
         })
@@ -177,7 +166,10 @@ async fn narrower_network_or_new_key_releases_messages() {
             admin.update_user(signed_by("admin", update)).await.unwrap();
         }
         // An expired delivery would return with its second attempt.
-        wait_for(async || receive(&cluster, 0, "other", false).await == Some(1)).await;
+        wait_for("the other user gets the first attempt", async || {
+            receive(&cluster, 0, "other", false).await == Some(1)
+        })
+        .await;
     }
 }
 
@@ -191,13 +183,16 @@ async fn revoked_member_loses_its_queues_and_locks_until_it_is_authorized_again(
         allow_consuming(&cluster, user).await;
         connection.succeed(heartbeat(user, &["g"])).await;
     }
-    wait_for(async || staying.members().await == json!(["app", "other"])).await;
+    wait_for("both members are listed", async || {
+        staying.members().await == json!(["app", "other"])
+    })
+    .await;
     assert!(revoked.is_lock_granted("app").await);
     assert!(!staying.is_lock_granted("app").await, "a lock belongs to the user too");
 
     allow(&cluster, "app", "Topic:t", None).await;
     let revoked_at = Instant::now();
-    wait_for(async || {
+    wait_for("the revoked member has left", async || {
         // This request needs no permission, and must not keep the client in the group.
         revoked.call(Frame::request(codes::UNREGISTER_CLIENT).with("clientID", "app")).await;
         staying.members().await == json!(["other"]) && staying.is_lock_granted("other").await
@@ -205,11 +200,16 @@ async fn revoked_member_loses_its_queues_and_locks_until_it_is_authorized_again(
     .await;
     // After 40 s, the lock would have expired anyway.
     assert!(revoked_at.elapsed() < Duration::from_secs(30));
-    wait_for(async || revoked.call(heartbeat("app", &["g"])).await.code == codes::NO_PERMISSION)
-        .await;
+    wait_for("the heartbeat is denied", async || {
+        revoked.call(heartbeat("app", &["g"])).await.code == codes::NO_PERMISSION
+    })
+    .await;
     allow(&cluster, "app", "Topic:t", Some("Sub")).await;
     revoked.succeed(heartbeat("app", &["g"])).await;
-    wait_for(async || staying.members().await == json!(["app", "other"])).await;
+    wait_for("both members are listed again", async || {
+        staying.members().await == json!(["app", "other"])
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +222,7 @@ async fn two_users_with_one_client_id_are_separate_clients() {
         let mut owner = Connection::open(&cluster, node, "app").await;
         stranger.succeed(heartbeat("shared", &[])).await;
         owner.succeed(heartbeat("shared", &["g"])).await;
-        wait_for(async || owner.members().await == json!(["shared"])).await;
+        wait_for("the owner is listed", async || owner.members().await == json!(["shared"])).await;
         let unregister = Frame::request(codes::UNREGISTER_CLIENT).with("clientID", "shared");
         stranger.succeed(unregister.with("consumerGroup", "g")).await;
         assert_eq!(owner.members().await, json!(["shared"]));
@@ -348,8 +348,7 @@ async fn unfinished_frames_do_not_block_new_connections_from_their_address() {
         held.push(stream);
     }
     let memory = cluster.nodes[0].as_ref().unwrap().memory();
-    // Wait until the broker has read everything from its socket buffers.
-    wait_for(async || {
+    wait_for("the broker has read its socket buffers", async || {
         let before = memory.request_bytes();
         tokio::time::sleep(Duration::from_millis(500)).await;
         before > memory.limits.request_bytes / 3 && memory.request_bytes() == before

@@ -1,6 +1,6 @@
 //! Tests of transaction checks, and of the operator's commit and rollback.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::Client;
-use crate::cluster::{Cluster, TEST_TIMEOUT};
+use crate::cluster::{Cluster, wait_for_ok};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -62,16 +62,15 @@ async fn wait_for_pending(
     cluster: &Cluster,
     condition: impl Fn(&[wire::Transaction]) -> bool,
 ) -> Vec<wire::Transaction> {
-    let started = Instant::now();
-    loop {
+    wait_for_ok("the expected transactions are pending", async || {
         let mut admin = cluster.admin(cluster.leader().await).await;
         let listed = admin.list_transactions(wire::ListTransactionsRequest::default()).await;
         match listed.map(|listed| listed.into_inner().transactions) {
-            Ok(pending) if condition(&pending) => return pending,
-            other => assert!(started.elapsed() < TEST_TIMEOUT, "{other:?}"),
+            Ok(pending) if condition(&pending) => Ok(pending),
+            other => Err(other),
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    })
+    .await
 }
 
 async fn resolve(cluster: &Cluster, id: &str, resolution: Resolution) -> Code {

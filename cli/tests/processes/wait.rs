@@ -1,0 +1,13 @@
+//! Waiting for an event in asynchronous tests. Blocking tests use `cluster::eventually`.
+
+use crate::cluster::TEST_TIMEOUT;
+
+/// Repeats `attempt` until it succeeds, and returns its value. Panics with the last error after
+/// [`TEST_TIMEOUT`].
+pub async fn wait_for<T>(
+    description: &str,
+    mut attempt: impl AsyncFnMut() -> Result<T, String>,
+) -> T {
+    let attempt = async || attempt().await.map_err(|text| std::io::Error::other(text).into());
+    raftmq_chaos_tests::eventually(description, TEST_TIMEOUT, attempt).await.unwrap()
+}
