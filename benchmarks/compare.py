@@ -342,7 +342,7 @@ class Run:
                 if fields["system"] == "fresh" or (fields["system"] == "aged" and fields["round"] == self.options.rounds):
                     cell["index_bytes"] = round(server.index_bytes() / server.acknowledged["bench"], 1)
 
-        turns = {("echo", None): functools.partial(take_turn, lambda: Echo(client.binary))}
+        turns = {("echo", None): functools.partial(take_turn, Echo)}
         for build, binary in self.builds.items():
             start = functools.partial(RaftMq, binary, 1, "sync")
             turns["fresh", build] = functools.partial(take_turn, start)

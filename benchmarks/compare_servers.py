@@ -200,11 +200,8 @@ class Echo(Server):
 
     name = "echo server"
 
-    def __init__(self, binary):
-        self.binary = binary
-
     def start(self):
-        self.spawn("echo", [self.binary, "bench", "echo-server", f"--listen={self.address}"])
+        self.spawn("echo", [TARGET / "release/chaos", "echo-server", f"--listen={self.address}"])
         self.wait_for_port(self.port)
 
     def status(self, client):

@@ -11,6 +11,12 @@ prepare() {
     build_release
 }
 
+# Builds target/release/chaos, which contains the echo server and the background loads.
+build_benchmark_programs() {
+    scripts/setup.sh build
+    cargo build --locked --release --package raftmq-chaos-tests
+}
+
 case ${1:-compare} in
 list) ## this list
     echo "make bench SUITE=name"
@@ -23,6 +29,7 @@ compare) ## the default: NATS, RocketMQ and Kafka, written to docs/internals/per
         scripts/setup.sh java nats
         raise_descriptor_limit
         [[ -n ${RAFTMQ_BIN:-} || ${OPTIONS:-} = *--binary* ]] || build_dist
+        build_benchmark_programs
     fi
     exec "$TOOLS/matplotlib/bin/python" benchmarks/compare.py "${options[@]}"
     ;;
@@ -30,12 +37,9 @@ quick) ## BINARIES="old new" compares RaftMQ binaries in about a minute, with th
     read -r -a options <<< "${BINARIES:?set it to the paths of the binaries} ${OPTIONS:-}"
     exec python3 benchmarks/compare.py --quick "${options[@]}"
     ;;
-throughput) ## send and receive rates of the native client, written to docs/internals/performance.md
-    prepare
-    benchmarks/throughput.sh
-    ;;
 scale) ## sends under background load, written to docs/internals/performance.md; ROWS="topics backlog" selects rows
     prepare
+    build_benchmark_programs
     read -r -a rows <<< "${ROWS:-}"
     python3 benchmarks/scale.py "${rows[@]}"
     ;;
@@ -43,10 +47,6 @@ faults) ## the same process faults in RaftMQ and in Apache RocketMQ
     prepare
     build_client_drivers
     chaos-tests/run.sh compare --seed "${SEED:-1}"
-    ;;
-memory) ## the memory of three nodes must level off under steady load
-    prepare
-    benchmarks/memory.sh
     ;;
 limits) ## latency and complexity limits; PARTS="broker complexity clients catch-up console drills" selects some
     prepare

@@ -1,8 +1,8 @@
 """Measures small sends under background load, and writes the tables into docs/internals/performance.md.
 
-The optional arguments are row names (see `raftmq bench scale --help`), `large-log` or `replaced-node`. With arguments,
+The optional arguments are row names (see `chaos scale --help`), `large-log` or `replaced-node`. With arguments,
 only those rows are measured, and the results are only printed. Each row starts fresh release brokers on loopback, one
-with the background load and one without. SCALE_OPTIONS holds extra options for `raftmq bench scale`.
+with the background load and one without. SCALE_OPTIONS holds extra options for `chaos scale`.
 """
 
 import contextlib
@@ -21,6 +21,7 @@ from launcher import Timeout, broker_arguments, kill, stderr_without_audit, wait
 
 ROOT = Path(__file__).resolve().parent.parent
 RAFTMQ = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release" / "raftmq"
+CHAOS = RAFTMQ.with_name("chaos")
 OPTIONS = shlex.split(os.environ.get("SCALE_OPTIONS", ""))
 # The base ports of the brokers without and with background load. Node N uses four ports from base + 10 * N.
 ALONE = int(os.environ.get("BENCH_PORT", "9081"))
@@ -58,7 +59,12 @@ def brokers(port, count, options):
 
 def bench(*arguments):
     """Runs `raftmq bench` against the brokers with background load, and returns its JSON results."""
-    command = [RAFTMQ, "bench", *arguments, f"--endpoint=127.0.0.1:{BESIDE}", "--output=json"]
+    return results(RAFTMQ, "bench", *arguments, "--output=json")
+
+
+def results(*command):
+    """Runs a benchmark program against the brokers with background load, and returns its JSON lines."""
+    command = [*command, f"--endpoint=127.0.0.1:{BESIDE}"]
     printed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=900).stdout
     print(printed, end="", file=sys.stderr)
     return [json.loads(line) for line in printed.splitlines()]
@@ -85,9 +91,9 @@ def measure(rows):
         subprocess.run([RAFTMQ, "topic", "create", "scale", f"--admin=127.0.0.1:{BESIDE + 2}"], check=True, stdout=sys.stderr)
         # The clients restart within one measurement phase, which these options extend to 10 s.
         turns = ["--seconds=4.75", "--rounds=3"] if rows == "restarts" and not OPTIONS else []
-        measured = bench(
-            "scale", *rows.split(), *turns, *OPTIONS, f"--alone=127.0.0.1:{ALONE}", f"--pid={processes[0].pid}",
-            f"--admin=127.0.0.1:{BESIDE + 2}", f"--http=127.0.0.1:{BESIDE + 3}",
+        measured = results(
+            CHAOS, "scale", *rows.split(), *turns, *OPTIONS, f"--alone=127.0.0.1:{ALONE}", f"--pid={processes[0].pid}",
+            f"--admin=127.0.0.1:{BESIDE + 2}", f"--http=127.0.0.1:{BESIDE + 3}", f"--binary={RAFTMQ}",
         )
         yield from measured
         if rows == "topics":

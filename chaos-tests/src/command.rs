@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::{Parser, Subcommand};
 use futures::{StreamExt as _, stream};
+use raftmq_chaos_tests::bench::{echo_server, scale};
 use raftmq_chaos_tests::check::{self, Finding, Verdict};
 use raftmq_chaos_tests::drill::{self, Drill, Options, Requirement};
 use raftmq_chaos_tests::report::Run;
 use raftmq_chaos_tests::{Shard, compare, history, probe, selftest, soak};
+use raftmq_transport::Listener;
 
 /// Prints a line. A closed pipe, as in `chaos list | head`, is not an error.
 macro_rules! say {
@@ -100,6 +102,14 @@ enum Command {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
+    /// Measure small sends under background load (`make bench SUITE=scale`)
+    Scale(scale::ScaleArgs),
+    /// Run a server that acknowledges sends without storing them, as a baseline for benchmarks
+    EchoServer {
+        /// Listen address, which is also advertised to clients in routes
+        #[arg(long, default_value = "127.0.0.1:9081", value_name = "HOST:PORT")]
+        listen: String,
+    },
     /// Rerun the checkers on a recorded history
     Check {
         /// Path of the run's history.jsonl; report.json must be in the same directory
@@ -165,6 +175,16 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
         Command::Soak { minutes, seed } => {
             let directory = drill::directory(&runner.runs, "soak", seed);
             Box::pin(soak::run(&directory, Duration::from_secs(60 * minutes), seed)).await
+        }
+        Command::Scale(args) => {
+            Box::pin(scale::run(args, &|row| say!("{row}"))).await?;
+            Ok(Verdict::Pass)
+        }
+        Command::EchoServer { listen } => {
+            let listener = Listener::bind(&listen, None).await;
+            let listener = listener.with_context(|| format!("failed to listen on {listen}"))?;
+            Box::pin(echo_server::serve(listener)).await?;
+            Ok(Verdict::Pass)
         }
         Command::Check { history } => {
             let events = history::read(&history)?;

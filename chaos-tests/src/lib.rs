@@ -8,7 +8,7 @@
 //! - [`net`] and [`disk`] provide networks and file systems that can be made to fail.
 //! - [`fault`] is the nemesis: it injects and heals faults.
 //! - [`drill`] combines a fault schedule with workloads and expectations.
-//! - [`load`] contains the workloads, which simulate applications.
+//! - [`load`] contains the workloads, which simulate applications with the [`direct`] clients.
 //! - [`history`] records operations and observations, one JSON line per event.
 //! - [`check`] contains the checkers, which are pure functions from a history to findings.
 //! - [`report`] writes the result of a run as HTML, Markdown and JSON.
@@ -19,6 +19,7 @@
 //! - [`driver`] controls the official clients through the driver programs in `clients/`.
 //!   [`driver_workload`] runs workloads with them, and [`fault_stats`] computes per-fault
 //!   statistics.
+//! - [`mod@bench`] contains the benchmark programs that are not part of the product.
 //!
 //! # Invariants
 //!
@@ -27,9 +28,11 @@
 //! - Checkers read only the history, never the running cluster.
 //! - The server is a black box: the harness uses the same interfaces as an operator.
 
+pub mod bench;
 pub mod check;
 pub mod cluster;
 pub mod compare;
+pub mod direct;
 pub mod disk;
 pub mod drill;
 pub mod driver;

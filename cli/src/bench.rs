@@ -7,14 +7,11 @@
 //! Except for `disk`, the benchmarks only report numbers, and do not compare them with targets.
 
 mod disk;
-mod echo_server;
 mod end_to_end;
 mod load;
 mod receive;
 mod report;
-mod scale;
 mod send;
-mod store;
 
 use std::sync::Arc;
 
@@ -61,17 +58,8 @@ enum BenchCommand {
     Receive(receive::ReceiveArgs),
     /// Send and receive messages, and measure the latency from the intended send time to delivery
     EndToEnd(end_to_end::EndToEndArgs),
-    /// Measure small sends under background load: many topics, groups, clients or messages
-    #[command(hide = true)]
-    Scale(scale::ScaleArgs),
-    /// Run a server that acknowledges sends without storing them, to measure the network stack
-    #[command(hide = true)]
-    EchoServer(echo_server::EchoArgs),
     /// Measure the latency of durable appends and the sequential write throughput of a disk
     Disk(disk::DiskArgs),
-    /// Measure the replicated log in isolation, on one node without clients or topics
-    #[command(hide = true)]
-    Store(store::StoreArgs),
 }
 
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
@@ -81,10 +69,7 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
         BenchCommand::Send(load) => Box::pin(send::run(load, endpoint, output)).await,
         BenchCommand::Receive(receive) => Box::pin(receive::run(receive, endpoint, output)).await,
         BenchCommand::EndToEnd(args) => Box::pin(end_to_end::run(args, endpoint, output)).await,
-        BenchCommand::Scale(scale) => Box::pin(scale::run(scale, endpoint, output)).await,
-        BenchCommand::EchoServer(echo) => Box::pin(echo_server::run(echo)).await,
         BenchCommand::Disk(disk) => disk::run(disk, output).await,
-        BenchCommand::Store(store) => store::run(store, output).await,
     }
 }
 

@@ -43,7 +43,7 @@ type Client = MessagingServiceClient<Channel>;
 
 /// A connection to one server. Clones are cheap and share the connection.
 #[derive(Clone)]
-pub(crate) struct Connection(Arc<Inner>);
+pub struct Connection(Arc<Inner>);
 
 struct Inner {
     address: String,
@@ -88,11 +88,9 @@ fn endpoint(address: &str) -> Result<Endpoint, RpcError> {
 }
 
 impl Connection {
-    pub(crate) fn new(
-        address: &str,
-        identity: Identity,
-        timeout: Duration,
-    ) -> Result<Self, RpcError> {
+    /// Creates a connection to `address` (`host:port`) that connects on the first request.
+    /// `timeout` limits each request, excluding any long-polling time.
+    pub fn new(address: &str, identity: Identity, timeout: Duration) -> Result<Self, RpcError> {
         let client = Client::new(channel(address)?)
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .max_encoding_message_size(RESPONSE_BYTES_MAX);
@@ -107,7 +105,8 @@ impl Connection {
         })))
     }
 
-    pub(crate) fn address(&self) -> &str {
+    /// Returns the `host:port` of the server.
+    pub fn address(&self) -> &str {
         &self.0.address
     }
 
@@ -151,7 +150,7 @@ impl Connection {
     }
 
     /// Opens a telemetry session that the caller owns. It passes transaction checks to `checks`.
-    pub(crate) async fn open_session(
+    pub async fn open_session(
         &self,
         settings: &Settings,
         checks: Option<mpsc::Sender<TransactionCheck>>,
@@ -172,10 +171,7 @@ impl Connection {
     }
 
     /// Sends messages of one topic, and returns one result per message, in the same order.
-    pub(crate) async fn send(
-        &self,
-        messages: Vec<Message>,
-    ) -> Result<Vec<SendResultEntry>, RpcError> {
+    pub async fn send(&self, messages: Vec<Message>) -> Result<Vec<SendResultEntry>, RpcError> {
         const RPC: &str = "SendMessage";
         let count = messages.len();
         let response =
@@ -192,7 +188,7 @@ impl Connection {
     }
 
     /// Long-polls for messages for up to `wait`. An empty result is not an error.
-    pub(crate) async fn receive(
+    pub async fn receive(
         &self,
         request: v2::ReceiveMessageRequest,
         wait: Duration,
@@ -224,7 +220,7 @@ impl Connection {
     }
 
     /// Long-polls a queue for up to `wait`, and returns the messages and the offset to resume from.
-    pub(crate) async fn pull(
+    pub async fn pull(
         &self,
         request: v2::PullMessageRequest,
         wait: Duration,
@@ -260,7 +256,7 @@ impl Connection {
     }
 
     /// Acknowledges deliveries of one topic. The results are in the order that the server chose.
-    pub(crate) async fn ack(
+    pub async fn ack(
         &self,
         request: v2::AckMessageRequest,
     ) -> Result<Vec<AckMessageResultEntry>, RpcError> {
@@ -274,7 +270,7 @@ impl Connection {
     }
 
     /// Sends this client's lite topic subscriptions to the server.
-    pub(crate) async fn subscribe_lite(
+    pub async fn subscribe_lite(
         &self,
         request: v2::SyncLiteSubscriptionRequest,
     ) -> Result<(), RpcError> {
@@ -284,7 +280,7 @@ impl Connection {
     }
 
     /// Recalls a delayed message and returns its message ID.
-    pub(crate) async fn recall(&self, topic: &str, handle: &str) -> Result<String, RpcError> {
+    pub async fn recall(&self, topic: &str, handle: &str) -> Result<String, RpcError> {
         const RPC: &str = "RecallMessage";
         let topic = Some(resource(topic));
         let recall_handle = handle.to_owned();
@@ -295,7 +291,7 @@ impl Connection {
     }
 
     /// Changes the invisible duration of a delivery, and returns its new receipt handle.
-    pub(crate) async fn change_invisible(
+    pub async fn change_invisible(
         &self,
         request: v2::ChangeInvisibleDurationRequest,
     ) -> Result<String, RpcError> {
@@ -306,7 +302,7 @@ impl Connection {
     }
 
     /// Dead-letters a delivery. Fails with `InvalidReceiptHandle` if the delivery has expired.
-    pub(crate) async fn dead_letter(
+    pub async fn dead_letter(
         &self,
         request: v2::ForwardMessageToDeadLetterQueueRequest,
     ) -> Result<(), RpcError> {
@@ -326,7 +322,7 @@ impl Connection {
     }
 
     /// Commits or rolls back a half message.
-    pub(crate) async fn end_transaction(
+    pub async fn end_transaction(
         &self,
         request: v2::EndTransactionRequest,
     ) -> Result<(), RpcError> {
@@ -336,20 +332,14 @@ impl Connection {
     }
 
     /// Commits a consumer group's offset in a queue.
-    pub(crate) async fn update_offset(
-        &self,
-        request: v2::UpdateOffsetRequest,
-    ) -> Result<(), RpcError> {
+    pub async fn update_offset(&self, request: v2::UpdateOffsetRequest) -> Result<(), RpcError> {
         const RPC: &str = "UpdateOffset";
         let response = self.call(RPC, Client::update_offset, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)
     }
 
     /// Returns a consumer group's committed offset, or `None` if it has never committed one.
-    pub(crate) async fn get_offset(
-        &self,
-        request: v2::GetOffsetRequest,
-    ) -> Result<Option<u64>, RpcError> {
+    pub async fn get_offset(&self, request: v2::GetOffsetRequest) -> Result<Option<u64>, RpcError> {
         const RPC: &str = "GetOffset";
         let response = self.call(RPC, Client::get_offset, request).await?;
         if response.status.as_ref().is_some_and(|status| status.code() == Code::OffsetNotFound) {
@@ -360,10 +350,7 @@ impl Connection {
     }
 
     /// Returns the queue offset that matches the policy of the request.
-    pub(crate) async fn query_offset(
-        &self,
-        request: v2::QueryOffsetRequest,
-    ) -> Result<u64, RpcError> {
+    pub async fn query_offset(&self, request: v2::QueryOffsetRequest) -> Result<u64, RpcError> {
         const RPC: &str = "QueryOffset";
         let response = self.call(RPC, Client::query_offset, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)?;
@@ -372,7 +359,7 @@ impl Connection {
     }
 
     /// Notifies the server that the client is terminating.
-    pub(crate) async fn terminate(&self, group: Option<Resource>) -> Result<(), RpcError> {
+    pub async fn terminate(&self, group: Option<Resource>) -> Result<(), RpcError> {
         const RPC: &str = "NotifyClientTermination";
         let request = v2::NotifyClientTerminationRequest { group };
         let response = self.call(RPC, Client::notify_client_termination, request).await?;

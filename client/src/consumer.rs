@@ -62,7 +62,8 @@ impl ConsumerOptions {
         }
     }
 
-    pub(crate) fn subscription(&self) -> PubSub {
+    /// Returns the part of a client's settings that declares it as this consumer.
+    pub fn subscription(&self) -> PubSub {
         let entry = SubscriptionEntry {
             topic: Some(resource(&self.topic)),
             expression: Some(self.filter_expression()),
@@ -82,7 +83,8 @@ impl ConsumerOptions {
         FilterExpression { r#type: kind.into(), expression: expression.clone() }
     }
 
-    pub(crate) fn receive_request(
+    /// Builds the request that receives messages from a queue.
+    pub fn receive_request(
         &self,
         queue: MessageQueue,
         receive: ReceiveOptions,
@@ -99,13 +101,15 @@ impl ConsumerOptions {
         }
     }
 
-    pub(crate) fn ack_request(&self, entries: Vec<AckMessageEntry>) -> AckMessageRequest {
+    /// Builds the request that acknowledges `entries`.
+    pub fn ack_request(&self, entries: Vec<AckMessageEntry>) -> AckMessageRequest {
         let group = Some(resource(&self.group));
         let topic = Some(resource(&self.topic));
         AckMessageRequest { group, topic, entries }
     }
 
-    pub(crate) fn lite_request(
+    /// Builds the request that changes the lite topic subscription.
+    pub fn lite_request(
         &self,
         action: LiteSubscriptionAction,
         lite_topics: Vec<String>,

@@ -118,16 +118,12 @@ impl RpcError {
     }
 
     /// Returns whether the server did not respond, in which case it should be avoided temporarily.
-    pub(crate) fn is_unreachable(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Connect { .. } | Self::Timeout { .. } | Self::Transport { .. })
     }
 
     /// Converts the status of a response into a result. A missing status is a protocol violation.
-    pub(crate) fn check(
-        address: &str,
-        rpc: &'static str,
-        status: Option<Status>,
-    ) -> Result<(), RpcError> {
+    pub fn check(address: &str, rpc: &'static str, status: Option<Status>) -> Result<(), RpcError> {
         let address = address.to_owned();
         let Some(status) = status else {
             let problem = "the status is missing".to_owned();

@@ -17,7 +17,7 @@ const LANGUAGE: &str = "OTHER";
 
 /// The identity of one client instance. Servers key all state about the client by its ID.
 #[derive(Clone, Debug)]
-pub(crate) struct Identity {
+pub struct Identity {
     client_id: AsciiMetadataValue,
     host: String,
     credentials: Option<Credentials>,
@@ -26,7 +26,7 @@ pub(crate) struct Identity {
 impl Identity {
     /// Generates a client ID in the format of the official clients, `host@pid@index@start`, but
     /// with a random value in place of the start time.
-    pub(crate) fn generate() -> Self {
+    pub fn generate() -> Self {
         static INDEX: AtomicU32 = AtomicU32::new(0);
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let pid = std::process::id();
@@ -62,7 +62,7 @@ impl Identity {
     }
 
     /// Returns the settings with which this client opens a telemetry session.
-    pub(crate) fn settings(
+    pub fn settings(
         &self,
         client_type: ClientType,
         pub_sub: PubSub,

@@ -12,12 +12,11 @@
 //! deduplication stores it once. Every error reports whether the request may have taken effect
 //! ([`RpcError::outcome`]), which tests need in order to detect lost messages.
 //!
-//! [`Admin`] calls RaftMQ's admin service, [`direct`] has clients that make one attempt per call,
+//! [`Admin`] calls RaftMQ's admin service, [`wire`] makes single requests without retries,
 //! [`probe`] sends diagnostic requests, and [`remoting`] implements RocketMQ's remoting protocol.
 //!
-//! Compression, local message caches and push consumers are not supported. Only the [`direct`]
-//! clients support transactions and attempt IDs, with which a retried receive can return the same
-//! deliveries.
+//! Compression, local message caches and push consumers are not supported. Transactions are
+//! available only through [`wire`].
 //!
 //! # Examples
 //!
@@ -93,7 +92,6 @@
 mod admin;
 mod connection;
 mod consumer;
-pub mod direct;
 mod discovery;
 mod error;
 mod identity;
@@ -119,6 +117,16 @@ pub use route::{Broker, Queue, Route};
 pub use security::{Security, credentials, is_tls_mismatch};
 
 use std::time::Duration;
+
+/// The layer below [`Producer`] and [`Consumer`]: a connection to one server, on which each call is
+/// one request.
+pub mod wire {
+    pub use crate::connection::Connection;
+    pub use crate::identity::Identity;
+    pub use crate::message::resource;
+    pub use crate::producer::publishing;
+    pub use crate::session::{Session, TransactionCheck};
+}
 
 /// The timeout of one request, excluding any long-polling time. It matches the default of the
 /// official clients.

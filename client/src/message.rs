@@ -49,7 +49,8 @@ impl OutgoingMessage {
         }
     }
 
-    pub(crate) fn to_wire(&self, topic: &str, queue_id: i32) -> Message {
+    /// Returns the protobuf form of this message for a queue of `topic`.
+    pub fn to_wire(&self, topic: &str, queue_id: i32) -> Message {
         let system_properties = SystemProperties {
             tag: self.tag.clone(),
             keys: self.keys.clone(),
@@ -147,7 +148,8 @@ impl Delivery {
     }
 }
 
-pub(crate) fn resource(name: &str) -> Resource {
+/// Returns the protobuf reference to the topic or consumer group `name`.
+pub fn resource(name: &str) -> Resource {
     Resource { name: name.to_owned(), ..Resource::default() }
 }
 

@@ -242,7 +242,7 @@ impl Producer {
 }
 
 /// Returns the part of a client's settings that declares it as a producer for `topic`.
-pub(crate) fn publishing(topic: &str) -> PubSub {
+pub fn publishing(topic: &str) -> PubSub {
     PubSub::Publishing(Publishing { topics: vec![resource(topic)], ..Publishing::default() })
 }
 

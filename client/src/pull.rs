@@ -36,12 +36,13 @@ pub struct Pulled {
 
 impl ConsumerOptions {
     /// Returns the `MessageQueue` for queue `id` of the topic, with its `broker` field unset.
-    pub(crate) fn queue(&self, id: u32) -> MessageQueue {
+    pub fn queue(&self, id: u32) -> MessageQueue {
         let id = i32::try_from(id).unwrap_or(i32::MAX);
         MessageQueue { topic: Some(resource(&self.topic)), id, ..MessageQueue::default() }
     }
 
-    pub(crate) fn pull_request(&self, pull: PullOptions) -> PullMessageRequest {
+    /// Builds the request that pulls messages by offset.
+    pub fn pull_request(&self, pull: PullOptions) -> PullMessageRequest {
         PullMessageRequest {
             group: Some(resource(&self.group)),
             message_queue: Some(self.queue(pull.queue_id)),

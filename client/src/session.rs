@@ -34,7 +34,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 pub type TransactionCheck = RecoverOrphanedTransactionCommand;
 
 /// An open telemetry stream. Dropping it closes the stream.
-pub(crate) struct Session {
+pub struct Session {
     server_settings: Settings,
     task: JoinHandle<()>,
 }
@@ -60,7 +60,7 @@ impl Session {
     }
 
     /// Waits until the stream is closed.
-    pub(crate) async fn closed(mut self) {
+    pub async fn closed(mut self) {
         let _result = (&mut self.task).await;
     }
 }

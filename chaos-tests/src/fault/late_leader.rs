@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use raftmq_client::OutgoingMessage;
-use raftmq_client::direct::DirectProducer;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
@@ -21,6 +20,7 @@ use super::peer::{peer, status};
 use super::process::Target;
 use super::{Effect, Testbed};
 use crate::cluster::channel;
+use crate::direct::DirectProducer;
 use crate::disk::corruption;
 use crate::disk::shim::Settings;
 use crate::net::Link;

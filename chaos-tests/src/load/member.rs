@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 use raftmq_client::ReceiveOptions;
-use raftmq_client::direct::DirectConsumer;
 use raftmq_proto::v2::{ClientType, LiteSubscriptionAction, SystemProperties};
 
 use super::Context;
 use super::sender::RETRY_BACKOFF;
+use crate::direct::DirectConsumer;
 use crate::history;
 use crate::history::{Action, RequestError};
 

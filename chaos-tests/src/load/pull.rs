@@ -9,7 +9,6 @@
 
 use std::time::Duration;
 
-use raftmq_client::direct::DirectConsumer;
 use raftmq_client::{PullOptions, RpcError};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::ClientType;
@@ -23,6 +22,7 @@ use super::member::LONG_POLL_TIMEOUT;
 use super::queue::send_all;
 use super::sender::RETRY_BACKOFF;
 use super::{Context, Queue, Workload};
+use crate::direct::DirectConsumer;
 use crate::history::{Action, Delivery};
 
 /// The time after which a timed-out commit is assumed to no longer take effect. It is longer than

@@ -4,13 +4,14 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use raftmq_client::direct::{DirectProducer, TransactionCheck};
+use raftmq_client::wire::TransactionCheck;
 use raftmq_client::{OutgoingMessage, Producer, ProducerOptions, RpcError, SendReceipt};
 use raftmq_proto::v2::SendResultEntry;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Context;
+use crate::direct::DirectProducer;
 use crate::history::{self, Action, MessageKind, RequestError};
 
 /// The delay before a failed request is retried.

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_client::direct::{Transaction, TransactionCheck};
+use raftmq_client::wire::TransactionCheck;
 use raftmq_proto::v2::MessageType;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -23,6 +23,7 @@ use super::observe::record_undecided;
 use super::queue::receive;
 use super::sender::{RETRY_BACKOFF, Sender};
 use super::{Context, Pacer, Workload};
+use crate::direct::Transaction;
 use crate::history::{Action, Delivery, MessageKind};
 
 /// The maximum number of attempts to end a transaction.

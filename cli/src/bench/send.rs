@@ -42,7 +42,7 @@ pub struct SendArgs {
 
 /// The time window in which the delayed messages of a run become due.
 #[derive(Clone, Copy)]
-pub struct DeliveryWindow {
+struct DeliveryWindow {
     from: SystemTime,
     spread: Duration,
 }
@@ -95,7 +95,7 @@ pub async fn run(
 }
 
 /// Runs a send load over new gRPC connections, and closes them afterwards.
-pub async fn load(
+async fn load(
     args: &LoadArgs,
     endpoint: &EndpointArgs,
     due: Option<DeliveryWindow>,

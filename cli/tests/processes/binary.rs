@@ -9,9 +9,12 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use clap::Parser;
 use futures::StreamExt;
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use raftmq_chaos_tests::bench::echo_server;
+use raftmq_chaos_tests::bench::scale::{self, ScaleArgs};
 use raftmq_chaos_tests::eventually_blocking;
 use raftmq_chaos_tests::launch::{listen_args, unique_host};
 use raftmq_chaos_tests::process::Process;
@@ -136,10 +139,10 @@ fn port_in_use_is_reported() {
 
 #[test]
 fn bench_runs_against_the_echo_server() {
-    let mut echo =
-        Server::start(&mut command(&["bench", "echo-server", "--listen", "127.0.0.1:0"]));
-    let line = echo.wait_for("--endpoint ");
-    let endpoint = line.rsplit_once(' ').unwrap().1.to_owned();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(raftmq_transport::Listener::bind("127.0.0.1:0", None)).unwrap();
+    let endpoint = listener.local_addr().unwrap().to_string();
+    runtime.spawn(echo_server::serve(listener));
     for rate in ["0", "200"] {
         let measured = raftmq(&[
             "bench",
@@ -165,7 +168,6 @@ fn bench_runs_against_the_echo_server() {
         assert!(report["p999_us"].as_u64().unwrap() > 0, "{report}");
         assert_eq!(report["errors"], 0, "{report}");
     }
-    assert_eq!(echo.terminate().code(), Some(0));
 }
 
 #[test]
@@ -176,8 +178,6 @@ fn bench_disk_reports_measurements() {
     let report: Value = serde_json::from_str(&measured.out()).unwrap();
     assert!(report["sequential_mb_per_s"].as_f64().unwrap() > 0.0, "{report}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    let too_large = "bench store --body-bytes 4194304 --messages-per-entry 1024";
-    assert_eq!(raftmq(&words(too_large)).code(), 2);
 }
 
 #[test]
@@ -187,10 +187,15 @@ fn bench_scale_creates_exactly_the_requested_backlog() {
     let [broker, admin, http] =
         [100, 102, 103].map(|offset| format!("127.0.0.1:{}", port + offset));
     let scale = format!(
-        "bench scale backlog --count 1030 --rounds 1 --seconds 0.1 --endpoint {broker} --alone {broker} \
-         --admin {admin} --http {http} --output json"
+        "scale backlog --count 1030 --rounds 1 --seconds 0.1 --endpoint {broker} --alone {broker} \
+         --admin {admin} --http {http} --binary"
     );
-    let row = raftmq(&words(&scale)).json();
+    let args =
+        ScaleArgs::parse_from(scale.split_whitespace().chain([env!("CARGO_BIN_EXE_raftmq")]));
+    let last_row = std::cell::Cell::new(Value::Null);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(Box::pin(scale::run(args, &|row| last_row.set(row)))).unwrap();
+    let row = last_row.into_inner();
     assert_eq!(row["beside"], "1030 messages that a group has not received");
     assert!(row["p99_us"].as_f64().unwrap() > 0.0, "{row}");
     let (admin, _) = command_runners(port);

@@ -10,8 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use raftmq_chaos_tests::direct::{DirectConsumer, DirectProducer};
 use raftmq_chaos_tests::process::{Logs, Process};
-use raftmq_client::direct::{DirectConsumer, DirectProducer};
 use raftmq_client::{OutgoingMessage, ReceiveOptions};
 use raftmq_proto::v2::ClientType;
 

@@ -1,4 +1,4 @@
-//! `raftmq bench echo-server`: the gRPC stack of a broker without any storage.
+//! `chaos echo-server`: the gRPC stack of a broker without any storage.
 //!
 //! The server routes every topic to itself, accepts settings and heartbeats, and acknowledges each
 //! message with OK and the next offset. The throughput measured against it is an upper bound for a
@@ -7,7 +7,6 @@
 use std::pin::Pin;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use clap::Args;
 use futures::{Stream, StreamExt};
 use raftmq_proto::raftmq::{GroupRoute, RouteMember, RouteTopic};
 use raftmq_proto::route;
@@ -18,38 +17,22 @@ use raftmq_proto::v2::*;
 use raftmq_transport::Listener;
 use tonic::{Request, Response, Streaming};
 
-use crate::exit::Failure;
-use crate::{output, stop};
-
 const QUEUE_COUNT: u32 = 8;
 /// The maximum message body size of official RocketMQ servers.
 const BODY_BYTES_MAX: i32 = 4 << 20;
 /// The maximum request size of official RocketMQ servers, which fits 32 bodies of maximum size.
 const REQUEST_BYTES_MAX: usize = 130 << 20;
 
-#[derive(Args)]
-pub struct EchoArgs {
-    /// Listen address, which is also advertised to clients in routes
-    #[arg(long, default_value = "127.0.0.1:9081", value_name = "HOST:PORT")]
-    listen: String,
-}
-
-pub async fn run(args: EchoArgs) -> Result<(), Failure> {
-    let stop = stop::requested()?;
-    let listener = Listener::bind(&args.listen, None).await.map_err(|error| {
-        Failure::failed(format!("failed to listen on {}: {error}", args.listen))
-    })?;
+/// Serves clients on `listener`, whose address is also advertised in routes.
+///
+/// # Errors
+/// Returns only if the server fails.
+pub async fn serve(listener: Listener) -> anyhow::Result<()> {
     let address = listener.local_addr()?.to_string();
-    output::print(&format!(
-        "echo server ready; measure it with\n  raftmq bench send --endpoint {address}\n"
-    ))?;
     let service = MessagingServiceServer::new(Echo::new(address))
         .max_decoding_message_size(REQUEST_BYTES_MAX);
-    tonic::transport::Server::builder()
-        .add_service(service)
-        .serve_with_incoming_shutdown(listener.into_incoming(), stop)
-        .await
-        .map_err(Failure::failed)
+    let server = tonic::transport::Server::builder().add_service(service);
+    Ok(server.serve_with_incoming(listener.into_incoming()).await?)
 }
 
 struct Echo {

@@ -1,4 +1,4 @@
-//! `raftmq bench scale`: the performance of small sends under background load, such as many topics,
+//! `chaos scale`: the performance of small sends under background load, such as many topics,
 //! consumer groups, clients or messages.
 //!
 //! A loaded broker and an unloaded baseline broker are measured alternately, so that noise affects
@@ -8,15 +8,18 @@
 //! so only the work that they cause in the broker is of interest. For clients that restart or
 //! consume a backlog, the result row also reports the rate that they achieve.
 //!
-//! `benchmarks/scale.py` starts the brokers.
+//! `raftmq bench send` performs the measured sends, and `benchmarks/scale.py` starts the brokers.
 
 use std::future::poll_fn;
 use std::iter;
+use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use anyhow::{Context, ensure};
+use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use raftmq_client::{
@@ -28,7 +31,10 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest, TriggerSnapshotRequest};
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::{MessageQueue, MessageType, PullMessageRequest, Resource};
-use serde::Serialize;
+use rand::RngCore;
+use rustix::process::{Resource as Limit, Rlimit, getrlimit, setrlimit};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime;
@@ -37,12 +43,6 @@ use tokio::time::sleep;
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
-
-use super::{EndpointArgs, LoadArgs, consumers, random_body, send};
-use crate::commands::AdminArgs;
-use crate::descriptors::raise_limit;
-use crate::exit::Failure;
-use crate::output::OutputArgs;
 
 /// The number of concurrent requests used to create topics, groups, clients and messages.
 const SETUP_CONCURRENCY: usize = 64;
@@ -108,7 +108,8 @@ enum BackgroundLoad {
     PoisonedGroup,
 }
 
-#[derive(Args)]
+/// Measure small sends under background load, and print the results as JSON lines
+#[derive(Parser)]
 pub struct ScaleArgs {
     /// Background loads to run, in order. Topics, groups and messages are not cleaned up, so
     /// catch-up can consume the messages that backlog created
@@ -119,6 +120,14 @@ pub struct ScaleArgs {
     /// in docs/internals/performance.md
     #[arg(long, value_name = "COUNT")]
     count: Option<usize>,
+
+    /// The raftmq binary that performs the measured sends
+    #[arg(long, value_name = "PATH")]
+    binary: PathBuf,
+
+    /// Client address of the loaded broker
+    #[arg(long, value_name = "HOST:PORT")]
+    endpoint: String,
 
     /// Client address of the baseline broker, which gets no background load
     #[arg(long, value_name = "HOST:PORT")]
@@ -142,8 +151,18 @@ pub struct ScaleArgs {
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8084")]
     http: String,
 
-    #[command(flatten)]
-    admin: AdminArgs,
+    /// Admin address of the loaded broker
+    #[arg(long, value_name = "HOST:PORT")]
+    admin: String,
+}
+
+/// The fields that this benchmark uses from the JSON output of `raftmq bench send`.
+#[derive(Deserialize)]
+struct SendReport {
+    messages: u64,
+    messages_per_s: f64,
+    p99_us: f64,
+    errors: u64,
 }
 
 /// The performance of small sends to one broker.
@@ -186,14 +205,11 @@ struct MemoryCost {
     count: usize,
 }
 
-/// One run of the benchmark: its options, the two brokers and the background runtime.
-struct Scale {
+/// One run of the benchmark: its options and the background runtime.
+struct Scale<'a> {
     args: ScaleArgs,
-    /// The broker with the background load.
-    endpoint: EndpointArgs,
-    baseline: EndpointArgs,
     admin: Admin,
-    output: OutputArgs,
+    report: &'a dyn Fn(Value),
     /// The runtime of the background clients.
     background: runtime::Handle,
     /// The number of completed background operations, from which [`SendStats::meanwhile_per_s`] is
@@ -201,12 +217,14 @@ struct Scale {
     background_ops: Arc<AtomicU64>,
 }
 
-pub async fn run(
-    args: ScaleArgs,
-    endpoint: &EndpointArgs,
-    output: OutputArgs,
-) -> Result<(), Failure> {
-    raise_limit(1);
+/// Measures each background load, and passes each result to `report` as a JSON object.
+///
+/// # Errors
+/// Fails if a load cannot be set up or measured, or if it times out.
+pub async fn run(args: ScaleArgs, report: &dyn Fn(Value)) -> anyhow::Result<()> {
+    // Thousands of clients need more file descriptors than the usual soft limit.
+    let maximum = getrlimit(Limit::Nofile).maximum;
+    setrlimit(Limit::Nofile, Rlimit { current: maximum, maximum })?;
     // On Linux, the nice value is per thread. Ignore a failure: the background clients then take
     // more CPU time from the measured sends, which only makes the results pessimistic.
     let lower_priority = || _ = rustix::process::setpriority_process(None, 19);
@@ -215,11 +233,9 @@ pub async fn run(
         .on_thread_start(lower_priority)
         .build()?;
     let scale = Scale {
-        endpoint: endpoint.clone(),
-        baseline: EndpointArgs { endpoint: Some(args.alone.clone()) },
-        admin: args.admin.admin(),
+        admin: Admin::new(vec![args.admin.clone()]),
         args,
-        output,
+        report,
         background: threads.handle().clone(),
         background_ops: Arc::default(),
     };
@@ -263,33 +279,13 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     values[values.len() / 2]
 }
 
-impl Row {
-    fn text(&self) -> String {
-        let Self { beside, sends, slow_applies, .. } = self;
-        let idle = self.idle_processors.map(|cores| format!(", {cores:.2} CPU cores when idle"));
-        let background_rate = Some(sends.meanwhile_per_s).filter(|rate| *rate > 0.0);
-        format!(
-            "{:.0} sends/s, {:.0} % of baseline; p99 {:.1} ms, {:.1} times baseline; {} errors, \
-             {slow_applies} slow applies{}  with {beside}{}",
-            sends.messages_per_s,
-            100.0 * self.rate_ratio,
-            sends.p99_us / 1e3,
-            self.p99_ratio,
-            sends.errors + self.alone.errors,
-            idle.unwrap_or_default(),
-            background_rate.map(|rate| format!(" ({rate:.0} per second)")).unwrap_or_default(),
-        )
-    }
-}
-
-impl Scale {
-    async fn measure_all(&self) -> Result<(), Failure> {
+impl Scale<'_> {
+    async fn measure_all(&self) -> anyhow::Result<()> {
         for scenario in &self.args.beside {
             let measured =
                 tokio::time::timeout(SCENARIO_TIMEOUT, Box::pin(self.measure(*scenario))).await;
-            measured.map_err(|_| {
-                Failure::failed(format!("{scenario:?} timed out after {SCENARIO_TIMEOUT:?}"))
-            })??;
+            measured
+                .with_context(|| format!("{scenario:?} timed out after {SCENARIO_TIMEOUT:?}"))??;
         }
         Ok(())
     }
@@ -304,17 +300,14 @@ impl Scale {
         })
     }
 
-    async fn measure(&self, scenario: BackgroundLoad) -> Result<(), Failure> {
+    async fn measure(&self, scenario: BackgroundLoad) -> anyhow::Result<()> {
         let count = match scenario.default_count() {
             0 => 0,
             default_count => self.args.count.unwrap_or(default_count).max(1),
         };
-        let set_up = Box::pin(self.set_up(scenario, count));
-        let setup_tasks = match scenario {
-            // This setup leaves no task running, and could time out at low priority.
-            BackgroundLoad::Backlog => set_up.await?,
-            _ => self.in_background(set_up).await?,
-        };
+        let consumers = Box::pin(self.set_up(scenario, count)).await?;
+        let long_polls = async { consumers.into_iter().map(spawn_long_poll).collect() };
+        let setup_tasks: Vec<AbortHandle> = self.in_background(long_polls).await;
         let mut baseline = Vec::new();
         let mut sends = Vec::new();
         let mut slow_applies = 0;
@@ -323,13 +316,13 @@ impl Scale {
         for _ in 0..self.args.rounds {
             let begin = Instant::now();
             let before = self.cpu_time();
-            baseline.push(self.send(&self.baseline).await?);
+            baseline.push(self.send(&self.args.alone).await?);
             idle += begin.elapsed();
             let now = self.cpu_time();
             idle_cpu = idle_cpu.and_then(|idle_cpu| Some(idle_cpu + now?.saturating_sub(before?)));
             let running = self.in_background(self.start(scenario, count)).await?;
             let slow_before = self.slow_applies().await;
-            sends.push(self.send(&self.endpoint).await?);
+            sends.push(self.send(&self.args.endpoint).await?);
             slow_applies += self.slow_applies().await.saturating_sub(slow_before);
             if !running.is_empty() {
                 stop(running).await;
@@ -352,48 +345,64 @@ impl Scale {
             idle_processors: idle_cpu.map(|idle_cpu| idle_cpu.as_secs_f64() / idle.as_secs_f64()),
             slow_applies,
         };
-        self.output.print(&row, Row::text)
+        (self.report)(serde_json::to_value(row)?);
+        Ok(())
     }
 
-    async fn send(&self, endpoint: &EndpointArgs) -> Result<SendStats, Failure> {
-        let load = |rate| LoadArgs {
-            topic: "scale".to_owned(),
-            body_bytes: BODY_BYTES,
-            concurrency: 64,
-            connections: 4,
-            messages_per_request: 1,
-            rate,
-            seconds: self.args.seconds,
-            warmup_seconds: WARMUP_SECONDS,
-        };
+    fn endpoints(&self) -> Vec<String> {
+        vec![self.args.endpoint.clone()]
+    }
+
+    /// Runs `raftmq bench send` at `rate` messages per second, or as fast as possible if it is 0.
+    async fn bench_send(&self, endpoint: &str, rate: u32) -> anyhow::Result<SendReport> {
+        let mut command = Command::new(&self.args.binary);
+        command.args(["bench", "send", "--topic=scale", "--concurrency=64", "--output=json"]);
+        command.args([
+            format!("--endpoint={endpoint}"),
+            format!("--body-bytes={BODY_BYTES}"),
+            format!("--rate={rate}"),
+            format!("--seconds={}", self.args.seconds),
+            format!("--warmup-seconds={WARMUP_SECONDS}"),
+        ]);
+        // The user's profile may hold the credentials of another cluster.
+        command.env("XDG_CONFIG_HOME", "/nonexistent").env_remove("RAFTMQ_PROFILE");
+        let output = tokio::task::spawn_blocking(move || command.output()).await?;
+        let output =
+            output.with_context(|| format!("failed to run {}", self.args.binary.display()))?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "`raftmq bench send` failed: {error}");
+        Ok(serde_json::from_slice(&output.stdout)?)
+    }
+
+    async fn send(&self, endpoint: &str) -> anyhow::Result<SendStats> {
         let begin = Instant::now();
         let done = self.background_ops.load(Ordering::Relaxed);
-        let fast = send::load(&load(0.0), endpoint, None, None).await?;
+        let fast = self.bench_send(endpoint, 0).await?;
         let done = self.background_ops.load(Ordering::Relaxed) - done;
         let meanwhile_per_s = done as f64 / begin.elapsed().as_secs_f64();
-        let steady = send::load(&load(500.0), endpoint, None, None).await?;
-        let p99_us = if steady.latencies.is_empty() {
+        let steady = self.bench_send(endpoint, 500).await?;
+        let p99_us = if steady.messages == 0 {
             // No send was measured, because all workers were blocked on warm-up sends until the
             // end.
             (WARMUP_SECONDS + self.args.seconds) * 1e6
         } else {
-            steady.latencies.value_at_quantile(0.99) as f64
+            steady.p99_us
         };
         Ok(SendStats {
-            messages_per_s: fast.messages as f64 / fast.elapsed.as_secs_f64().max(1e-6),
+            messages_per_s: fast.messages_per_s,
             p99_us,
             meanwhile_per_s,
-            errors: fast.errors.values().chain(steady.errors.values()).sum(),
+            errors: fast.errors + steady.errors,
         })
     }
 
-    /// Creates the state that lasts for the whole scenario. Returns the tasks that must run until
-    /// it ends.
+    /// Creates the state that lasts for the whole scenario. Returns the consumers that must keep
+    /// polling until it ends. The setup runs at normal priority, so that it does not time out.
     async fn set_up(
         &self,
         scenario: BackgroundLoad,
         count: usize,
-    ) -> Result<Vec<AbortHandle>, Failure> {
+    ) -> anyhow::Result<Vec<Consumer>> {
         match scenario {
             BackgroundLoad::Consumers => {
                 self.create_topics(TOPICS).await?;
@@ -411,8 +420,7 @@ impl Scale {
                 self.fill(topic("scale-held"), count, BODY_BYTES).await?;
                 sleep(ALLOCATOR_DECAY_TIME).await;
                 let holding = self.receive_and_hold("scale-held");
-                let holding = self.measure_memory("message in flight", count, holding).await?;
-                return Ok(holding.into_iter().map(spawn_long_poll).collect());
+                return self.measure_memory("message in flight", count, holding).await;
             }
             BackgroundLoad::Restarts => {
                 let messages = count * RECEIVES_PER_CLIENT * MESSAGES_PER_RECEIVE;
@@ -456,7 +464,7 @@ impl Scale {
         &self,
         scenario: BackgroundLoad,
         count: usize,
-    ) -> Result<Vec<AbortHandle>, Failure> {
+    ) -> anyhow::Result<Vec<AbortHandle>> {
         // The total duration of the throughput and latency measurements.
         let round_duration = Duration::from_secs_f64(2.0 * (WARMUP_SECONDS + self.args.seconds));
         Ok(match scenario {
@@ -479,7 +487,7 @@ impl Scale {
                     for _ in 0..RECEIVES_PER_CLIENT {
                         clients[number].receive(ReceiveOptions::default()).await?;
                     }
-                    Ok::<(), Failure>(())
+                    anyhow::Ok(())
                 })
                 .await?;
                 let restarts = clients.into_iter().enumerate().map(|(number, old)| {
@@ -499,8 +507,8 @@ impl Scale {
                 self.consumers("scale-backlog").await?.into_iter().map(start).collect()
             }
             BackgroundLoad::SlowReader => {
-                let address = format!("http://{}", self.endpoint.endpoints().swap_remove(0));
-                let channel = Endpoint::from_shared(address).map_err(Failure::failed)?;
+                let address = format!("http://{}", self.args.endpoint);
+                let channel = Endpoint::from_shared(address)?;
                 let client = MessagingServiceClient::new(raftmq_transport::channel(&channel));
                 (0..16).map(|_| spawn(read_slowly(client.clone()))).collect()
             }
@@ -519,16 +527,14 @@ impl Scale {
         &self,
         each: &'static str,
         count: usize,
-        create: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        create: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
         let before = self.resident_bytes();
         let created = create.await?;
         sleep(SETTLE_TIME).await;
         if let (Some(before), Some(after)) = (before, self.resident_bytes()) {
             let bytes = after.saturating_sub(before) / count as u64;
-            self.output.print(&MemoryCost { each, bytes, count }, |_| {
-                format!("{bytes} bytes of memory per {each} (measured with {count})")
-            })?;
+            (self.report)(serde_json::to_value(MemoryCost { each, bytes, count })?);
         }
         Ok(created)
     }
@@ -561,14 +567,14 @@ impl Scale {
             .saturating_sub(count(r#"raftmq_apply_seconds_bucket{le="0.01"}"#))
     }
 
-    async fn create_topics(&self, count: usize) -> Result<(), Failure> {
+    async fn create_topics(&self, count: usize) -> anyhow::Result<()> {
         run_concurrently(count, async |number| {
             create_topic(&self.admin, topic(&numbered_name(number))).await
         })
         .await
     }
 
-    async fn create_groups(&self, count: usize) -> Result<(), Failure> {
+    async fn create_groups(&self, count: usize) -> anyhow::Result<()> {
         run_concurrently(count, async |number| {
             let group = CreateGroupRequest { name: numbered_name(number), ..Default::default() };
             create_group(&self.admin, group).await
@@ -577,22 +583,22 @@ impl Scale {
     }
 
     /// Starts `count` long-polling consumers, spread round-robin over the topics and groups.
-    async fn start_long_polling(&self, count: usize) -> Result<Vec<AbortHandle>, Failure> {
+    async fn start_long_polling(&self, count: usize) -> anyhow::Result<Vec<AbortHandle>> {
         let consumer = |number: usize| {
             let topic = numbered_name(number % TOPICS);
             let group = numbered_name(number % GROUPS);
-            ConsumerOptions::new(self.endpoint.endpoints(), topic, group)
+            ConsumerOptions::new(self.endpoints(), topic, group)
         };
         Ok(connect((0..count).map(consumer)).await?.into_iter().map(spawn_long_poll).collect())
     }
 
     /// Returns consumers that have received all messages of the topic without acknowledging any.
-    async fn receive_and_hold(&self, name: &str) -> Result<Vec<Consumer>, Failure> {
+    async fn receive_and_hold(&self, name: &str) -> anyhow::Result<Vec<Consumer>> {
         let consumers =
             connect(iter::repeat_n(self.auto_renew_options(name), CONSUMERS as usize)).await?;
         let received = consumers.iter().map(async |consumer| {
             while !consumer.receive(ReceiveOptions::default()).await?.deliveries.is_empty() {}
-            Ok::<(), Failure>(())
+            anyhow::Ok(())
         });
         try_join_all(received).await?;
         Ok(consumers)
@@ -605,12 +611,12 @@ impl Scale {
 
     /// Returns consumer options in which both the topic and the group are `name`.
     fn consumer_options(&self, name: &str) -> ConsumerOptions {
-        ConsumerOptions::new(self.endpoint.endpoints(), name, name)
+        ConsumerOptions::new(self.endpoints(), name, name)
     }
 
     /// Starts `CONSUMERS` consumers for the topic and group `name`.
-    async fn consumers(&self, name: &str) -> Result<Vec<Consumer>, Failure> {
-        Ok(consumers(&self.endpoint, name, name, CONSUMERS).await?)
+    async fn consumers(&self, name: &str) -> anyhow::Result<Vec<Consumer>> {
+        connect(iter::repeat_n(self.consumer_options(name), CONSUMERS as usize)).await
     }
 
     /// Creates `topic` and a consumer group of the same name, and sends `count` messages. In a FIFO
@@ -620,17 +626,18 @@ impl Scale {
         topic: CreateTopicRequest,
         count: usize,
         body_bytes: u32,
-    ) -> Result<(), Failure> {
+    ) -> anyhow::Result<()> {
         let name = topic.name.clone();
         let fifo = !topic.message_types.is_empty();
         create_topic(&self.admin, topic).await?;
         let group = CreateGroupRequest { name: name.clone(), fifo, ..Default::default() };
         create_group(&self.admin, group).await?;
-        let options = ProducerOptions::new(self.endpoint.endpoints(), name);
+        let options = ProducerOptions::new(self.endpoints(), name);
         // Use a long timeout, because many large requests queue behind each other.
         let options = ProducerOptions { request_timeout: Duration::from_secs(30), ..options };
         let producer = Producer::start(options).await?;
-        let body = random_body(body_bytes);
+        let mut body = vec![0_u8; body_bytes as usize];
+        rand::rng().fill_bytes(&mut body);
         // Each message needs a fresh id, because the broker deduplicates by id.
         let message = || OutgoingMessage {
             message_group: fifo.then(|| "poisoned".to_owned()),
@@ -642,7 +649,7 @@ impl Scale {
         run_concurrently(count.div_ceil(batch), async |number| {
             let rest = count - number * batch;
             let messages: Vec<_> = (0..batch.min(rest)).map(|_| message()).collect();
-            producer.send_batch(&messages).await.map(drop).map_err(Failure::from)
+            producer.send_batch(&messages).await.map(drop).map_err(anyhow::Error::from)
         })
         .await
     }
@@ -657,30 +664,30 @@ fn topic(name: &str) -> CreateTopicRequest {
 }
 
 /// Runs `call` for each number in `0..count`, with up to `SETUP_CONCURRENCY` in flight.
-async fn run_concurrently<F>(count: usize, call: impl FnMut(usize) -> F) -> Result<(), Failure>
+async fn run_concurrently<F>(count: usize, call: impl FnMut(usize) -> F) -> anyhow::Result<()>
 where
-    F: Future<Output = Result<(), Failure>>,
+    F: Future<Output = anyhow::Result<()>>,
 {
-    let numbers = stream::iter((0..count).map(Ok::<usize, Failure>));
+    let numbers = stream::iter((0..count).map(anyhow::Ok));
     numbers.try_for_each_concurrent(SETUP_CONCURRENCY, call).await
 }
 
 /// Starts one consumer, with separate connections, for each set of options.
-async fn connect(all: impl Iterator<Item = ConsumerOptions>) -> Result<Vec<Consumer>, Failure> {
+async fn connect(all: impl Iterator<Item = ConsumerOptions>) -> anyhow::Result<Vec<Consumer>> {
     let started = stream::iter(all).map(Consumer::start).buffer_unordered(SETUP_CONCURRENCY);
     Ok(started.try_collect::<Vec<_>>().await?)
 }
 
-async fn create_topic(admin: &Admin, topic: CreateTopicRequest) -> Result<(), Failure> {
+async fn create_topic(admin: &Admin, topic: CreateTopicRequest) -> anyhow::Result<()> {
     ignore_already_exists(admin.call(topic, AdminClient::create_topic).await)
 }
 
-async fn create_group(admin: &Admin, group: CreateGroupRequest) -> Result<(), Failure> {
+async fn create_group(admin: &Admin, group: CreateGroupRequest) -> anyhow::Result<()> {
     ignore_already_exists(admin.call(group, AdminClient::create_group).await)
 }
 
 /// Treats `AlreadyExists` as success, because an earlier run may have created the resource.
-fn ignore_already_exists<T>(result: Result<T, AdminError>) -> Result<(), Failure> {
+fn ignore_already_exists<T>(result: Result<T, AdminError>) -> anyhow::Result<()> {
     match result {
         Ok(_) | Err(AdminError::Rejected { code: tonic::Code::AlreadyExists, .. }) => Ok(()),
         Err(error) => Err(error.into()),

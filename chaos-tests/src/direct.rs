@@ -10,21 +10,16 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use raftmq_client::wire::{Connection, Identity, TransactionCheck, publishing, resource};
+use raftmq_client::{
+    ConsumerOptions, Outcome, OutgoingMessage, PullOptions, REQUEST_TIMEOUT, ReceiveOptions,
+    RpcError,
+};
 use raftmq_proto::v2;
 use raftmq_proto::v2::ClientType;
 use raftmq_proto::v2::settings::PubSub;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-
-use super::connection::Connection;
-use super::identity::Identity;
-use super::message::resource;
-use super::producer::publishing;
-pub use super::session::TransactionCheck;
-use super::{
-    ConsumerOptions, Outcome, OutgoingMessage, PullOptions, REQUEST_TIMEOUT, ReceiveOptions,
-    RpcError,
-};
 
 /// The delay before a closed telemetry session is reopened.
 const REOPEN_DELAY: Duration = Duration::from_millis(500);

@@ -1,0 +1,5 @@
+//! The programs behind `make bench` that are not part of the product. Measurements need a release
+//! build of the `chaos` binary.
+
+pub mod echo_server;
+pub mod scale;
