@@ -225,7 +225,10 @@ fn changing_max_attempts_costs_the_same_with_many_messages_in_flight() {
         let update = |number: u32| {
             let name = "g".to_owned();
             let max_attempts = Some(1 + number % 2);
-            Command::UpdateGroup(wire::UpdateGroup { name, max_attempts, ..Default::default() })
+            Command::UpdateGroup(wire::UpdateGroup {
+                name,
+                settings: Some(wire::GroupSettings { max_attempts, ..Default::default() }),
+            })
         };
         apply(replica, (0..1000).map(update))
     });

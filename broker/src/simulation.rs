@@ -130,9 +130,11 @@ impl SimulatedBroker {
     pub async fn create_group(&self, name: &str, max_attempts: u32, fifo: bool) -> ProposeResult {
         let command = Command::CreateGroup(wire::CreateGroup {
             name: name.to_owned(),
-            max_attempts,
-            fifo,
-            ..Default::default()
+            settings: Some(wire::GroupSettings {
+                max_attempts: Some(max_attempts),
+                fifo: Some(fifo),
+                ..Default::default()
+            }),
         });
         self.node.proposer.propose(&command).await
     }

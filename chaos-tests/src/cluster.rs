@@ -18,7 +18,6 @@ use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::route::is_ordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
@@ -575,7 +574,7 @@ impl Cluster {
             eventually("routes of the new topics", CLUSTER_TIMEOUT, async || {
                 let routes = server.routes().await?;
                 let missing = topics.iter().find(|topic| {
-                    let is_ordered = is_ordered(&topic.message_types, topic.compacted);
+                    let is_ordered = topic.settings().is_ordered();
                     let expected = if is_ordered { 1 } else { self.broker_group_count() };
                     routes.iter().filter(|route| has_topic(route, &topic.name)).count() < expected
                 });

@@ -28,7 +28,7 @@ use raftmq_chaos_tests::fault_stats::{FaultStats, by_fault, delivery_times_ns, u
 use raftmq_chaos_tests::history::{ExternalOperation, Phase, monotonic_ns};
 use raftmq_chaos_tests::site::{LOCALHOST_PORT_COUNT, ServerPlacement};
 use raftmq_chaos_tests::{eventually, paths, report_measurement};
-use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest};
+use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest, GroupSettings, TopicSettings};
 use raftmq_proto::v2::MessageType;
 
 /// Sends per second of each producer. It is low, so that 16 producers and their consumers leave two
@@ -287,8 +287,16 @@ async fn start_flow(
     // Remoting clients order messages by queue, and need no FIFO topic or group.
     let fifo = is_ordered && !client.is_remoting();
     let message_types = vec![if fifo { MessageType::Fifo } else { MessageType::Normal }.into()];
-    let topics = [CreateTopicRequest { name: topic.clone(), message_types, ..Default::default() }];
-    let groups = [CreateGroupRequest { name: topic.clone(), fifo, ..Default::default() }];
+    let topics = [CreateTopicRequest {
+        name: topic.clone(),
+        settings: Some(TopicSettings { message_types, ..Default::default() }),
+        ..Default::default()
+    }];
+    let groups = [CreateGroupRequest {
+        name: topic.clone(),
+        settings: Some(GroupSettings { fifo: Some(fifo), ..Default::default() }),
+        ..Default::default()
+    }];
     cluster.create_with(&topics, &groups).await?;
     let is_orderly = is_ordered && client.is_remoting();
     let kind = if is_orderly { "orderly" } else { client.consumer_kinds()[0] };

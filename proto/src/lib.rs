@@ -29,6 +29,7 @@ mod permission;
 pub mod remoting;
 mod roles;
 pub mod route;
+mod settings;
 pub mod signature;
 
 use tonic::metadata::MetadataMap;

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use raftmq_broker::simulation::telemetry_stream;
 use raftmq_env::{draw, time, trace};
-use raftmq_proto::raftmq::{CreateTopic, MessageType};
+use raftmq_proto::raftmq::{CreateTopic, MessageType, TopicSettings};
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_server::MessagingService as _;
 use raftmq_proto::v2::receive_message_response::Content;
@@ -83,9 +83,11 @@ impl Load {
                     let topic = CreateTopic {
                         name,
                         queue_count,
-                        message_types,
-                        compacted,
-                        ..Default::default()
+                        settings: Some(TopicSettings {
+                            message_types,
+                            compacted: Some(compacted),
+                            ..Default::default()
+                        }),
                     };
                     broker.create_topic(topic).await?;
                 }

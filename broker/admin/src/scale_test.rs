@@ -35,7 +35,11 @@ async fn propose(node: &Node, command: Command) {
 async fn create_topic(node: &Node, name: &str, message_type: MessageType) {
     let name = name.to_owned();
     let message_types = vec![message_type.into()];
-    let topic = wire::CreateTopic { name, message_types, ..Default::default() };
+    let topic = wire::CreateTopic {
+        name,
+        settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+        ..Default::default()
+    };
     propose(node, Command::CreateTopic(topic)).await;
 }
 
@@ -51,8 +55,14 @@ async fn state_lock_is_never_held_for_long() {
     // With `max_attempts` of 1, the deliveries could expire and be dead-lettered on a slow machine
     // before the assertions run.
     let max_attempts = 16;
-    let create_group =
-        wire::CreateGroup { name, max_attempts, lite_subscriptions_max, ..Default::default() };
+    let create_group = wire::CreateGroup {
+        name,
+        settings: Some(wire::GroupSettings {
+            max_attempts: Some(max_attempts),
+            lite_subscriptions_max: Some(lite_subscriptions_max),
+            ..Default::default()
+        }),
+    };
     propose(&node, Command::CreateGroup(create_group)).await;
     for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
         let subscribe = wire::SubscribeLite {

@@ -28,14 +28,14 @@ const createGroup = () => formDialog({
   command: ({ name, attempts, fifo }) => command('group create', [name || 'NAME'], '--max-attempts', attempts, fifo && '--fifo'),
   success: t('Consumer group created'),
   run: async ({ name, attempts, fifo }) => {
-    await send('POST', 'v1/groups', { name, max_attempts: Number(attempts), fifo: Boolean(fifo) });
+    await send('POST', 'v1/groups', { name, settings: { max_attempts: Number(attempts), fifo: Boolean(fifo) } });
     return href(['groups', name]);
   },
 });
 
 const groupChanges = (group, values) => ({
-  receive_rate_max: ifChanged(Number(values.rate), group.receive_rate_max),
-  max_attempts: ifChanged(Number(values.attempts), group.max_attempts),
+  receive_rate_max: ifChanged(Number(values.rate), group.settings.receive_rate_max),
+  max_attempts: ifChanged(Number(values.attempts), group.settings.max_attempts),
 });
 
 const editGroup = (group) => formDialog({
@@ -43,10 +43,10 @@ const editGroup = (group) => formDialog({
   submit: t('Save'),
   fields: {
     rate: {
-      label: t('Receive rate limit (messages/s)'), type: 'number', min: 0, value: group.receive_rate_max || '', optional: true, placeholder: t('Unlimited'),
+      label: t('Receive rate limit (messages/s)'), type: 'number', min: 0, value: group.settings.receive_rate_max || '', optional: true, placeholder: t('Unlimited'),
       hint: t('Applies to each broker group.'),
     },
-    attempts: attemptsField(group.max_attempts),
+    attempts: attemptsField(group.settings.max_attempts),
   },
   changes: (values) => groupChanges(group, values),
   command: (values) => {
@@ -54,7 +54,7 @@ const editGroup = (group) => formDialog({
     return command('group update', [group.name], ...option('--max-receive-rate', receive_rate_max), ...option('--max-attempts', max_attempts));
   },
   success: t('Consumer group updated'),
-  run: async (values) => void await send('PATCH', path`v1/groups/${group.name}`, groupChanges(group, values)),
+  run: async (values) => void await send('PATCH', path`v1/groups/${group.name}`, { settings: groupChanges(group, values) }),
 });
 
 const setPaused = (name, paused) => formDialog({
@@ -62,7 +62,7 @@ const setPaused = (name, paused) => formDialog({
   description: paused ? t('The consumers of {0} receive no messages until you resume delivery.', name) : t('The consumers of {0} continue where they stopped.', name),
   command: () => command('group update', [name], '--paused', paused),
   success: paused ? t('Delivery paused') : t('Delivery resumed'),
-  run: async () => void await send('PATCH', path`v1/groups/${name}`, { paused }),
+  run: async () => void await send('PATCH', path`v1/groups/${name}`, { settings: { paused } }),
 });
 
 function resetPreview(response) {
@@ -155,7 +155,7 @@ function summary({ group, progress, clients, filters, block_reason, expired, unr
     expired.map(({ topic, count, last_ms_ago }) => notice([
       t('Messages of {0} that expired before this group consumed them: {1}, most recently {2}.', topic, number(count), ago(last_ms_ago)), ' ',
       link(t('Increase the retention'), 'topics', topic)], 'danger')),
-    group.paused && notice(t('Delivery to this group is paused.'), 'warning'),
+    group.settings.paused && notice(t('Delivery to this group is paused.'), 'warning'),
     unreadable_topics.map((topic) => notice(t('The permission of {0} does not allow receiving.', topic), 'warning')),
     lag.lag_count > 0 && connected === 0 && notice(t('Messages are waiting, but no consumer is connected.'), 'warning'),
     filters.filter((it) => it.expressions.length > 1).map(({ topic, expressions }) => notice(
@@ -172,9 +172,9 @@ function summary({ group, progress, clients, filters, block_reason, expired, unr
 
 const configuration = ({ group, progress }) => card({ title: t('Configuration') }, keyValues([
   [t('Topics'), progress.length ? h('span', { class: 'row' }, [...new Set(progress.map((it) => it.topic))].slice(0, 20).map((it) => link(it, 'topics', it))) : NONE],
-  [t('Delivery order'), group.fifo ? t('In order within a message group') : t('Unordered')],
-  [t('Maximum attempts'), group.max_attempts],
-  [t('Receive rate limit'), group.receive_rate_max ? t('{0} per broker group', rate(group.receive_rate_max)) : t('Unlimited')],
+  [t('Delivery order'), group.settings.fifo ? t('In order within a message group') : t('Unordered')],
+  [t('Maximum attempts'), group.settings.max_attempts],
+  [t('Receive rate limit'), group.settings.receive_rate_max ? t('{0} per broker group', rate(group.settings.receive_rate_max)) : t('Unlimited')],
   [t('Created'), time(group.created_ms)],
 ]));
 
@@ -221,10 +221,10 @@ function groupPage(name, query) {
   const header = ({ group, progress } = {}) => pageHeader({
     title: name,
     breadcrumbs: [link(t('Consumer groups'), 'groups')],
-    badges: group && [groupStatus({ ...group, ...lagOf(progress), topic_count: progress.length }), group.fifo && badge(t('FIFO'), 'accent')],
+    badges: group && [groupStatus({ ...group.settings, ...lagOf(progress), topic_count: progress.length }), group.settings.fifo && badge(t('FIFO'), 'accent')],
     actions: group && [
       linkButton(t('Dead letters'), href(['dead-letters', name]), { icon: 'dead-letter' }),
-      action(group.paused ? t('Resume') : t('Pause'), () => setPaused(name, !group.paused), { icon: group.paused ? 'play' : 'pause' }),
+      action(group.settings.paused ? t('Resume') : t('Pause'), () => setPaused(name, !group.settings.paused), { icon: group.settings.paused ? 'play' : 'pause' }),
       progress.length > 0 && action(t('Reset offsets'), () => resetOffsets(name, progress), { kind: 'danger', icon: 'redo' }),
       menu(name, [
         { text: t('Edit'), icon: 'edit', onclick: () => editGroup(group) },

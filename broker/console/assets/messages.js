@@ -49,7 +49,7 @@ export function messagesPage(_, query) {
   const topic = query.get('topic');
   if (!topic) return chooseTopic(query);
   // The search shows the error if the topic cannot be read, and sending a normal message needs no description.
-  const send = async () => sendDialog(await get(path`v1/topics/${topic}`).then((it) => it.topic, () => ({ name: topic, message_types: [] })));
+  const send = async () => sendDialog(await get(path`v1/topics/${topic}`).then((it) => it.topic, () => ({ name: topic, settings: { message_types: [] } })));
   return [
     pageHeader({
       title: t('Messages'),

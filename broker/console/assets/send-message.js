@@ -22,7 +22,7 @@ function parameters({ tag, keys, properties, delay_s, message_group, priority, l
 }
 
 /** Opens the dialog for a topic, and shows the message once it is sent. */
-export function sendDialog({ name: topic, message_types: types }) {
+export function sendDialog({ name: topic, settings: { message_types: types } }) {
   /** Returns a type-specific form field, if the topic accepts that message type. */
   const forType = (type, name, options) => types.includes(type) && { [name]: { ...options, optional: types.length > 1 } };
   formDialog({

@@ -54,35 +54,39 @@ export const createTopic = () => formDialog({
   command: ({ name, type, queues }) => command('topic create', [name || 'NAME'], '--type', type, '--queues', queues),
   success: t('Topic created'),
   run: async ({ name, type, queues }) => {
-    await send('POST', 'v1/topics', { name, message_types: TYPES[type][1], queue_count: Number(queues), compacted: type === 'compacted' });
+    await send('POST', 'v1/topics', { name, queue_count: Number(queues), settings: { message_types: TYPES[type][1], compacted: type === 'compacted' } });
     return href(['topics', name]);
   },
 });
 
 function editTopic(topic) {
   const changes = ({ rate: limit, queues, retention, unit, permission }) => ({
-    permission: ifChanged(permission, topic.permission),
-    send_rate_max: ifChanged(Number(limit), topic.send_rate_max),
+    permission: ifChanged(permission, topic.settings.permission),
+    send_rate_max: ifChanged(Number(limit), topic.settings.send_rate_max),
     queue_count: ifChanged(Number(queues), topic.queue_count),
-    retention_ms: topic.compacted ? undefined : ifChanged(Math.round(retention * unit), topic.retention_ms),
+    retention_ms: topic.settings.compacted ? undefined : ifChanged(Math.round(retention * unit), topic.settings.retention_ms),
   });
-  const unitMs = topic.retention_ms ? [DAY_MS, HOUR_MS].find((it) => topic.retention_ms % it === 0) ?? MINUTE_MS : HOUR_MS;
-  const isKeyed = topic.compacted || topic.message_types.join() === 'FIFO';
+  const request = (values) => {
+    const { queue_count, ...settings } = changes(values);
+    return { queue_count, settings };
+  };
+  const unitMs = topic.settings.retention_ms ? [DAY_MS, HOUR_MS].find((it) => topic.settings.retention_ms % it === 0) ?? MINUTE_MS : HOUR_MS;
+  const isKeyed = topic.settings.compacted || topic.settings.message_types.join() === 'FIFO';
   const url = path`v1/topics/${topic.name}`;
   formDialog({
     title: t('Edit topic'),
     submit: t('Save'),
     fields: {
       retention: {
-        label: t('Retention'), type: 'number', min: 0, step: 'any', value: topic.retention_ms / unitMs || '', optional: true, placeholder: t('Broker default'),
-        half: true, when: () => !topic.compacted,
+        label: t('Retention'), type: 'number', min: 0, step: 'any', value: topic.settings.retention_ms / unitMs || '', optional: true, placeholder: t('Broker default'),
+        half: true, when: () => !topic.settings.compacted,
       },
-      unit: { label: t('Unit'), options: { [MINUTE_MS]: t('Minutes'), [HOUR_MS]: t('Hours'), [DAY_MS]: t('Days') }, value: unitMs, half: true, when: () => !topic.compacted },
+      unit: { label: t('Unit'), options: { [MINUTE_MS]: t('Minutes'), [HOUR_MS]: t('Hours'), [DAY_MS]: t('Days') }, value: unitMs, half: true, when: () => !topic.settings.compacted },
       rate: {
-        label: t('Send rate limit (messages/s)'), type: 'number', min: 0, value: topic.send_rate_max || '', optional: true, placeholder: t('Unlimited'),
+        label: t('Send rate limit (messages/s)'), type: 'number', min: 0, value: topic.settings.send_rate_max || '', optional: true, placeholder: t('Unlimited'),
         hint: t('Applies to each broker group.'), half: true,
       },
-      permission: { label: t('Permission'), value: topic.permission, options: labels(PERMISSIONS), half: true },
+      permission: { label: t('Permission'), value: topic.settings.permission, options: labels(PERMISSIONS), half: true },
       queues: {
         label: t('Queues'), type: 'number', min: topic.queue_count, max: 1024, value: topic.queue_count,
         hint: isKeyed ? t('Each new queue takes half of the message groups or keys of an older one. Double the number to spread them evenly.')
@@ -99,12 +103,12 @@ function editTopic(topic) {
     changes,
     needsPreview: (values) => changes(values).retention_ms > 0,
     preview: async (values) => {
-      const response = await send('PATCH', url, changes(values));
+      const response = await send('PATCH', url, request(values));
       if (!response.impact) return t('The retention does not become shorter, so no message is lost.');
       return impactPreview(response, t('Messages that will expire immediately: {0}', number(response.impact.message_count)));
     },
     success: t('Topic updated'),
-    run: async (values) => void await send('PATCH', url, { ...changes(values), execute: true }),
+    run: async (values) => void await send('PATCH', url, { ...request(values), execute: true }),
   });
 }
 
@@ -139,11 +143,11 @@ function figures([{ queues, block_reason }, stats]) {
 }
 
 const configuration = ([{ topic }, stats]) => card({ title: t('Configuration') }, keyValues([
-  [t('Type'), topic.compacted ? t('Compacted') : topic.message_types.map((it) => TYPE_NAMES[it]).join(', ')],
-  [t('Permission'), PERMISSIONS[topic.permission][0]],
+  [t('Type'), topic.settings.compacted ? t('Compacted') : topic.settings.message_types.map((it) => TYPE_NAMES[it]).join(', ')],
+  [t('Permission'), PERMISSIONS[topic.settings.permission][0]],
   [t('Queues'), topic.total_queue_count > topic.queue_count ? t('{0} ({1} per broker group)', topic.total_queue_count, topic.queue_count) : topic.queue_count],
-  topic.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', number(topic.lite_topic_count), number(topic.lite_topics_max))],
-  [t('Send rate limit'), topic.send_rate_max ? t('{0} per broker group', rate(topic.send_rate_max)) : t('Unlimited')],
+  topic.settings.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', number(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
+  [t('Send rate limit'), topic.settings.send_rate_max ? t('{0} per broker group', rate(topic.settings.send_rate_max)) : t('Unlimited')],
   [t('Log size limit'), stats.retention_bytes ? t('{0} for all topics of a broker group', bytes(stats.retention_bytes)) : t('Unlimited')],
   [t('Created'), time(topic.created_ms)],
 ]));
@@ -183,7 +187,7 @@ function topicPage(name, query) {
   const header = ([{ topic }] = [{}]) => pageHeader({
     title: name,
     breadcrumbs: [link(t('Topics'), 'topics')],
-    badges: topic && [topic.message_types.join() === 'NORMAL' && !topic.compacted ? null : typeBadge(topic), permissionBadge(topic)],
+    badges: topic && [topic.settings.message_types.join() === 'NORMAL' && !topic.settings.compacted ? null : typeBadge({ name, ...topic.settings }), permissionBadge(topic.settings)],
     actions: topic && [
       !name.startsWith('%') && action(t('Send message'), () => sendDialog(topic), { kind: 'primary', icon: 'send' }),
       linkButton(t('View messages'), href(['messages'], { topic: name }), { icon: 'message' }),

@@ -159,8 +159,8 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         let topic = local_topic(&node.state.read(), &request.get_ref().topic)?.record.clone();
         let topic_id = topic.id();
         let broker_ms = node.config.retention.as_millis() as u64;
-        let (retention_ms, source) = match topic.retention_ms {
-            _ if topic.compacted => (0, RetentionSource::Compacted),
+        let (retention_ms, source) = match topic.settings().retention_ms() {
+            _ if topic.settings().compacted() => (0, RetentionSource::Compacted),
             own_ms if own_ms > 0 && (broker_ms == 0 || own_ms <= broker_ms) => {
                 (own_ms, RetentionSource::Topic)
             }
@@ -174,7 +174,11 @@ impl wire::console_part_server::ConsolePart for PartHandler {
             received_per_second: rates.map(|[_, received]| received),
             retention_ms,
             retention_source: source.into(),
-            retention_bytes: if topic.compacted { 0 } else { node.config.retention_bytes },
+            retention_bytes: if topic.settings().compacted() {
+                0
+            } else {
+                node.config.retention_bytes
+            },
             groups,
             ..Default::default()
         }))
@@ -299,7 +303,7 @@ fn topic_consumers(node: &Node, topic_id: TopicId) -> Vec<wire::TopicConsumer> {
             lag_count: lag.ready + lag.inflight,
             lag_ms,
             inflight_count: lag.inflight,
-            paused: group.paused,
+            paused: group.settings().paused(),
         })
     };
     all.into_iter().filter_map(consumer).collect()

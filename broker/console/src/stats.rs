@@ -233,7 +233,7 @@ fn group_rows(
     let mut groups = BTreeMap::from_iter(node.state.map_groups(|group| {
         let stats = wire::GroupSummary {
             name: group.name.clone(),
-            paused: group.paused,
+            paused: group.settings().paused(),
             ..Default::default()
         };
         (group.id(), Row { id: group.id(), total: 0, stats })
@@ -290,14 +290,14 @@ fn topic_rows(
             .map_or(message_count, |previous| total.saturating_sub(*previous));
         let stats = wire::TopicSummary {
             name: record.name.clone(),
-            message_types: record.message_types.clone(),
+            message_types: record.settings().message_types.clone(),
             queue_count: record.queue_count,
             message_count,
             sent_per_second: new as f64 / seconds,
             group_count: consumers.get(&record.id()).copied().unwrap_or_default(),
             lite_topic_count: topic.lite.len() as u64,
-            permission: record.permission,
-            compacted: record.compacted,
+            permission: record.settings().permission().into(),
+            compacted: record.settings().compacted(),
         };
         Some(Row { id: record.id(), total, stats })
     });
@@ -394,7 +394,10 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let topic = wire::CreateTopic { name: "t".into(), queue_count: 1, ..Default::default() };
-        let group = wire::CreateGroup { name: "g".into(), max_attempts: 1, ..Default::default() };
+        let group = wire::CreateGroup {
+            name: "g".into(),
+            settings: Some(wire::GroupSettings { max_attempts: Some(1), ..Default::default() }),
+        };
         for command in [Command::CreateTopic(topic), Command::CreateGroup(group)] {
             node.proposer.propose(&command).await.unwrap();
         }

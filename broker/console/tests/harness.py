@@ -215,8 +215,8 @@ class Cluster:
         """Creates sample data for every page, and starts the load."""
         post = self.here.post
         post("topics", {"name": "orders", "queue_count": 4})
-        post("topics", {"name": "reminders", "message_types": ["DELAY"]})
-        post("topics", {"name": "transfers", "message_types": ["TRANSACTION"]})
+        post("topics", {"name": "reminders", "settings": {"message_types": ["DELAY"]}})
+        post("topics", {"name": "transfers", "settings": {"message_types": ["TRANSACTION"]}})
         post("topics/reminders/messages?delay_ms=86400000", {"cart": 17})
         post("users", {"name": "checkout", "secret": {"key": SECRET}})
         post("users/checkout/policies", {"added": [{"resource": "Topic:orders", "actions": ["Pub"]}]})
@@ -226,7 +226,7 @@ class Cluster:
         in_parallel(lambda it: self.reader(f"tenant-{it:05}-sync", f"tenant-{it:05}-events"), range(topic_count // 10))
         # `billing` is rate-limited, so that it builds up lag.
         for group, rate in [("billing", 15), ("shipping", 0)]:
-            post("groups", {"name": group, "receive_rate_max": rate})
+            post("groups", {"name": group, "settings": {"receive_rate_max": rate}})
             self.consume(group, "orders")
         self.start_load()
         until("consumers", lambda: self.here.get("groups/billing")["progress"] and self.here.get("groups/shipping")["progress"])
@@ -259,7 +259,7 @@ class Cluster:
 
     def reader(self, group, topic, **settings):
         """Creates a consumer group that receives once and acknowledges nothing."""
-        self.here.post("groups", {"name": group, "start": {"kind": "EARLIEST"}, **settings})
+        self.here.post("groups", {"name": group, "settings": {"start": {"kind": "EARLIEST"}, **settings}})
         return self.receive(group, topic)
 
     def receive(self, group, topic):

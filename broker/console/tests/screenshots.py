@@ -44,11 +44,11 @@ class Shop(Cluster):
 
     def start_load(self):
         post, nodes = self.here.post, [self.here, self.there]
-        post("topics", {"name": "inventory", "queue_count": 4, "retention_ms": 86_400_000})
+        post("topics", {"name": "inventory", "queue_count": 4, "settings": {"retention_ms": 86_400_000}})
         post("topics", {"name": "notifications", "queue_count": 2})
-        post("topics", {"name": "account-ledger", "message_types": ["FIFO"]})
-        post("topics", {"name": "product-catalog", "compacted": True})
-        post("topics", {"name": "orders-2025", "permission": "READ_ONLY"})
+        post("topics", {"name": "account-ledger", "settings": {"message_types": ["FIFO"]}})
+        post("topics", {"name": "product-catalog", "settings": {"compacted": True}})
+        post("topics", {"name": "orders-2025", "settings": {"permission": "READ_ONLY"}})
         post("topics", {"name": "clickstream", "queue_count": 2})
         for hours in [1, 2, 6, 12, 20]:
             post(f"topics/reminders/messages?delay_ms={hours * 3_600_000}", {"cart": 100 + hours})
@@ -63,7 +63,7 @@ class Shop(Cluster):
             self.consume(group, topic)
         # These groups fall behind at each peak of the traffic. A limit applies to each broker group.
         for group, rate in [("billing", 9.5), ("stock-sync", 4)]:
-            self.here.call("PATCH", f"/v1/groups/{group}", {"receive_rate_max": max(1, round(rate * self.load))})
+            self.here.call("PATCH", f"/v1/groups/{group}", {"settings": {"receive_rate_max": max(1, round(rate * self.load))}})
         # The producers of the HTTP API keep no connection, so this one is for the list of clients.
         options = ["--topic=clickstream", "--rate=2", "--seconds=86400", "--connections=1", "--concurrency=1", "--body-bytes=200"]
         self.run(["bench", "send", f"--endpoint={self.endpoint()}", *options], self.directory / "clickstream.log")

@@ -11,12 +11,12 @@ def groups(browser, cluster):
     here = cluster.here
     browser.open("#/groups")
     browser.act("Create consumer group", "create_group", name="archive", attempts="5", fifo=True)
-    assert here.get("groups/archive")["group"].items() >= {"max_attempts": 5, "fifo": True}.items()
+    assert here.get("groups/archive")["group"]["settings"].items() >= {"max_attempts": 5, "fifo": True}.items()
     browser.act("Edit", "update_group", rate="200", attempts="9")
-    assert here.get("groups/archive")["group"].items() >= {"max_attempts": 9, "receive_rate_max": 200}.items()
+    assert here.get("groups/archive")["group"]["settings"].items() >= {"max_attempts": 9, "receive_rate_max": 200}.items()
     for title, paused in [("Pause", True), ("Resume", False)]:
         browser.act(title, "update_group")
-        assert here.get("groups/archive")["group"]["paused"] == paused
+        assert here.get("groups/archive")["group"]["settings"]["paused"] == paused
         browser.sees("Resume" if paused else "Pause")
     cluster.receive("archive", "payments")
     [queue] = here.get("groups/archive")["progress"]

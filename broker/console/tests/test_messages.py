@@ -145,7 +145,7 @@ def send_message(browser, cluster):
         ("LITE", {"lite_topic": "chat-7"}, {"lite_topic": "chat-7"}), ("DELAY", {"delay_s": "3600"}, {"message_type": "DELAY"}), ("NORMAL", {}, {}),
     ]:
         name = f"send-{kind.lower()}"
-        here.post("topics", {"name": name, "message_types": [kind], "queue_count": 2})
+        here.post("topics", {"name": name, "settings": {"message_types": [kind]}, "queue_count": 2})
         browser.open(f"#/messages?topic={name}&by=key&what=none")
         browser.act("Send message", "send_message", body="-1 'by hand'", tag="new", keys="a b", properties="color=red", **fields)
         browser.sees("-1 'by hand'", within=BODY)
@@ -202,7 +202,7 @@ def dead_letters(browser, cluster):
 def pending(browser, cluster):
     """Filters and paginates delayed messages, and recalls one."""
     here = cluster.here
-    here.post("topics", {"name": "renewals", "message_types": ["DELAY"]})
+    here.post("topics", {"name": "renewals", "settings": {"message_types": ["DELAY"]}})
     ids = in_parallel(lambda it: here.post(f"topics/renewals/messages?delay_ms={(it + 1) * 3_600_000}", b"renew")["message_id"], range(60))
     browser.open("#/pending")
     browser.fill("main", topic="renewals" + Keys.ENTER)

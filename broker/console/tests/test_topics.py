@@ -44,12 +44,14 @@ def topics(browser, cluster):
     for kind in ["fifo", "priority", "lite", "delay", "normal"]:
         browser.open("#/topics")
         browser.act("Create topic", "create_topic", name=f"made-{kind}", type=kind, queues="2")
-        assert here.get(f"topics/made-{kind}")["topic"]["message_types"] == [kind.upper()]
+        assert here.get(f"topics/made-{kind}")["topic"]["settings"]["message_types"] == [kind.upper()]
         browser.sees(f"made-{kind}", within="h1")
     here.post("topics/made-normal/messages", b"the only one")
     command = browser.act("Edit", "update_topic", preview="will expire immediately: 0", rate="500", queues="3", retention="90", unit="60000")
     assert "--retention 90m" in command, command
-    assert here.get("topics/made-normal")["topic"].items() >= {"send_rate_max": 500, "queue_count": 3, "retention_ms": 5_400_000}.items()
+    topic = here.get("topics/made-normal")["topic"]
+    assert topic["queue_count"] == 3
+    assert topic["settings"].items() >= {"send_rate_max": 500, "retention_ms": 5_400_000}.items()
     browser.sees("500/s", "90 min", "Set for this topic")
     browser.act("Edit", "update_topic", rate="", retention="")
     browser.sees("72 h", "Broker default")

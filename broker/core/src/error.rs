@@ -234,10 +234,11 @@ impl Restriction {
     pub(crate) fn of_delivery(state: &State, ids: GroupTopic) -> Option<Self> {
         let group = state.groups.get(&ids.group)?;
         let topic = &state.topics.get(&ids.topic)?.record;
-        if group.paused {
+        if group.settings().paused() {
             return Some(Self::GroupPaused(group.name.clone()));
         }
-        (!topic.permission().is_readable()).then(|| Self::TopicNotReadable(topic.name.clone()))
+        (!topic.settings().permission().is_readable())
+            .then(|| Self::TopicNotReadable(topic.name.clone()))
     }
 }
 

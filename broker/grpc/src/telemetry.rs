@@ -245,7 +245,7 @@ impl Session {
                 let group = qualified_name(&self.caller, subscription.group.as_ref());
                 let record = self.group(&group).await?;
                 // Lite topics are always consumed in order.
-                subscription.fifo = Some(record.fifo || kind.is_lite());
+                subscription.fifo = Some(record.settings().fifo() || kind.is_lite());
                 subscription.receive_batch_size = Some(32);
                 subscription.long_polling_timeout = Some(duration(20_000));
                 let lite_quota = state::lite_subscriptions_max(&record);
@@ -329,14 +329,17 @@ fn send_policy(language: &str) -> v2::RetryPolicy {
 
 /// Returns the backoff that the group's push consumers apply after a failed delivery attempt.
 fn retry_policy(group: &wire::GroupRecord) -> v2::RetryPolicy {
-    let strategy = match &group.backoff {
+    let strategy = match &group.settings().backoff {
         None => customized(RETRY_DELAYS_S.iter().map(|seconds| seconds * 1000)),
         Some(backoff) if !backoff.delays_ms.is_empty() => {
             customized(backoff.delays_ms.iter().map(|delay_ms| *delay_ms as i64))
         }
         Some(backoff) => exponential(backoff.initial_ms, backoff.max_ms, backoff.multiplier),
     };
-    v2::RetryPolicy { max_attempts: group.max_attempts as i32, strategy: Some(strategy) }
+    v2::RetryPolicy {
+        max_attempts: group.settings().max_attempts() as i32,
+        strategy: Some(strategy),
+    }
 }
 
 fn customized(delays_ms: impl Iterator<Item = i64>) -> Strategy {

@@ -982,8 +982,14 @@ mod tests {
         for (name, send_rate_max) in [("limited", 1), ("t", 0)] {
             let name = name.to_owned();
             let queue_count = 1;
-            let topic =
-                wire::CreateTopic { name, queue_count, send_rate_max, ..Default::default() };
+            let topic = wire::CreateTopic {
+                name,
+                queue_count,
+                settings: Some(wire::TopicSettings {
+                    send_rate_max: Some(send_rate_max),
+                    ..Default::default()
+                }),
+            };
             let create = raftmq_state::command::Command::CreateTopic(topic);
             node.proposer.propose(&create).await.unwrap();
         }

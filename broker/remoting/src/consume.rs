@@ -206,8 +206,11 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
 /// without a subscription, which come from push consumers (`PullMessageProcessor`).
 async fn check_broadcasting(request: &ClientRequest<'_>, group: &str) -> Result<(), RequestError> {
     let node = request.node();
-    let is_disabled =
-        node.state.read().group(group).is_some_and(|group| group.broadcasting_disabled);
+    let is_disabled = node
+        .state
+        .read()
+        .group(group)
+        .is_some_and(|group| group.settings().broadcasting_disabled());
     // The first pulls of the Go client precede its heartbeat.
     if is_disabled
         && let Some(client_id) = request.session.wait_for_member(group).await

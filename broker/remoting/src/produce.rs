@@ -203,7 +203,7 @@ pub(super) fn rate_limit<'a>(session: &Session, request: &'a Frame) -> Option<(&
         return None;
     }
     let name = SendHeader::new(request).field("topic", "b");
-    let rate_max = session.service.node.state.read().topic(name)?.record.send_rate_max;
+    let rate_max = session.service.node.state.read().topic(name)?.record.settings().send_rate_max();
     (rate_max != 0).then_some((name, rate_max))
 }
 
@@ -356,7 +356,10 @@ fn destination_topic(session: &Session, header: &SendHeader<'_>) -> String {
     let Some(group) = topic.strip_prefix(names::RETRY_PREFIX) else { return topic.to_owned() };
     let group_retries_max = || {
         let state = session.service.node.state.read();
-        state.group(group).map_or(u32::MAX, |group| group.max_attempts.saturating_sub(1)).into()
+        state
+            .group(group)
+            .map_or(u32::MAX, |group| group.settings().max_attempts().saturating_sub(1))
+            .into()
     };
     let retries_max =
         header.field("maxReconsumeTimes", "l").parse().unwrap_or_else(|_| group_retries_max());

@@ -52,8 +52,8 @@ use std::sync::Arc;
 
 use prost::Message;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
-use raftmq_proto::{raftmq as wire, route};
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
@@ -244,13 +244,13 @@ impl Topic {
 
     /// Returns whether the topic accepts messages of this type.
     pub fn accepts(&self, message_type: MessageType) -> bool {
-        self.record.message_types.contains(&message_type.into())
+        self.record.settings().message_types.contains(&message_type.into())
     }
 
     /// Returns whether all messages of the topic are ordered. An ordered topic exists in only one
     /// broker group.
     pub fn is_ordered(&self) -> bool {
-        route::is_ordered(&self.record.message_types, self.record.compacted)
+        self.record.settings().is_ordered()
     }
 
     /// Returns whether this is the dead-letter topic of a consumer group.
@@ -293,7 +293,10 @@ pub struct CompactedStats {
 impl Queue {
     /// Creates an empty queue for `topic`.
     fn new(topic: &wire::TopicRecord) -> Self {
-        Self { compacted: topic.compacted.then(CompactedStats::default), ..Self::default() }
+        Self {
+            compacted: topic.settings().compacted().then(CompactedStats::default),
+            ..Self::default()
+        }
     }
 
     /// Decodes a stored queue record. Messages may have been appended since it was written, so
@@ -463,7 +466,7 @@ impl State {
         if record.deleted_ms == 0 {
             self.topic_ids.insert(record.name.clone(), record.id());
         }
-        if record.compacted {
+        if record.settings().compacted() {
             self.compacted.insert(record.id());
         }
         let queues = vec![Queue::new(&record); record.queue_count as usize];
@@ -476,7 +479,7 @@ impl State {
     /// those indexes.
     fn set_queue_head(&mut self, topic_id: TopicId, queue_id: QueueId, head: Option<QueueHead>) {
         let Some(topic) = self.topics.get_mut(&topic_id) else { return };
-        let retention_ms = topic.record.retention_ms;
+        let retention_ms = topic.record.settings().retention_ms();
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         self.queues_by_age.remove(&(queue.head.enqueued_index, topic_id, queue_id));
         self.expiring.remove(&(queue.head.expires_ms(retention_ms), topic_id, queue_id));
@@ -499,7 +502,7 @@ impl State {
             self.set_queue_head(topic_id, queue_id, None);
         }
         if let Some(topic) = self.topics.get_mut(&topic_id) {
-            Arc::make_mut(&mut topic.record).retention_ms = retention_ms;
+            Arc::make_mut(&mut topic.record).settings_mut().retention_ms = Some(retention_ms);
         }
         for (queue_id, queue) in QueueId::all().zip(&queues) {
             let head = (queue.min < queue.max).then_some(queue.head);

@@ -33,7 +33,7 @@ pub const EMPTY_LITE_TOPIC_TTL_MS: u64 = 3_600_000;
 
 /// Returns the maximum number of lite topics that `topic` may have.
 pub fn lite_topics_max(topic: &wire::TopicRecord) -> u32 {
-    match topic.lite_topics_max {
+    match topic.settings().lite_topics_max() {
         0 => LITE_TOPICS_DEFAULT,
         max => max,
     }
@@ -41,7 +41,7 @@ pub fn lite_topics_max(topic: &wire::TopicRecord) -> u32 {
 
 /// Returns the maximum number of lite topics per parent that a client of `group` may subscribe to.
 pub fn lite_subscriptions_max(group: &wire::GroupRecord) -> u32 {
-    match group.lite_subscriptions_max {
+    match group.settings().lite_subscriptions_max() {
         0 => LITE_SUBSCRIPTIONS_DEFAULT,
         max => max,
     }

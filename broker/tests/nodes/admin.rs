@@ -272,22 +272,28 @@ async fn topics_and_groups_keep_their_creation_settings() {
     let follower = (cluster.leader().await + 1) % 3;
     let mut admin = cluster.admin(follower).await;
     let mixed = vec![MessageType::Delay.into(), MessageType::Fifo.into()];
-    let topic =
-        wire::CreateTopicRequest { name: "t".into(), message_types: mixed, ..Default::default() };
+    let topic = wire::CreateTopicRequest {
+        name: "t".into(),
+        settings: Some(wire::TopicSettings { message_types: mixed, ..Default::default() }),
+        ..Default::default()
+    };
     let created = admin.create_topic(topic).await.unwrap().into_inner();
     let kinds = [i32::from(MessageType::Fifo), MessageType::Delay.into()];
-    assert_eq!(created.message_types, kinds);
+    assert_eq!(created.settings().message_types, kinds);
     let group = wire::CreateGroupRequest {
         name: "g".into(),
-        fifo: true,
-        start: Some(wire::Start { kind: Kind::Latest.into(), timestamp_ms: 0 }),
-        backoff: Some(wire::Backoff { delays_ms: vec![1_000, 5_000], ..Default::default() }),
+        settings: Some(wire::GroupSettings {
+            fifo: Some(true),
+            start: Some(wire::Start { kind: Kind::Latest.into(), timestamp_ms: 0 }),
+            backoff: Some(wire::Backoff { delays_ms: vec![1_000, 5_000], ..Default::default() }),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let created = admin.create_group(group.clone()).await.unwrap().into_inner();
     assert_eq!(
-        (created.fifo, created.start, &created.backoff),
-        (true, group.start, &group.backoff)
+        (created.settings().fifo(), created.settings().start, &created.settings().backoff),
+        (true, group.settings().start, &group.settings().backoff)
     );
     let describe = wire::DescribeGroupRequest { name: "g".into(), local: false };
     let described = admin.describe_group(describe).await.unwrap().into_inner();

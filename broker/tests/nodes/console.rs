@@ -67,7 +67,7 @@ async fn a_follower_records_traffic_and_lag_across_a_leader_change() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let node = (leader + 1) % 3;
-    let topic = json!({ "name": "t", "queue_count": 1, "retention_ms": 7_200_000 });
+    let topic = json!({ "name": "t", "queue_count": 1, "settings": { "retention_ms": 7_200_000 } });
     http_ok(&cluster, node, "POST /v1/topics", &topic).await;
     http_ok(&cluster, node, "POST /v1/groups", &json!({ "name": "g" })).await;
     let receive = "POST /v1/groups/g/topics/t/receive?wait_ms=5000&invisible_ms=600000";
@@ -236,7 +236,7 @@ async fn a_follower_serves_the_whole_json_api() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_delayed_message_list_is_paginated() {
     let cluster = Cluster::start(1).await;
-    let topic = json!({ "name": "t", "message_types": ["DELAY"] });
+    let topic = json!({ "name": "t", "settings": { "message_types": ["DELAY"] } });
     http_ok(&cluster, 0, "POST /v1/topics", &topic).await;
     for _ in 0..2 {
         http_ok(&cluster, 0, "POST /v1/topics/t/messages?delay_ms=3600000", &json!("later")).await;

@@ -57,8 +57,7 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
     let create = wire::CreateTopic {
         name: "t".into(),
         queue_count: 1,
-        message_types: vec![1],
-        ..Default::default()
+        settings: Some(wire::TopicSettings { message_types: vec![1], ..Default::default() }),
     };
     replica.apply(1, &[Command::CreateTopic(create)]);
     let messages = vec![
@@ -115,12 +114,18 @@ async fn start_single_node() -> Cluster {
     let topic = wire::CreateTopicRequest {
         name: "t".into(),
         queue_count: 2,
-        message_types: types.map(i32::from).to_vec(),
+        settings: Some(wire::TopicSettings {
+            message_types: types.map(i32::from).to_vec(),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     admin.create_topic(topic).await.unwrap();
-    let group =
-        wire::CreateGroupRequest { name: "g".into(), max_attempts: 3, ..Default::default() };
+    let group = wire::CreateGroupRequest {
+        name: "g".into(),
+        settings: Some(wire::GroupSettings { max_attempts: Some(3), ..Default::default() }),
+        ..Default::default()
+    };
     admin.create_group(group).await.unwrap();
     cluster
 }

@@ -60,7 +60,10 @@ async fn receive(
 async fn limit_sends(cluster: &Cluster, node: usize, send_rate_max: u32) -> wire::Topic {
     let request = wire::UpdateTopicRequest {
         name: "t".into(),
-        send_rate_max: Some(send_rate_max),
+        settings: Some(wire::TopicSettings {
+            send_rate_max: Some(send_rate_max),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     cluster.admin(node).await.update_topic(request).await.unwrap().into_inner().topic.unwrap()
@@ -69,11 +72,13 @@ async fn limit_sends(cluster: &Cluster, node: usize, send_rate_max: u32) -> wire
 async fn limit_receives(cluster: &Cluster, node: usize, receive_rate_max: u32) {
     let request = wire::UpdateGroupRequest {
         name: "g".into(),
-        receive_rate_max: Some(receive_rate_max),
-        ..Default::default()
+        settings: Some(wire::GroupSettings {
+            receive_rate_max: Some(receive_rate_max),
+            ..Default::default()
+        }),
     };
     let group = cluster.admin(node).await.update_group(request).await.unwrap().into_inner();
-    assert_eq!(group.receive_rate_max, receive_rate_max);
+    assert_eq!(group.settings().receive_rate_max(), receive_rate_max);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,7 +88,7 @@ async fn sends_over_the_rate_limit_are_rejected_for_that_topic_only() {
     cluster.create_topic_and_group("other", "h").await;
     // The limit can be set through any node, not only the leader.
     let follower = (cluster.leader().await + 1) % 3;
-    assert_eq!(limit_sends(&cluster, follower, 5).await.send_rate_max, 5);
+    assert_eq!(limit_sends(&cluster, follower, 5).await.settings().send_rate_max(), 5);
     let mut client = cluster.client(follower).await;
     // The first batch is admitted, and uses up the topic's budget for more than a minute.
     let batch = cluster::send(&mut client, messages("t", "batch", 500)).await;
@@ -105,7 +110,7 @@ async fn sends_over_the_rate_limit_are_rejected_for_that_topic_only() {
     cluster.wait_until_ready().await;
     let request = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
     let described = cluster.admin(0).await.describe_topic(request).await.unwrap().into_inner();
-    assert_eq!(described.topic.unwrap().send_rate_max, 5);
+    assert_eq!(described.topic.unwrap().settings().send_rate_max(), 5);
     let empty_update = wire::UpdateTopicRequest { name: "t".into(), ..Default::default() };
     let updated = cluster
         .admin(0)
@@ -116,8 +121,8 @@ async fn sends_over_the_rate_limit_are_rejected_for_that_topic_only() {
         .into_inner()
         .topic
         .unwrap();
-    assert_eq!(updated.send_rate_max, 5, "an update keeps omitted settings");
-    assert_eq!(limit_sends(&cluster, 0, 0).await.send_rate_max, 0);
+    assert_eq!(updated.settings().send_rate_max(), 5, "an update keeps omitted settings");
+    assert_eq!(limit_sends(&cluster, 0, 0).await.settings().send_rate_max(), 0);
     let mut client = cluster.client(0).await;
     for number in 0..20 {
         assert_eq!(send_one(&mut client, &format!("free-{number}")).await.code(), Code::Ok);
@@ -137,7 +142,7 @@ async fn receives_over_the_rate_limit_are_delayed() {
     limit_receives(&cluster, 0, 20).await;
     let empty_update = wire::UpdateGroupRequest { name: "g".into(), ..Default::default() };
     let updated = cluster.admin(0).await.update_group(empty_update).await.unwrap().into_inner();
-    assert_eq!(updated.receive_rate_max, 20, "an update keeps omitted settings");
+    assert_eq!(updated.settings().receive_rate_max(), 20, "an update keeps omitted settings");
     let started = Instant::now();
     let mut received = 0;
     let mut responses = 0;
@@ -171,7 +176,10 @@ async fn queues_can_be_added_while_a_topic_is_consumed() {
     let create = |name: &str, types: &[v2::MessageType]| wire::CreateTopicRequest {
         name: name.into(),
         queue_count: 1,
-        message_types: types.iter().copied().map(i32::from).collect(),
+        settings: Some(wire::TopicSettings {
+            message_types: types.iter().copied().map(i32::from).collect(),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let update = |name: &str, queue_count| wire::UpdateTopicRequest {
@@ -182,7 +190,11 @@ async fn queues_can_be_added_while_a_topic_is_consumed() {
     let mixed = create("t", &[v2::MessageType::Normal, v2::MessageType::Fifo]);
     admin.create_topic(mixed).await.unwrap();
     let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
-    let group = wire::CreateGroupRequest { name: "g".into(), start, ..Default::default() };
+    let group = wire::CreateGroupRequest {
+        name: "g".into(),
+        settings: Some(wire::GroupSettings { start, ..Default::default() }),
+        ..Default::default()
+    };
     admin.create_group(group).await.unwrap();
     assert_eq!(receive(&mut client, "t", "g", Duration::ZERO).await.1, 0);
 
@@ -234,10 +246,18 @@ async fn adding_queues_to_a_fifo_topic_preserves_message_group_order() {
     let mut client = cluster.client(0).await;
     let name = "t".to_owned();
     let message_types = vec![v2::MessageType::Fifo.into()];
-    let topic =
-        wire::CreateTopicRequest { name, queue_count: 2, message_types, ..Default::default() };
+    let topic = wire::CreateTopicRequest {
+        name,
+        queue_count: 2,
+        settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+        ..Default::default()
+    };
     admin.create_topic(topic).await.unwrap();
-    let group = wire::CreateGroupRequest { name: "g".into(), fifo: true, ..Default::default() };
+    let group = wire::CreateGroupRequest {
+        name: "g".into(),
+        settings: Some(wire::GroupSettings { fifo: Some(true), ..Default::default() }),
+        ..Default::default()
+    };
     admin.create_group(group).await.unwrap();
     let send = async |mut client: Client, message_group: usize, numbers: std::ops::Range<usize>| {
         for number in numbers {
@@ -311,7 +331,11 @@ async fn a_group_at_its_inflight_limit_does_not_slow_other_groups() {
     let topic = wire::CreateTopicRequest { name: "t".into(), queue_count: 1, ..Default::default() };
     admin.create_topic(topic).await.unwrap();
     let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
-    let group = wire::CreateGroupRequest { name: "quick".into(), start, ..Default::default() };
+    let group = wire::CreateGroupRequest {
+        name: "quick".into(),
+        settings: Some(wire::GroupSettings { start, ..Default::default() }),
+        ..Default::default()
+    };
     admin.create_group(group).await.unwrap();
     let client = cluster.client(0).await;
     let mut sender = client.clone();
@@ -437,7 +461,7 @@ async fn auto_create_makes_valid_topics_and_groups_on_first_use() {
     assert_eq!(topics, [("by-route", 8), ("by-send", 8)]);
     let listed = admin.list_groups(wire::ListGroupsRequest::default()).await.unwrap().into_inner();
     let groups: Vec<_> =
-        listed.groups.iter().map(|group| (&*group.name, group.max_attempts)).collect();
+        listed.groups.iter().map(|group| (&*group.name, group.settings().max_attempts())).collect();
     assert_eq!(groups, [("by-heartbeat", 17), ("by-receive", 17), ("by-settings", 17)]);
 
     // The dead-letter topic of an existing group is created. The dead-letter and retry topics of
@@ -542,7 +566,10 @@ async fn deleting_a_topic_or_group_removes_its_metrics() {
     };
     let halves = wire::CreateTopicRequest {
         name: "halves".into(),
-        message_types: vec![v2::MessageType::Transaction.into()],
+        settings: Some(wire::TopicSettings {
+            message_types: vec![v2::MessageType::Transaction.into()],
+            ..Default::default()
+        }),
         ..Default::default()
     };
     cluster.admin(0).await.create_topic(halves).await.unwrap();

@@ -178,7 +178,10 @@ async fn retention_advances_under_a_constant_stream_of_delayed_messages() {
     .await;
     let topic = wire::CreateTopicRequest {
         name: "t".into(),
-        message_types: vec![MessageType::Delay.into()],
+        settings: Some(wire::TopicSettings {
+            message_types: vec![MessageType::Delay.into()],
+            ..Default::default()
+        }),
         ..Default::default()
     };
     cluster.admin(0).await.create_topic(topic).await.unwrap();

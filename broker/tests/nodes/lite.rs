@@ -27,7 +27,10 @@ async fn start(
     let cluster = Cluster::start(nodes).await;
     let mut topic = wire::CreateTopicRequest {
         name: TOPIC.into(),
-        message_types: vec![MessageType::Lite.into()],
+        settings: Some(wire::TopicSettings {
+            message_types: vec![MessageType::Lite.into()],
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let mut group = wire::CreateGroupRequest { name: GROUP.into(), ..Default::default() };
@@ -142,8 +145,8 @@ async fn heartbeat(client: &mut Client, client_id: &str, client_type: ClientType
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_lite_requests_are_rejected_with_specific_codes() {
     let cluster = start(1, |topic, group| {
-        topic.lite_topics_max = 3;
-        group.lite_subscriptions_max = 2;
+        topic.settings_mut().lite_topics_max = Some(3);
+        group.settings_mut().lite_subscriptions_max = Some(2);
     })
     .await;
     let client = &mut cluster.client(0).await;
@@ -298,7 +301,7 @@ async fn subscriptions_and_inflight_messages_survive_a_leader_change() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_former_owner_of_an_exclusive_lite_topic_is_notified_on_any_node() {
-    let cluster = start(3, |_, group| group.lite_exclusive = true).await;
+    let cluster = start(3, |_, group| group.settings_mut().lite_exclusive = Some(true)).await;
     let leader = cluster.leader().await;
     let former = &mut cluster.client((leader + 1) % 3).await;
     let (sender, outbound) = tokio::sync::mpsc::channel(4);
@@ -375,7 +378,10 @@ async fn dead_letters_are_redriven_to_their_lite_topic() {
         .unwrap();
     let topic = wire::CreateTopicRequest {
         name: TOPIC.into(),
-        message_types: vec![MessageType::Lite.into()],
+        settings: Some(wire::TopicSettings {
+            message_types: vec![MessageType::Lite.into()],
+            ..Default::default()
+        }),
         ..Default::default()
     };
     admin.create_topic(topic).await.unwrap();
@@ -469,7 +475,7 @@ fn count_files(directory: &std::path::Path) -> usize {
 async fn many_lite_topics_need_no_file_or_thread_each() {
     let count: usize =
         std::env::var("RAFTMQ_LITE_TOPICS").map_or(10_000, |text| text.parse().unwrap());
-    let cluster = start(1, |topic, _| topic.lite_topics_max = 2_000_000).await;
+    let cluster = start(1, |topic, _| topic.settings_mut().lite_topics_max = Some(2_000_000)).await;
     let client = &mut cluster.client(0).await;
     subscribe(client, "first", &["warm"]).await;
     let (files, threads, memory) = resource_usage(&cluster);

@@ -26,12 +26,19 @@ async fn start(message_type: MessageType) -> (Cluster, Client) {
     let topic = wire::CreateTopicRequest {
         name: "t".into(),
         queue_count: 1,
-        message_types: vec![message_type.into()],
+        settings: Some(wire::TopicSettings {
+            message_types: vec![message_type.into()],
+            ..Default::default()
+        }),
         ..Default::default()
     };
     admin.create_topic(topic).await.unwrap();
     let fifo = message_type == MessageType::Fifo;
-    let group = wire::CreateGroupRequest { name: "g".into(), fifo, ..Default::default() };
+    let group = wire::CreateGroupRequest {
+        name: "g".into(),
+        settings: Some(wire::GroupSettings { fifo: Some(fifo), ..Default::default() }),
+        ..Default::default()
+    };
     admin.create_group(group).await.unwrap();
     let client = cluster.client(0).await;
     (cluster, client)

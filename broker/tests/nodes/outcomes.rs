@@ -33,7 +33,11 @@ async fn states(cluster: &Cluster, offset: u64) -> Vec<State> {
 
 async fn create_group(cluster: &Cluster, name: &str, kind: wire::start::Kind) {
     let start = Some(wire::Start { kind: kind.into(), timestamp_ms: 0 });
-    let group = wire::CreateGroupRequest { name: name.into(), start, ..Default::default() };
+    let group = wire::CreateGroupRequest {
+        name: name.into(),
+        settings: Some(wire::GroupSettings { start, ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(0).await.create_group(group).await.unwrap();
 }
 

@@ -322,7 +322,10 @@ async fn sends_wait_in_order_at_a_rate_limit_without_blocking_other_topics() {
     let mut client = Client::new(&cluster).await;
     let limited = wire::CreateTopicRequest {
         name: "limited".into(),
-        send_rate_max: RATE as u32,
+        settings: Some(wire::TopicSettings {
+            send_rate_max: Some(RATE as u32),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     cluster.admin(0).await.create_topic(limited).await.unwrap();
@@ -428,7 +431,7 @@ async fn a_compacted_topic_keeps_the_latest_message_of_a_key() {
     let table = wire::CreateTopicRequest {
         name: "table".into(),
         queue_count: 1,
-        compacted: true,
+        settings: Some(wire::TopicSettings { compacted: Some(true), ..Default::default() }),
         ..Default::default()
     };
     cluster.admin(0).await.create_topic(table).await.unwrap();
@@ -815,8 +818,11 @@ async fn admin_tools_can_set_the_retry_policy_of_a_group() {
 async fn the_rocketmq_dashboard_can_create_and_update_topics() {
     let (cluster, mut tool) = start().await;
     let message_types = vec![wire::MessageType::Normal.into(), wire::MessageType::Delay.into()];
-    let mixed =
-        wire::CreateTopicRequest { name: "mixed".into(), message_types, ..Default::default() };
+    let mixed = wire::CreateTopicRequest {
+        name: "mixed".into(),
+        settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(0).await.create_topic(mixed).await.unwrap();
     let stored = tool.invoke(codes::GET_TOPIC_CONFIG, &[("topic", "mixed".into())], "").await;
     let stored: serde_json::Value = serde_json::from_slice(&stored.body).unwrap();
@@ -977,8 +983,11 @@ async fn locks_are_released_early_only_if_their_holder_disconnects_and_stays_awa
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
     let leader = cluster.leader().await;
-    let kept =
-        wire::CreateGroupRequest { name: "kept".into(), keep_locks: true, ..Default::default() };
+    let kept = wire::CreateGroupRequest {
+        name: "kept".into(),
+        settings: Some(wire::GroupSettings { keep_locks: Some(true), ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(leader).await.create_group(kept).await.unwrap();
     cluster.wait_for_convergence().await;
     let node = (leader + 1) % 3;

@@ -47,7 +47,10 @@ async fn start_three_nodes() -> Cluster {
     let topic = wire::CreateTopicRequest {
         name: "t".into(),
         queue_count: 1,
-        message_types: types.map(i32::from).to_vec(),
+        settings: Some(wire::TopicSettings {
+            message_types: types.map(i32::from).to_vec(),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     cluster.admin(0).await.create_topic(topic).await.unwrap();
@@ -293,8 +296,11 @@ async fn restart(cluster: &mut Cluster) {
 
 /// Creates the compacted topic `table` with two keys: one is overwritten, and the other is deleted.
 async fn create_compacted_topic(cluster: &Cluster) {
-    let table =
-        wire::CreateTopicRequest { name: "table".into(), compacted: true, ..Default::default() };
+    let table = wire::CreateTopicRequest {
+        name: "table".into(),
+        settings: Some(wire::TopicSettings { compacted: Some(true), ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(0).await.create_topic(table).await.unwrap();
     for (id, key, body) in [("1", "k", "old"), ("2", "k", "new"), ("3", "l", "x"), ("4", "l", "")] {
         let mut row = message("table", id, body);
@@ -469,7 +475,11 @@ async fn retention_does_not_rewrite_a_log_that_has_only_pending_messages() {
     })
     .await;
     let message_types = vec![MessageType::Delay.into()];
-    let topic = wire::CreateTopicRequest { name: "t".into(), message_types, ..Default::default() };
+    let topic = wire::CreateTopicRequest {
+        name: "t".into(),
+        settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(0).await.create_topic(topic).await.unwrap();
     let next_week = SystemTime::now() + Duration::from_secs(7 * 86_400);
     let body = "x".repeat(100 << 10);
@@ -519,7 +529,10 @@ async fn retention_ignores_the_modification_time_of_segment_files() {
         let topic = wire::CreateTopicRequest {
             name: name.into(),
             queue_count: 1,
-            retention_ms,
+            settings: Some(wire::TopicSettings {
+                retention_ms: Some(retention_ms),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         cluster.admin(0).await.create_topic(topic).await.unwrap();
@@ -559,14 +572,17 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
     let topic = |name: &str, retention_ms| wire::CreateTopicRequest {
         name: name.into(),
         queue_count: 1,
-        retention_ms,
+        settings: Some(wire::TopicSettings {
+            retention_ms: Some(retention_ms),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let mut admin = cluster.admin(0).await;
     let rejected = admin.create_topic(topic("short", 3_600_001)).await.unwrap_err();
     assert_eq!(rejected.code(), tonic::Code::InvalidArgument);
     let created = admin.create_topic(topic("short", SHORT_MS)).await.unwrap().into_inner();
-    assert_eq!(created.retention_ms, SHORT_MS);
+    assert_eq!(created.settings().retention_ms(), SHORT_MS);
     admin.create_topic(topic("long", 0)).await.unwrap();
     cluster.wait_for_convergence().await;
     for disruption in [Disruption::None, Disruption::Restart] {
@@ -593,8 +609,11 @@ async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
     // The retention of an existing topic can be changed.
     let update = |retention_ms| wire::UpdateTopicRequest {
         name: "long".into(),
-        retention_ms: Some(retention_ms),
         execute: true,
+        settings: Some(wire::TopicSettings {
+            retention_ms: Some(retention_ms),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let mut admin = cluster.admin(0).await;

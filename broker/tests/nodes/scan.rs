@@ -36,8 +36,12 @@ pub(super) async fn send(cluster: &Cluster, node: usize, numbers: Range<u32>) {
 pub(super) async fn expire(cluster: &Cluster, topic: &str) {
     let name = topic.into();
     let retention_ms = Some(1000);
-    let update =
-        wire::UpdateTopicRequest { name, retention_ms, execute: true, ..Default::default() };
+    let update = wire::UpdateTopicRequest {
+        name,
+        execute: true,
+        settings: Some(wire::TopicSettings { retention_ms, ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(0).await.update_topic(update).await.unwrap();
     let have_expired = async || cluster.retained_messages(0, topic).await == 0;
     cluster::wait_for(&format!("the messages of {topic} expire"), have_expired).await;

@@ -268,8 +268,11 @@ async fn a_lost_object_that_blocks_retention_is_reported_until_accepted() {
     let store = directory.path().join("store");
     let mut cluster = Cluster::start_with(1, |config| enable_tiering(config, &store)).await;
     cluster.create_topic_and_group("t", "g").await;
-    let table =
-        wire::CreateTopicRequest { name: "table".into(), compacted: true, ..Default::default() };
+    let table = wire::CreateTopicRequest {
+        name: "table".into(),
+        settings: Some(wire::TopicSettings { compacted: Some(true), ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(0).await.create_topic(table).await.unwrap();
     let mut row = message("table", "row", "x");
     row.system_properties.as_mut().unwrap().keys = vec!["key".into()];
@@ -308,8 +311,11 @@ async fn retention_deletes_remote_segments_but_keeps_compacted_messages() {
     })
     .await;
     cluster.create_topic_and_group("t", "g").await;
-    let table =
-        wire::CreateTopicRequest { name: "table".into(), compacted: true, ..Default::default() };
+    let table = wire::CreateTopicRequest {
+        name: "table".into(),
+        settings: Some(wire::TopicSettings { compacted: Some(true), ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(0).await.create_topic(table).await.unwrap();
     let mut row = message("table", "row", "x");
     row.system_properties.as_mut().unwrap().keys = vec!["key".into()];

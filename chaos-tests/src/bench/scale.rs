@@ -28,7 +28,9 @@ use raftmq_client::{
 };
 use raftmq_proto::limits::MESSAGES_MAX;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest, TriggerSnapshotRequest};
+use raftmq_proto::raftmq::{
+    CreateGroupRequest, CreateTopicRequest, GroupSettings, TopicSettings, TriggerSnapshotRequest,
+};
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::{MessageQueue, MessageType, PullMessageRequest, Resource};
 use rand::RngCore;
@@ -441,7 +443,10 @@ impl Scale<'_> {
             }
             BackgroundLoad::PoisonedGroup => {
                 let message_types = vec![MessageType::Fifo.into()];
-                let poisoned = CreateTopicRequest { message_types, ..topic("scale-poisoned") };
+                let poisoned = CreateTopicRequest {
+                    settings: Some(TopicSettings { message_types, ..Default::default() }),
+                    ..topic("scale-poisoned")
+                };
                 self.fill(poisoned, count, BODY_BYTES).await?;
                 // This consumer receives the first message of the message group and never
                 // acknowledges it.
@@ -475,7 +480,13 @@ impl Scale<'_> {
                     let retention_ms =
                         round_duration.as_millis() as u64 * part as u64 / TRIM_TOPICS as u64;
                     let short = topic(&format!("scale-short-{part}"));
-                    let short = CreateTopicRequest { retention_ms, ..short };
+                    let short = CreateTopicRequest {
+                        settings: Some(TopicSettings {
+                            retention_ms: Some(retention_ms),
+                            ..Default::default()
+                        }),
+                        ..short
+                    };
                     self.fill(short, count.div_ceil(TRIM_TOPICS), BODY_BYTES).await?;
                 }
                 Vec::new()
@@ -628,9 +639,13 @@ impl Scale<'_> {
         body_bytes: u32,
     ) -> anyhow::Result<()> {
         let name = topic.name.clone();
-        let fifo = !topic.message_types.is_empty();
+        let fifo = !topic.settings().message_types.is_empty();
         create_topic(&self.admin, topic).await?;
-        let group = CreateGroupRequest { name: name.clone(), fifo, ..Default::default() };
+        let group = CreateGroupRequest {
+            name: name.clone(),
+            settings: Some(GroupSettings { fifo: Some(fifo), ..Default::default() }),
+            ..Default::default()
+        };
         create_group(&self.admin, group).await?;
         let options = ProducerOptions::new(self.endpoints(), name);
         // Use a long timeout, because many large requests queue behind each other.

@@ -166,7 +166,7 @@ impl Runner<'_> {
             load::record_stored_messages(self.recorder, name, admin, &topics, &groups).await?;
         }
         for topic in workloads.iter().flat_map(|workload| workload.topic_requests()) {
-            if topic.message_types().any(|kind| kind == MessageType::Transaction) {
+            if topic.settings().message_types().any(|kind| kind == MessageType::Transaction) {
                 load::record_undecided(self.recorder, &admins[0], &topic.name).await?;
             }
         }
@@ -184,8 +184,8 @@ impl Runner<'_> {
         let groups: Vec<_> =
             workloads.iter().flat_map(|workload| workload.group_requests()).collect();
         for group in testbed.cluster.create_with(&topics, &groups).await? {
-            let max_attempts = group.max_attempts;
-            let fifo = group.fifo;
+            let max_attempts = group.settings().max_attempts();
+            let fifo = group.settings().fifo();
             self.recorder.observe(Action::Group { group: group.name, max_attempts, fifo }, None);
         }
         Ok(())

@@ -69,7 +69,14 @@ impl Workload for DeadLetters {
     fn group_requests(&self) -> Vec<wire::CreateGroupRequest> {
         let name = self.group().to_owned();
         let max_attempts = self.max_attempts;
-        let main_group = wire::CreateGroupRequest { name, max_attempts, ..Default::default() };
+        let main_group = wire::CreateGroupRequest {
+            name,
+            settings: Some(wire::GroupSettings {
+                max_attempts: Some(max_attempts),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
         vec![
             main_group,
             wire::CreateGroupRequest { name: self.reader_group(), ..Default::default() },

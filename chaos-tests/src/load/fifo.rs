@@ -73,14 +73,21 @@ impl Workload for Fifo {
         vec![wire::CreateTopicRequest {
             name: TOPIC.to_owned(),
             queue_count: QUEUES,
-            message_types: vec![MessageType::Fifo.into()],
+            settings: Some(wire::TopicSettings {
+                message_types: vec![MessageType::Fifo.into()],
+                ..Default::default()
+            }),
             ..Default::default()
         }]
     }
 
     fn group_requests(&self) -> Vec<wire::CreateGroupRequest> {
         let name = TOPIC.to_owned();
-        let main_group = wire::CreateGroupRequest { name, fifo: true, ..Default::default() };
+        let main_group = wire::CreateGroupRequest {
+            name,
+            settings: Some(wire::GroupSettings { fifo: Some(true), ..Default::default() }),
+            ..Default::default()
+        };
         vec![
             main_group,
             wire::CreateGroupRequest { name: READER_GROUP.to_owned(), ..Default::default() },

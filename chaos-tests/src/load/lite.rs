@@ -57,7 +57,11 @@ impl Workload for Lite {
 
     fn group_requests(&self) -> Vec<wire::CreateGroupRequest> {
         let name = TOPIC.to_owned();
-        vec![wire::CreateGroupRequest { name, fifo: true, ..Default::default() }]
+        vec![wire::CreateGroupRequest {
+            name,
+            settings: Some(wire::GroupSettings { fifo: Some(true), ..Default::default() }),
+            ..Default::default()
+        }]
     }
 
     fn start(&self, context: &Context) -> JoinSet<()> {

@@ -146,7 +146,10 @@ pub trait Workload: Send + Sync {
     fn topic_requests(&self) -> Vec<wire::CreateTopicRequest> {
         let request = |name| wire::CreateTopicRequest {
             name,
-            message_types: vec![self.message_type().into()],
+            settings: Some(wire::TopicSettings {
+                message_types: vec![self.message_type().into()],
+                ..Default::default()
+            }),
             ..Default::default()
         };
         self.topics().into_iter().map(request).collect()

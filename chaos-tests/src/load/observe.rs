@@ -111,7 +111,9 @@ async fn read_topic(
         .iter()
         .map(|queue| (String::new(), queue.queue_id, queue.min_offset, queue.max_offset));
     let mut queues: Vec<_> = ordinary.collect();
-    if described.topic.is_some_and(|topic| topic.message_types.contains(&MessageType::Lite.into()))
+    if described
+        .topic
+        .is_some_and(|topic| topic.settings().message_types.contains(&MessageType::Lite.into()))
     {
         let lite_topics = lite_topics(admin_address, topic).await?.into_iter();
         queues.extend(

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use futures::{StreamExt, TryStreamExt};
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
-use raftmq_proto::raftmq::{Backoff, CreateGroupRequest};
+use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings};
 use raftmq_proto::v2::{Code, MessageType};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -73,7 +73,10 @@ pub async fn failed_messages_are_retried_then_dead_lettered(
     if !ctx.client.is_remoting() {
         backoff_ms = vec![1_000, 2_000];
         let backoff = Some(Backoff { delays_ms: backoff_ms.clone(), ..Default::default() });
-        let settings = CreateGroupRequest { max_attempts: 3, backoff, ..Default::default() };
+        let settings = CreateGroupRequest {
+            settings: Some(GroupSettings { max_attempts: Some(3), backoff, ..Default::default() }),
+            ..Default::default()
+        };
         ctx.group("group", settings).await?;
     }
     let failing = json!({ "failures": { "once": 1, "always": 99 }, "retries_max": 1 });
@@ -111,7 +114,10 @@ pub async fn unacked_messages_are_redelivered_then_dead_lettered(
     let driver = ctx.driver;
     let topic = ctx.topic(8).await?;
     let consumer = ctx.name("consumer");
-    let settings = CreateGroupRequest { max_attempts: 2, ..Default::default() };
+    let settings = CreateGroupRequest {
+        settings: Some(GroupSettings { max_attempts: Some(2), ..Default::default() }),
+        ..Default::default()
+    };
     let group = ctx.group("group", settings).await?;
     driver.consumer(&consumer, &group, &topic, json!({ "kind": "simple" })).await?;
     let sent: Vec<String> = (0..COUNT).map(|number| number.to_string()).collect();

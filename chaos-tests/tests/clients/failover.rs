@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Driver, sorted_bodies};
 use raftmq_chaos_tests::{eventually, report_measurement};
-use raftmq_proto::raftmq::{CreateTopicRequest, RouteMember};
+use raftmq_proto::raftmq::{CreateTopicRequest, RouteMember, TopicSettings};
 use raftmq_proto::remoting::route;
 use raftmq_proto::v2::MessageType;
 use serde_json::json;
@@ -165,7 +165,10 @@ async fn fifo_sends_survive_a_kill(ctx: &TestContext<'_>, distance: usize) -> an
     let (mut cluster, driver) = start(ctx).await?;
     let topic = CreateTopicRequest {
         name: ctx.name("topic"),
-        message_types: vec![MessageType::Fifo.into()],
+        settings: Some(TopicSettings {
+            message_types: vec![MessageType::Fifo.into()],
+            ..Default::default()
+        }),
         ..Default::default()
     };
     cluster.create_with(std::slice::from_ref(&topic), &[]).await?;

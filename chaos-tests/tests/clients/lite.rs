@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, bodies_in_order};
 use raftmq_chaos_tests::eventually;
-use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest};
+use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest, GroupSettings, TopicSettings};
 use raftmq_proto::v2::{Code, MessageType};
 use serde_json::{Value, json};
 
@@ -156,7 +156,10 @@ pub async fn suspended_lite_topic_does_not_block_others(
 pub async fn lite_topics_have_quotas(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     // Use one-character names, because the Python client subscribes to each character of a name
     // separately.
-    let settings = CreateGroupRequest { lite_subscriptions_max: 2, ..Default::default() };
+    let settings = CreateGroupRequest {
+        settings: Some(GroupSettings { lite_subscriptions_max: Some(2), ..Default::default() }),
+        ..Default::default()
+    };
     let driver = ctx.driver;
     let (topic, group) = SCOPE.prepare(ctx, settings).await?;
     let consumer = ctx.lite_consumer("consumer", &group, &topic).await?;
@@ -169,7 +172,14 @@ pub async fn lite_topics_have_quotas(ctx: &TestContext<'_>) -> anyhow::Result<()
     subscribe(ctx, &consumer, "b").await?;
 
     let message_types = vec![MessageType::Lite.into()];
-    let settings = CreateTopicRequest { lite_topics_max: 2, message_types, ..Default::default() };
+    let settings = CreateTopicRequest {
+        settings: Some(TopicSettings {
+            lite_topics_max: Some(2),
+            message_types,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
     let small = ctx.create_topic("small", settings).await?;
     SCOPE.send(ctx, &small, &["r-0", "g-0"]).await?;
     let third = SCOPE.send(ctx, &small, &["b-0"]).await;
@@ -182,7 +192,10 @@ pub async fn lite_topics_have_quotas(ctx: &TestContext<'_>) -> anyhow::Result<()
 pub async fn latest_subscriber_owns_an_exclusive_lite_topic(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let exclusive = CreateGroupRequest { lite_exclusive: true, ..Default::default() };
+    let exclusive = CreateGroupRequest {
+        settings: Some(GroupSettings { lite_exclusive: Some(true), ..Default::default() }),
+        ..Default::default()
+    };
     let driver = ctx.driver;
     let (topic, group) = SCOPE.prepare(ctx, exclusive).await?;
     let one = ctx.lite_consumer("one", &group, &topic).await?;

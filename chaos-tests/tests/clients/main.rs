@@ -369,7 +369,10 @@ impl TestContext<'_> {
         types: &[MessageType],
     ) -> anyhow::Result<String> {
         let message_types = types.iter().copied().map(Into::into).collect();
-        let topic = wire::CreateTopicRequest { message_types, ..Default::default() };
+        let topic = wire::CreateTopicRequest {
+            settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+            ..Default::default()
+        };
         self.create_topic(suffix, topic).await
     }
 

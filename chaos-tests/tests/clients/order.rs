@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
 use raftmq_chaos_tests::driver_workload::ensure_one_reader;
 use raftmq_chaos_tests::eventually;
-use raftmq_proto::raftmq::{Backoff, CreateGroupRequest};
+use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings};
 use raftmq_proto::v2::MessageType;
 use serde_json::{Value, json};
 
@@ -35,14 +35,15 @@ impl OrderingScope {
     pub async fn prepare(
         self,
         ctx: &TestContext<'_>,
-        group: CreateGroupRequest,
+        mut group: CreateGroupRequest,
     ) -> anyhow::Result<(String, String)> {
         let types = match self {
             Self::MessageGroup => MessageType::Fifo,
             Self::LiteTopic => MessageType::Lite,
         };
         let topic = ctx.topic_with_types("topic", &[types]).await?;
-        let group = ctx.group("group", CreateGroupRequest { fifo: true, ..group }).await?;
+        group.settings_mut().fifo = Some(true);
+        let group = ctx.group("group", group).await?;
         ctx.driver.producer(&ctx.name("producer"), &topic, json!({})).await?;
         Ok((topic, group))
     }
@@ -147,7 +148,10 @@ pub async fn message_groups_keep_their_order(ctx: &TestContext<'_>) -> anyhow::R
     tokio::try_join!(member(&one), member(&two))?;
     ensure_order(&merged_events(driver, &[&one, &two]), &COLOURS)?;
 
-    let fifo = CreateGroupRequest { fifo: true, ..Default::default() };
+    let fifo = CreateGroupRequest {
+        settings: Some(GroupSettings { fifo: Some(true), ..Default::default() }),
+        ..Default::default()
+    };
     let other = ctx.name("other");
     let group = ctx.group("other-group", fifo).await?;
     driver.consumer(&other, &group, &topic, json!({})).await?;
@@ -205,7 +209,10 @@ pub async fn check_dead_lettering_unblocks_the_scope(
 ) -> anyhow::Result<()> {
     let driver = ctx.driver;
     let backoff = Some(Backoff { delays_ms: vec![3_000], ..Default::default() });
-    let settings = CreateGroupRequest { max_attempts: 3, backoff, ..Default::default() };
+    let settings = CreateGroupRequest {
+        settings: Some(GroupSettings { max_attempts: Some(3), backoff, ..Default::default() }),
+        ..Default::default()
+    };
     let (topic, group) = scope.prepare(ctx, settings).await?;
     let failing = json!({ "failures": { "red-0": 99 } });
     // The Go client continues with the next message of a response when one fails. To test that

@@ -10,7 +10,8 @@ use clap::{ArgGroup, Subcommand};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{
-    Backoff, ConsumerGroup, DeleteGroupRequest, ListGroupsRequest, Start, UpdateGroupRequest,
+    Backoff, ConsumerGroup, DeleteGroupRequest, GroupSettings, ListGroupsRequest, Start,
+    UpdateGroupRequest,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -116,13 +117,16 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
         } => {
             let request = UpdateGroupRequest {
                 name,
-                receive_rate_max: max_receive_rate,
-                max_attempts,
-                backoff,
-                lite_subscriptions_max: max_lite_subscriptions,
-                keep_locks,
-                broadcasting_disabled: broadcasting.map(|is_allowed| !is_allowed),
-                paused,
+                settings: Some(GroupSettings {
+                    receive_rate_max: max_receive_rate,
+                    max_attempts,
+                    backoff,
+                    lite_subscriptions_max: max_lite_subscriptions,
+                    keep_locks,
+                    broadcasting_disabled: broadcasting.map(|is_allowed| !is_allowed),
+                    paused,
+                    ..Default::default()
+                }),
             };
             let group = admin.call(request, AdminClient::update_group).await?;
             output.print(&GroupView::from(group), |group| {
@@ -200,18 +204,19 @@ struct GroupView {
 
 impl From<ConsumerGroup> for GroupView {
     fn from(group: ConsumerGroup) -> Self {
+        let settings = group.settings.unwrap_or_default();
         Self {
             name: group.name,
-            max_attempts: group.max_attempts,
-            fifo: group.fifo,
-            paused: group.paused,
-            start: position_text(group.start.unwrap_or_default()),
-            backoff: group.backoff.map(BackoffView::from),
-            receive_rate_max: group.receive_rate_max,
-            lite_subscriptions_max: group.lite_subscriptions_max,
-            lite_exclusive: group.lite_exclusive,
-            keep_locks: group.keep_locks,
-            broadcasting: !group.broadcasting_disabled,
+            max_attempts: settings.max_attempts(),
+            fifo: settings.fifo(),
+            paused: settings.paused(),
+            start: position_text(settings.start.unwrap_or_default()),
+            backoff: settings.backoff.clone().map(BackoffView::from),
+            receive_rate_max: settings.receive_rate_max(),
+            lite_subscriptions_max: settings.lite_subscriptions_max(),
+            lite_exclusive: settings.lite_exclusive(),
+            keep_locks: settings.keep_locks(),
+            broadcasting: !settings.broadcasting_disabled(),
             created: output::time_ms(group.created_ms),
         }
     }

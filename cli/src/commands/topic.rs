@@ -8,7 +8,7 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
-    ListTopicsRequest, QueueRange, Topic, TopicPermission, UndeleteTopicRequest,
+    ListTopicsRequest, QueueRange, Topic, TopicPermission, TopicSettings, UndeleteTopicRequest,
     UpdateTopicRequest,
 };
 use raftmq_proto::v2::MessageType;
@@ -192,14 +192,22 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
             let request = CreateTopicRequest {
                 name: create.name,
                 queue_count: create.queues,
-                message_types: create.kind.message_types().iter().copied().map(i32::from).collect(),
-                retention_ms: create.retention.map_or(0, ms),
-                send_rate_max: create.max_send_rate,
-                compacted: create.kind == TopicType::Compacted,
-                lite_topics_max: create.max_lite_topics.unwrap_or_default(),
-                lite_expiration_ms: create.lite_expiration.map_or(0, ms),
-                permission: TopicPermission::ReadWrite.into(),
                 validate_only: false,
+                settings: Some(TopicSettings {
+                    message_types: create
+                        .kind
+                        .message_types()
+                        .iter()
+                        .copied()
+                        .map(i32::from)
+                        .collect(),
+                    retention_ms: Some(create.retention.map_or(0, ms)),
+                    send_rate_max: Some(create.max_send_rate),
+                    compacted: Some(create.kind == TopicType::Compacted),
+                    lite_topics_max: Some(create.max_lite_topics.unwrap_or_default()),
+                    lite_expiration_ms: Some(create.lite_expiration.map_or(0, ms)),
+                    ..Default::default()
+                }),
             };
             let created = admin.call(request, AdminClient::create_topic).await?;
             output.print(&TopicView::from(created), created_text)
@@ -208,12 +216,15 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
             let request = UpdateTopicRequest {
                 execute: true,
                 name: update.name,
-                send_rate_max: update.max_send_rate,
                 queue_count: update.queues,
-                retention_ms: update.retention.map(ms),
-                lite_topics_max: update.max_lite_topics,
-                lite_expiration_ms: update.lite_expiration.map(ms),
-                permission: update.permission.map(i32::from),
+                settings: Some(TopicSettings {
+                    send_rate_max: update.max_send_rate,
+                    retention_ms: update.retention.map(ms),
+                    lite_topics_max: update.max_lite_topics,
+                    lite_expiration_ms: update.lite_expiration.map(ms),
+                    permission: update.permission.map(i32::from),
+                    ..Default::default()
+                }),
             };
             if !update.confirm.execute {
                 confirm_update(&request, update.confirm, &admin, output).await?;
@@ -271,7 +282,8 @@ async fn confirm_update(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     // The broker applies any other update immediately.
-    if request.retention_ms.max(request.lite_expiration_ms).unwrap_or(0) == 0 {
+    if request.settings().retention_ms.max(request.settings().lite_expiration_ms).unwrap_or(0) == 0
+    {
         return Ok(());
     }
     let preview = UpdateTopicRequest { execute: false, ..request.clone() };
@@ -338,26 +350,28 @@ struct QueueView {
 
 impl From<Topic> for TopicView {
     fn from(topic: Topic) -> Self {
+        let settings = topic.settings.unwrap_or_default();
         let lite = LiteView {
             topic_count: topic.lite_topic_count,
-            topics_max: topic.lite_topics_max,
-            expiration_ms: topic.lite_expiration_ms,
+            topics_max: settings.lite_topics_max(),
+            expiration_ms: settings.lite_expiration_ms(),
         };
-        let lite = topic.message_types().any(|kind| kind == MessageType::Lite).then_some(lite);
-        let message_types: Vec<_> = topic.message_types().map(|kind| kind.as_str_name()).collect();
+        let lite = settings.message_types().any(|kind| kind == MessageType::Lite).then_some(lite);
+        let message_types: Vec<_> =
+            settings.message_types().map(|kind| kind.as_str_name()).collect();
         Self {
             message_type: match &*message_types {
-                _ if topic.compacted => "COMPACTED".to_owned(),
+                _ if settings.compacted() => "COMPACTED".to_owned(),
                 [one] => one.to_string(),
                 _ => "MIXED".to_owned(),
             },
             message_types,
-            permission: topic.permission().name(),
+            permission: settings.permission().name(),
             name: topic.name,
             queue_count: topic.total_queue_count,
             queues_per_broker_group: topic.queue_count,
-            send_rate_max: topic.send_rate_max,
-            retention_ms: (topic.retention_ms > 0).then_some(topic.retention_ms),
+            send_rate_max: settings.send_rate_max(),
+            retention_ms: settings.retention_ms.filter(|retention_ms| *retention_ms > 0),
             lite,
             created: output::time_ms(topic.created_ms),
         }
@@ -524,7 +538,14 @@ mod tests {
     fn view(kind: TopicType) -> TopicView {
         let message_types = kind.message_types().iter().copied().map(i32::from).collect();
         let compacted = kind == TopicType::Compacted;
-        TopicView::from(Topic { message_types, compacted, ..Topic::default() })
+        TopicView::from(Topic {
+            settings: Some(TopicSettings {
+                message_types,
+                compacted: Some(compacted),
+                ..Default::default()
+            }),
+            ..Topic::default()
+        })
     }
 
     #[test]

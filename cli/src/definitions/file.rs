@@ -7,8 +7,8 @@ use std::{env, fs};
 use raftmq_proto::limits::{POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
-    Backoff, ConsumerGroup, CreateGroupRequest, CreateTopicRequest, Policy, Secret, Start, Topic,
-    TopicPermission, TopicRecord, User,
+    Backoff, ConsumerGroup, CreateGroupRequest, CreateTopicRequest, GroupSettings, Policy, Secret,
+    Start, Topic, TopicPermission, TopicRecord, TopicSettings, User,
 };
 use raftmq_proto::route::QUEUES_DEFAULT;
 use raftmq_proto::v2::MessageType;
@@ -190,18 +190,18 @@ impl Default for TopicDefinition {
 
 impl From<Topic> for TopicDefinition {
     fn from(topic: Topic) -> Self {
-        let message_types = topic.message_types().collect();
+        let message_types = topic.settings().message_types().collect();
         Self {
-            types: Text(Types { message_types, compacted: topic.compacted }),
+            types: Text(Types { message_types, compacted: topic.settings().compacted() }),
             queues: topic.queue_count,
-            retention: Text(Millis(topic.retention_ms)),
-            max_send_rate: topic.send_rate_max,
-            permission: Text(topic.permission()),
-            max_lite_topics: match topic.lite_topics_max {
+            retention: Text(Millis(topic.settings().retention_ms())),
+            max_send_rate: topic.settings().send_rate_max(),
+            permission: Text(topic.settings().permission()),
+            max_lite_topics: match topic.settings().lite_topics_max() {
                 0 => Self::default().max_lite_topics,
                 count => count,
             },
-            lite_expiration: Text(Millis(topic.lite_expiration_ms)),
+            lite_expiration: Text(Millis(topic.settings().lite_expiration_ms())),
         }
     }
 }
@@ -222,40 +222,48 @@ impl TopicDefinition {
         CreateTopicRequest {
             name: name.to_owned(),
             queue_count: self.queues,
-            message_types: message_types.iter().copied().map(i32::from).collect(),
-            retention_ms: self.retention.0.0,
-            send_rate_max: self.max_send_rate,
-            lite_topics_max: if has_lite_limit { self.max_lite_topics } else { 0 },
-            lite_expiration_ms: self.lite_expiration.0.0,
-            compacted: *compacted,
-            permission: self.permission.0.into(),
             validate_only,
+            settings: Some(TopicSettings {
+                message_types: message_types.iter().copied().map(i32::from).collect(),
+                retention_ms: Some(self.retention.0.0),
+                send_rate_max: Some(self.max_send_rate),
+                lite_topics_max: Some(if has_lite_limit { self.max_lite_topics } else { 0 }),
+                lite_expiration_ms: Some(self.lite_expiration.0.0),
+                compacted: Some(*compacted),
+                permission: Some(self.permission.0.into()),
+            }),
         }
     }
 }
 
 impl Default for GroupDefinition {
     fn default() -> Self {
-        Self::from(ConsumerGroup { max_attempts: ATTEMPTS_DEFAULT, ..ConsumerGroup::default() })
+        Self::from(ConsumerGroup {
+            settings: Some(GroupSettings {
+                max_attempts: Some(ATTEMPTS_DEFAULT),
+                ..Default::default()
+            }),
+            ..ConsumerGroup::default()
+        })
     }
 }
 
 impl From<ConsumerGroup> for GroupDefinition {
     fn from(group: ConsumerGroup) -> Self {
         Self {
-            fifo: group.fifo,
-            start: Text(group.start.unwrap_or_default()),
-            max_attempts: group.max_attempts,
-            backoff: Text(group.backoff.unwrap_or_default()),
-            max_receive_rate: group.receive_rate_max,
-            max_lite_subscriptions: match group.lite_subscriptions_max {
+            fifo: group.settings().fifo(),
+            start: Text(group.settings().start.unwrap_or_default()),
+            max_attempts: group.settings().max_attempts(),
+            backoff: Text(group.settings().backoff.clone().unwrap_or_default()),
+            max_receive_rate: group.settings().receive_rate_max(),
+            max_lite_subscriptions: match group.settings().lite_subscriptions_max() {
                 0 => LITE_SUBSCRIPTIONS_DEFAULT,
                 count => count,
             },
-            lite_exclusive: group.lite_exclusive,
-            keep_locks: group.keep_locks,
-            broadcasting: !group.broadcasting_disabled,
-            paused: group.paused,
+            lite_exclusive: group.settings().lite_exclusive(),
+            keep_locks: group.settings().keep_locks(),
+            broadcasting: !group.settings().broadcasting_disabled(),
+            paused: group.settings().paused(),
         }
     }
 }
@@ -275,17 +283,20 @@ impl GroupDefinition {
     pub fn create_request(&self, name: &str, validate_only: bool) -> CreateGroupRequest {
         CreateGroupRequest {
             name: name.to_owned(),
-            max_attempts: self.max_attempts,
-            fifo: self.fifo,
-            start: Some(self.start.0),
-            backoff: Some(self.backoff.0.clone()).filter(|backoff| *backoff != Backoff::default()),
-            receive_rate_max: self.max_receive_rate,
-            lite_subscriptions_max: self.max_lite_subscriptions,
-            lite_exclusive: self.lite_exclusive,
-            paused: self.paused,
-            keep_locks: self.keep_locks,
-            broadcasting_disabled: !self.broadcasting,
             validate_only,
+            settings: Some(GroupSettings {
+                max_attempts: Some(self.max_attempts),
+                fifo: Some(self.fifo),
+                start: Some(self.start.0),
+                backoff: Some(self.backoff.0.clone())
+                    .filter(|backoff| *backoff != Backoff::default()),
+                receive_rate_max: Some(self.max_receive_rate),
+                lite_subscriptions_max: Some(self.max_lite_subscriptions),
+                lite_exclusive: Some(self.lite_exclusive),
+                paused: Some(self.paused),
+                keep_locks: Some(self.keep_locks),
+                broadcasting_disabled: Some(!self.broadcasting),
+            }),
         }
     }
 }

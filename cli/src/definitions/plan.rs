@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    CreateGroupRequest, CreateTopicRequest, CreateUserRequest, UpdateGroupRequest,
-    UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
+    CreateGroupRequest, CreateTopicRequest, CreateUserRequest, GroupSettings, TopicSettings,
+    UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
 };
 use raftmq_proto::v2::MessageType;
 use serde::Serialize;
@@ -137,16 +137,20 @@ async fn plan_topic(
     }
     let request = UpdateTopicRequest {
         name: name.to_owned(),
-        send_rate_max: changed(from.max_send_rate, to.max_send_rate),
         queue_count: changed(from.queues, to.queues),
-        retention_ms: changed(from.retention.0.0, to.retention.0.0),
-        lite_topics_max: changed(from.max_lite_topics, to.max_lite_topics),
-        lite_expiration_ms: changed(from.lite_expiration.0.0, to.lite_expiration.0.0),
-        permission: changed(from.permission.0, to.permission.0).map(i32::from),
         execute: false,
+        settings: Some(TopicSettings {
+            send_rate_max: changed(from.max_send_rate, to.max_send_rate),
+            retention_ms: changed(from.retention.0.0, to.retention.0.0),
+            lite_topics_max: changed(from.max_lite_topics, to.max_lite_topics),
+            lite_expiration_ms: changed(from.lite_expiration.0.0, to.lite_expiration.0.0),
+            permission: changed(from.permission.0, to.permission.0).map(i32::from),
+            ..Default::default()
+        }),
     };
     // The server previews only a request that sets one of these times, and applies any other.
-    let has_preview = request.retention_ms.max(request.lite_expiration_ms) > Some(0);
+    let has_preview =
+        request.settings().retention_ms.max(request.settings().lite_expiration_ms) > Some(0);
     if has_preview && change.errors.is_empty() {
         let preview = admin.call(request.clone(), AdminClient::update_topic).await;
         if let Some(preview) = change.check(preview)? {
@@ -170,13 +174,19 @@ async fn plan_group(
         None => Request::CreateGroup(to.create_request(name, false)),
         Some(from) => Request::UpdateGroup(UpdateGroupRequest {
             name: name.to_owned(),
-            receive_rate_max: changed(from.max_receive_rate, to.max_receive_rate),
-            max_attempts: changed(from.max_attempts, to.max_attempts),
-            backoff: changed(&from.backoff.0, &to.backoff.0).cloned(),
-            lite_subscriptions_max: changed(from.max_lite_subscriptions, to.max_lite_subscriptions),
-            paused: changed(from.paused, to.paused),
-            keep_locks: changed(from.keep_locks, to.keep_locks),
-            broadcasting_disabled: changed(!from.broadcasting, !to.broadcasting),
+            settings: Some(GroupSettings {
+                receive_rate_max: changed(from.max_receive_rate, to.max_receive_rate),
+                max_attempts: changed(from.max_attempts, to.max_attempts),
+                backoff: changed(&from.backoff.0, &to.backoff.0).cloned(),
+                lite_subscriptions_max: changed(
+                    from.max_lite_subscriptions,
+                    to.max_lite_subscriptions,
+                ),
+                paused: changed(from.paused, to.paused),
+                keep_locks: changed(from.keep_locks, to.keep_locks),
+                broadcasting_disabled: changed(!from.broadcasting, !to.broadcasting),
+                ..Default::default()
+            }),
         }),
     });
     Ok(change)

@@ -119,14 +119,14 @@ impl Collector {
         }
         let topics = admin.call(ListTopicsRequest::default(), AdminClient::list_topics).await;
         for topic in topics.unwrap_or_default().topics {
-            if topic.permission() != TopicPermission::ReadWrite {
-                let permission = topic.permission().name();
+            if topic.settings().permission() != TopicPermission::ReadWrite {
+                let permission = topic.settings().permission().name();
                 found.insert(format!("topic {} has permission {permission}", topic.name));
             }
         }
         let groups = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
         let groups = groups.unwrap_or_default().groups.into_iter();
-        let paused = groups.filter(|group| group.paused);
+        let paused = groups.filter(|group| group.settings().paused());
         found.extend(paused.map(|group| format!("consumer group {} is paused", group.name)));
         found
     }

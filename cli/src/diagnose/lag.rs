@@ -147,7 +147,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
             "raftmq message peek {topic} --queue {queue_id} --offset {commit_offset} --count 1{broker_group_flag}"
         )
     };
-    if group.paused {
+    if group.settings().paused() {
         let resume = format!("raftmq group update {} --paused false", shell_quote(name));
         return Finding::new(format!("{name} is paused"), resume);
     }
@@ -195,7 +195,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
         let cause = format!("messages are not delivered: {}", described.block_reason);
         return Finding::new(cause, "raftmq cluster status");
     }
-    let limit = group.receive_rate_max;
+    let limit = group.settings().receive_rate_max();
     if is_at_rate_limit(rates.consumed, limit) {
         return Finding::new(
             format!("{name} has reached its receive rate limit of {limit} messages/s"),
@@ -209,7 +209,8 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
     // `held_count` counts deferred messages, which the broker has skipped and will deliver later.
     // In FIFO consumer groups and lite topics, it defers messages to preserve order. Elsewhere, it
     // defers only those that match the filter of another consumer in the group.
-    let in_order = group.fifo || described.progress.iter().any(|queue| queue.lite_topic_count > 0);
+    let in_order = group.settings().fifo()
+        || described.progress.iter().any(|queue| queue.lite_topic_count > 0);
     if !in_order && lag.held_count * 2 >= lag.lag_count {
         let cause = format!(
             "{} for consumers with another filter: start a consumer for each of the group's \
@@ -386,7 +387,9 @@ mod tests {
 
     #[test]
     fn restrictions_are_diagnosed() {
-        let paused = diagnose_after(|described| described.group.as_mut().unwrap().paused = true);
+        let paused = diagnose_after(|described| {
+            described.group.as_mut().unwrap().settings_mut().paused = Some(true)
+        });
         assert_eq!(paused.fix, "raftmq group update readers --paused false");
         let unreadable =
             diagnose_after(|group| group.unreadable_topics = vec!["orders".to_owned()]);
@@ -431,7 +434,7 @@ mod tests {
         assert!(found.problem.starts_with("1 of 1 message in flight is a redelivery"), "{found:?}");
         let deferred = |fifo| {
             diagnose_after(|group| {
-                group.group.as_mut().unwrap().fifo = fifo;
+                group.group.as_mut().unwrap().settings_mut().fifo = Some(fifo);
                 group.progress = vec![queue(1100, [10, 1, 0, 90])];
             })
         };
@@ -505,7 +508,9 @@ mod tests {
 
     #[test]
     fn rate_limit_and_full_disk_are_diagnosed() {
-        let found = diagnose_after(|group| group.group.as_mut().unwrap().receive_rate_max = 21);
+        let found = diagnose_after(|group| {
+            group.group.as_mut().unwrap().settings_mut().receive_rate_max = Some(21)
+        });
         assert_eq!(found.fix, "raftmq group update readers --max-receive-rate 42");
         let found = diagnose_after(|group| {
             group.block_reason = "the disk of node 1 is nearly full".to_owned()

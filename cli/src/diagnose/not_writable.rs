@@ -5,7 +5,6 @@ use std::time::Duration;
 use raftmq_client::{AdminError, RpcError};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{ClusterStatusResponse, DescribeTopicResponse, User};
-use raftmq_proto::route::is_ordered;
 use raftmq_proto::v2::{Code, MessageType};
 
 use super::{Finding, doctor_command, is_at_rate_limit, per_second};
@@ -50,6 +49,7 @@ pub struct Sender {
 
 /// The result of a `DescribeTopic` request to the leader.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a diagnosis holds only two samples")]
 pub enum TopicSample {
     Topic(DescribeTopicResponse),
     Missing,
@@ -74,7 +74,7 @@ impl TopicSample {
         let Self::Topic(DescribeTopicResponse { topic: Some(topic), .. }) = self else {
             return false;
         };
-        is_ordered(&topic.message_types, topic.compacted)
+        topic.settings().is_ordered()
     }
 
     fn message_count(&self) -> u64 {
@@ -155,11 +155,11 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
         }
     };
     let topic = described.topic.clone().unwrap_or_default();
-    if !topic.permission().is_writable() {
+    if !topic.settings().permission().is_writable() {
         return Finding::new(
             format!(
                 "the permission of {name} is {}: sends are rejected",
-                topic.permission().name()
+                topic.settings().permission().name()
             ),
             format!("raftmq topic update {quoted_name} --permission read-write"),
         );
@@ -183,7 +183,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
             doctor_command(endpoint),
         );
     }
-    let limit = topic.send_rate_max;
+    let limit = topic.settings().send_rate_max();
     if is_at_rate_limit(rate, limit) {
         return Finding::new(
             format!("{name} has reached its send rate limit of {limit} messages/s"),
@@ -194,7 +194,7 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
         );
     }
     let count = topic.lite_topic_count;
-    let max = topic.lite_topics_max;
+    let max = topic.settings().lite_topics_max();
     if max > 0 && count >= u64::from(max) {
         return Finding::new(
             format!(
@@ -213,10 +213,10 @@ fn find_cause(observations: &Observations, rate: f64) -> Finding {
             doctor_command(&endpoints),
         );
     }
-    let types = topic.message_types().map(|kind| kind.as_str_name().to_lowercase());
+    let types = topic.settings().message_types().map(|kind| kind.as_str_name().to_lowercase());
     let types = types.collect::<Vec<_>>().join(", ");
-    let restriction = match topic.message_types().eq([MessageType::Normal]) {
-        _ if topic.compacted => "each message needs exactly one key",
+    let restriction = match topic.settings().message_types().eq([MessageType::Normal]) {
+        _ if topic.settings().compacted() => "each message needs exactly one key",
         true => "messages with a message group, a delay, a priority or a transaction are rejected",
         false => "other types are rejected",
     };
@@ -247,14 +247,23 @@ fn unreachable_endpoints(observations: &Observations) -> Option<String> {
 mod tests {
     use raftmq_proto::raftmq::RaftRole;
     use raftmq_proto::raftmq::node_status_response::Membership;
-    use raftmq_proto::raftmq::{MemberStatus, NodeStatusResponse, Policy, QueueRange, Topic};
+    use raftmq_proto::raftmq::{
+        MemberStatus, NodeStatusResponse, Policy, QueueRange, Topic, TopicSettings,
+    };
 
     use super::*;
 
     fn described(max_offset: u64) -> DescribeTopicResponse {
         let message_types = vec![MessageType::Normal.into()];
         DescribeTopicResponse {
-            topic: Some(Topic { message_types, send_rate_max: 100, ..Topic::default() }),
+            topic: Some(Topic {
+                settings: Some(TopicSettings {
+                    message_types,
+                    send_rate_max: Some(100),
+                    ..Default::default()
+                }),
+                ..Topic::default()
+            }),
             queues: vec![QueueRange { max_offset, ..QueueRange::default() }],
             ..DescribeTopicResponse::default()
         }
@@ -332,8 +341,11 @@ mod tests {
         );
         let full = || {
             let mut full = described(560);
-            full.topic =
-                Some(Topic { lite_topic_count: 9, lite_topics_max: 9, ..Topic::default() });
+            full.topic = Some(Topic {
+                lite_topic_count: 9,
+                settings: Some(TopicSettings { lite_topics_max: Some(9), ..Default::default() }),
+                ..Topic::default()
+            });
             TopicSample::Topic(full)
         };
         assert_eq!(
@@ -404,7 +416,10 @@ mod tests {
     fn only_ordered_topics_live_in_a_single_broker_group() {
         let is_in_one_broker_group = |message_type: MessageType| {
             let message_types = vec![message_type.into()];
-            let topic = Some(Topic { message_types, ..Topic::default() });
+            let topic = Some(Topic {
+                settings: Some(TopicSettings { message_types, ..Default::default() }),
+                ..Topic::default()
+            });
             TopicSample::Topic(DescribeTopicResponse { topic, ..described(0) })
                 .is_in_one_broker_group()
         };

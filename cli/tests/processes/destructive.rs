@@ -68,7 +68,7 @@ fn nothing_is_lost_without_a_confirmation() {
     }
     for request in [
         "DELETE /v1/topics/orders",
-        "PATCH /v1/topics/orders?retention_ms=1",
+        "PATCH /v1/topics/orders?settings.retention_ms=1",
         "DELETE /v1/groups/billing",
         "POST /v1/groups/billing/offsets?topic=orders&offset=5",
         "POST /v1/dead-letters/billing/purge",

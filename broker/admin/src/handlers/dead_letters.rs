@@ -131,7 +131,7 @@ fn redrive_target(
     let state = node.state.read();
     // Skip compacted topics, which may have a newer message for the key, and topics that have moved
     // to another broker group.
-    let is_eligible = |topic: &&Topic| !topic.record.compacted && topic.moved_to == 0;
+    let is_eligible = |topic: &&Topic| !topic.record.settings().compacted() && topic.moved_to == 0;
     let topic = state.topic(&found.origin).filter(is_eligible)?;
     if topic.is_lite() {
         let topic_id = topic.id();

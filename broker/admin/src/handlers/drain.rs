@@ -120,8 +120,9 @@ async fn forget(node: &Node, name: String) -> Result<(), Status> {
 
 /// Returns the FIFO topics that belong to this broker group.
 fn fifo_topics(node: &Node) -> Vec<Arc<wire::TopicRecord>> {
-    let is_local_fifo =
-        |topic: &Topic| topic.is_ordered() && !topic.record.compacted && topic.is_local();
+    let is_local_fifo = |topic: &Topic| {
+        topic.is_ordered() && !topic.record.settings().compacted() && topic.is_local()
+    };
     node.state.filter_map_topics(|topic| is_local_fifo(topic).then(|| topic.record.clone()))
 }
 
@@ -321,7 +322,7 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
             dead_letter_count += count;
             return None;
         }
-        if topic.record.compacted {
+        if topic.record.settings().compacted() {
             compacted_topics.extend((count > 0).then(|| topic.record.name.clone()));
             return None;
         }
@@ -368,8 +369,10 @@ mod tests {
         Command::CreateTopic(wire::CreateTopic {
             name: name.to_owned(),
             queue_count: 1,
-            message_types: vec![MessageType::Fifo.into()],
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                message_types: vec![MessageType::Fifo.into()],
+                ..Default::default()
+            }),
         })
     }
 
@@ -484,7 +487,10 @@ mod tests {
         node.wait_for_leadership().await;
         let parent = wire::CreateTopic {
             name: "chats".to_owned(),
-            message_types: vec![MessageType::Lite.into()],
+            settings: Some(wire::TopicSettings {
+                message_types: vec![MessageType::Lite.into()],
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };

@@ -232,7 +232,7 @@ impl Search<'_> {
     }
 
     fn by_key(&self, key: &str) -> Result<(Vec<Found>, bool), Status> {
-        if self.topic.compacted {
+        if self.topic.settings().compacted() {
             let newest =
                 self.latest_for_key(key).filter(|(queue_id, ..)| self.includes_queue(*queue_id));
             let found = newest
@@ -420,7 +420,8 @@ pub(super) fn has_expired(
 ) -> bool {
     let state = node.state.read();
     let topic = state.topics.get(&topic_id);
-    let topic = topic.filter(|topic| !topic.record.compacted && !topic.is_dead_letter_topic());
+    let topic =
+        topic.filter(|topic| !topic.record.settings().compacted() && !topic.is_dead_letter_topic());
     let queue = topic.and_then(|topic| topic.queue(queue_id));
     state.lost_messages == 0 && queue.is_some_and(|queue| offset < queue.min)
 }

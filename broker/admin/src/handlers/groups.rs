@@ -33,22 +33,14 @@ pub async fn create(
     request: wire::CreateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
     names::validate_new_consumer_group(&request.name).map_err(invalid_argument)?;
-    check_start(request.start.as_ref())?;
-    check_backoff(request.backoff.as_ref())?;
-    let attempts = request.max_attempts;
-    let command = wire::CreateGroup {
-        max_attempts: validate_limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?,
-        name: request.name,
-        fifo: request.fifo,
-        start: request.start,
-        backoff: request.backoff,
-        receive_rate_max: request.receive_rate_max,
-        lite_subscriptions_max: lite_subscriptions(request.lite_subscriptions_max)?,
-        lite_exclusive: request.lite_exclusive,
-        keep_locks: request.keep_locks,
-        broadcasting_disabled: request.broadcasting_disabled,
-        paused: request.paused,
-    };
+    let mut settings = request.settings.unwrap_or_default();
+    check_start(settings.start.as_ref())?;
+    check_backoff(settings.backoff.as_ref())?;
+    let attempts = settings.max_attempts();
+    settings.max_attempts =
+        Some(validate_limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?);
+    settings.lite_subscriptions_max = Some(lite_subscriptions(settings.lite_subscriptions_max())?);
+    let command = wire::CreateGroup { name: request.name, settings: Some(settings) };
     if request.validate_only {
         return Ok(wire::ConsumerGroup::default());
     }
@@ -59,29 +51,40 @@ pub async fn update(
     node: &Node,
     request: wire::UpdateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
-    if request.max_attempts == Some(0) {
+    let mut settings = request.settings.unwrap_or_default();
+    if settings.max_attempts == Some(0) {
         return Err(Status::invalid_argument("the number of attempts must be at least 1"));
     }
-    validate_limit("max_attempts", request.max_attempts.unwrap_or(0), 0, ATTEMPTS_MAX)?;
+    validate_limit("max_attempts", settings.max_attempts(), 0, ATTEMPTS_MAX)?;
     // An empty backoff selects the default.
     check_backoff(
-        request.backoff.as_ref().filter(|backoff| **backoff != wire::Backoff::default()),
+        settings.backoff.as_ref().filter(|backoff| **backoff != wire::Backoff::default()),
     )?;
-    let update = wire::UpdateGroup {
-        name: request.name,
-        receive_rate_max: request.receive_rate_max,
-        max_attempts: request.max_attempts,
-        backoff: request.backoff,
-        lite_subscriptions_max: request
-            .lite_subscriptions_max
-            .map(lite_subscriptions)
-            .transpose()?,
-        keep_locks: request.keep_locks,
-        broadcasting_disabled: request.broadcasting_disabled,
-        paused: request.paused,
-    };
+    settings.lite_subscriptions_max =
+        settings.lite_subscriptions_max.map(lite_subscriptions).transpose()?;
+    check_immutable(node, &request.name, &settings)?;
+    let update = wire::UpdateGroup { name: request.name, settings: Some(settings) };
     let named = or_not_found(group_not_found(&update.name));
     Ok(to_wire(&propose_metadata_change(node, update).await.map_err(named)?))
+}
+
+/// Rejects an update that changes an immutable setting of an existing consumer group.
+fn check_immutable(node: &Node, name: &str, update: &wire::GroupSettings) -> Result<(), Status> {
+    let state = node.state.read();
+    let Some(current) = state.group(name).map(wire::GroupRecord::settings) else { return Ok(()) };
+    let setting = if update.fifo.is_some_and(|fifo| fifo != current.fifo()) {
+        "fifo"
+    } else if update.start.is_some_and(|start| start != current.start.unwrap_or_default()) {
+        "start"
+    } else if update.lite_exclusive.is_some_and(|exclusive| exclusive != current.lite_exclusive()) {
+        "lite_exclusive"
+    } else {
+        return Ok(());
+    };
+    Err(Status::failed_precondition(format!(
+        "the setting {setting} of consumer group {name} cannot be changed; omit it, or create \
+         another group"
+    )))
 }
 
 fn lite_subscriptions(value: u32) -> Result<u32, Status> {
@@ -210,7 +213,7 @@ pub async fn describe(
     });
     let unreadable_topics = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let topic = &state.topics.get(&ids.topic)?.record;
-        (!topic.permission().is_readable()).then(|| topic.name.clone())
+        (!topic.settings().permission().is_readable()).then(|| topic.name.clone())
     });
     let now_ms = log_time_ms(node);
     let term = node.leading_term().unwrap_or_default();
@@ -359,17 +362,8 @@ fn with_lag(
 fn to_wire(group: &wire::GroupRecord) -> wire::ConsumerGroup {
     wire::ConsumerGroup {
         name: group.name.clone(),
-        max_attempts: group.max_attempts,
-        fifo: group.fifo,
         created_ms: group.created_ms,
-        start: group.start,
-        backoff: group.backoff.clone(),
-        receive_rate_max: group.receive_rate_max,
-        lite_subscriptions_max: group.lite_subscriptions_max,
-        lite_exclusive: group.lite_exclusive,
-        keep_locks: group.keep_locks,
-        broadcasting_disabled: group.broadcasting_disabled,
-        paused: group.paused,
+        settings: group.settings.clone(),
     }
 }
 

@@ -409,7 +409,8 @@ impl Scan<'_> {
     /// Returns whether a subscription can create the group's cursor after existing messages. Such a
     /// command does not contain the offset.
     fn may_start_later(&self, group_id: GroupId, position: &QueuePosition) -> bool {
-        let start = self.node.state.read().groups.get(&group_id).and_then(|group| group.start);
+        let start =
+            self.node.state.read().groups.get(&group_id).and_then(|group| group.settings().start);
         state::is_lite(position.queue_id)
             || start.is_some_and(|start| start.kind() != wire::start::Kind::Earliest)
     }
@@ -447,7 +448,7 @@ impl Scan<'_> {
             && (!is_complete || is_later(history.last_redrive.get(&topic.id())));
         let is_untrimmed = topic.queues.iter().all(|queue| queue.min == QueueOffset(0));
         let is_retained = is_complete
-            && topic.record.retention_ms == 0
+            && topic.record.settings().retention_ms() == 0
             && history.last_topic_update < created
             && state.trimmed_before <= created;
         match (may_be_purged, is_untrimmed || is_retained) {

@@ -58,11 +58,13 @@ pub(super) fn of_topic_update(
     // A time of 0 is unlimited.
     let shorter =
         |new: Option<u64>, old: u64| new.filter(|&new| new > 0 && (old == 0 || new < old));
-    let retention_ms = match topic.retention_ms {
+    let retention_ms = match topic.settings().retention_ms() {
         0 => node.config.retention.as_millis() as u64,
         own_ms => own_ms,
     };
-    let mut impact = if let Some(retention_ms) = shorter(update.retention_ms, retention_ms) {
+    let mut impact = if let Some(retention_ms) =
+        shorter(update.settings().retention_ms, retention_ms)
+    {
         let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
         let since_ms = now_ms.saturating_sub(retention_ms);
         let first_kept = |(queue_id, queue)| {
@@ -73,7 +75,8 @@ pub(super) fn of_topic_update(
             cutoffs.get(queue_id.index()).copied().unwrap_or(queue.min)
         })
     } else {
-        let expiration_ms = shorter(update.lite_expiration_ms, topic.lite_expiration_ms)?;
+        let expiration_ms =
+            shorter(update.settings().lite_expiration_ms, topic.settings().lite_expiration_ms())?;
         of_messages(node, topic_id, &|state, topic, queue_id, queue| {
             let touched_ms = topic.lite.get(queue_id).map_or(now_ms, |lite| lite.touched_ms);
             let mut consumers = state.consumer_states.for_topic(topic_id);

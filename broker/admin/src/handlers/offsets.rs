@@ -250,8 +250,10 @@ mod tests {
         let topic = wire::CreateTopic {
             name: "t".to_owned(),
             queue_count: 1,
-            message_types: vec![wire::MessageType::Fifo.into()],
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                message_types: vec![wire::MessageType::Fifo.into()],
+                ..Default::default()
+            }),
         };
         for command in [Command::CreateGroup(group), Command::CreateTopic(topic)] {
             propose(&node, &command).await.unwrap();

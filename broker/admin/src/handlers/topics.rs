@@ -6,7 +6,7 @@ use futures::future::join_all;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
-use raftmq_proto::{names, raftmq as wire, route};
+use raftmq_proto::{names, raftmq as wire};
 use tonic::{Code, Status};
 
 use super::{
@@ -27,36 +27,23 @@ const LITE_TOPICS_MAX: u32 = 10_000_000;
 
 pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wire::Topic, Status> {
     names::validate_new_topic(&request.name).map_err(invalid_argument)?;
-    let message_types = normalize_message_types(&request.message_types)?;
-    if request.compacted && message_types != [i32::from(MessageType::Normal)] {
+    let mut settings = request.settings.unwrap_or_default();
+    settings.message_types = normalize_message_types(&settings.message_types)?;
+    if settings.compacted() && settings.message_types != [i32::from(MessageType::Normal)] {
         let text = "a compacted topic accepts only NORMAL messages; remove the other types";
         return Err(Status::invalid_argument(text));
     }
-    check_retention(node, &message_types, request.compacted, request.retention_ms)?;
-    check_lite(&message_types, request.lite_topics_max > 0 || request.lite_expiration_ms > 0)?;
-    check_permission(&request.name, request.permission)?;
-    let is_ordered = route::is_ordered(&message_types, request.compacted);
+    check_retention(node, &settings, settings.retention_ms())?;
+    check_lite(&settings, settings.lite_topics_max() > 0 || settings.lite_expiration_ms() > 0)?;
+    check_permission(&request.name, settings.permission.unwrap_or_default())?;
+    let is_ordered = settings.is_ordered();
     if !request.validate_only {
         check_name_available(node, &request.name, is_ordered).await?;
     }
     let queue_count =
         validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
-    let command = wire::CreateTopic {
-        queue_count,
-        message_types,
-        name: request.name,
-        retention_ms: request.retention_ms,
-        send_rate_max: request.send_rate_max,
-        compacted: request.compacted,
-        permission: request.permission,
-        lite_topics_max: validate_limit(
-            "lite_topics_max",
-            request.lite_topics_max,
-            0,
-            LITE_TOPICS_MAX,
-        )?,
-        lite_expiration_ms: request.lite_expiration_ms,
-    };
+    validate_limit("lite_topics_max", settings.lite_topics_max(), 0, LITE_TOPICS_MAX)?;
+    let command = wire::CreateTopic { name: request.name, queue_count, settings: Some(settings) };
     if request.validate_only {
         return Ok(wire::Topic::default());
     }
@@ -144,7 +131,7 @@ async fn delete_stale_moved_topic(node: &Node, name: &str) -> Result<(), Status>
 /// Returns whether `request` gets only a preview: it sets a time after which messages are deleted,
 /// and lacks `execute`. The result depends on no state, so it is the same in every broker group.
 pub(crate) fn is_update_preview(request: &wire::UpdateTopicRequest) -> bool {
-    let times = [request.retention_ms, request.lite_expiration_ms];
+    let times = [request.settings().retention_ms, request.settings().lite_expiration_ms];
     !request.execute && times.into_iter().flatten().any(|time_ms| time_ms > 0)
 }
 
@@ -163,21 +150,12 @@ async fn update_local(
     let is_preview = is_update_preview(&request);
     let update = wire::UpdateTopic {
         name: request.name,
-        send_rate_max: request.send_rate_max,
         queue_count: request.queue_count,
-        retention_ms: request.retention_ms,
-        lite_topics_max: request.lite_topics_max,
-        lite_expiration_ms: request.lite_expiration_ms,
-        permission: request.permission,
+        settings: request.settings,
     };
     check_not_moved(node, &update.name)?;
     let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
-    let retention_ms = update.retention_ms.unwrap_or(0);
-    check_retention(node, &topic.message_types, topic.compacted, retention_ms)?;
-    let has_lite_limits = update.lite_topics_max.is_some() || update.lite_expiration_ms.is_some();
-    check_lite(&topic.message_types, has_lite_limits)?;
-    check_permission(&topic.name, update.permission.unwrap_or_default())?;
-    validate_limit("lite_topics_max", update.lite_topics_max.unwrap_or(0), 0, LITE_TOPICS_MAX)?;
+    check_update(node, &topic, update.settings())?;
     let queue_count = update.queue_count;
     queue_count.map_or(Ok(()), |count| check_queue_count(&topic, count))?;
     if is_preview {
@@ -191,7 +169,7 @@ async fn update_local(
     // In an ordered topic, new queues stay empty unless a split moves message groups to them from
     // older queues.
     if let Some(count) = queue_count
-        && route::is_ordered(&topic.message_types, topic.compacted)
+        && topic.settings().is_ordered()
     {
         split_queues(node, &topic, count).await?;
     }
@@ -203,6 +181,28 @@ async fn update_local(
             return Ok(wire::UpdateTopicResponse { topic, executed: true, ..Default::default() });
         }
     }
+}
+
+/// Validates the settings in an update of `topic`.
+fn check_update(
+    node: &Node,
+    topic: &wire::TopicRecord,
+    update: &wire::TopicSettings,
+) -> Result<(), Status> {
+    let name = &topic.name;
+    let current = topic.settings();
+    let changes_types = !update.message_types.is_empty()
+        && normalize_message_types(&update.message_types)? != current.message_types;
+    if changes_types || update.compacted.is_some_and(|compacted| compacted != current.compacted()) {
+        return Err(Status::failed_precondition(format!(
+            "the settings message_types and compacted of topic {name} cannot be changed; omit \
+             them, or create another topic"
+        )));
+    }
+    check_retention(node, current, update.retention_ms())?;
+    check_lite(current, update.lite_topics_max.is_some() || update.lite_expiration_ms.is_some())?;
+    check_permission(name, update.permission.unwrap_or_default())?;
+    validate_limit("lite_topics_max", update.lite_topics_max(), 0, LITE_TOPICS_MAX).map(drop)
 }
 
 async fn split_queues(
@@ -222,8 +222,7 @@ async fn split_queues(
 /// Validates a per-topic retention time. A value of 0 selects the broker's retention time.
 fn check_retention(
     node: &Node,
-    message_types: &[i32],
-    compacted: bool,
+    topic: &wire::TopicSettings,
     retention_ms: u64,
 ) -> Result<(), Status> {
     let broker_retention = node.config.retention;
@@ -236,12 +235,12 @@ fn check_retention(
         );
         return Err(Status::invalid_argument(text));
     }
-    if retention_ms > 0 && message_types.contains(&MessageType::Lite.into()) {
+    if retention_ms > 0 && topic.message_types.contains(&MessageType::Lite.into()) {
         let text =
             "a LITE topic cannot have its own retention; set an expiration for idle lite topics";
         return Err(Status::invalid_argument(text));
     }
-    if retention_ms > 0 && compacted {
+    if retention_ms > 0 && topic.compacted() {
         let text = "a compacted topic cannot have a retention; it keeps messages until replaced";
         return Err(Status::invalid_argument(text));
     }
@@ -265,8 +264,8 @@ fn check_permission(topic: &str, permission: i32) -> Result<(), Status> {
 }
 
 /// Rejects lite topic limits on a topic that is not of type LITE.
-fn check_lite(message_types: &[i32], has_lite_limits: bool) -> Result<(), Status> {
-    if has_lite_limits && !message_types.contains(&MessageType::Lite.into()) {
+fn check_lite(topic: &wire::TopicSettings, has_lite_limits: bool) -> Result<(), Status> {
+    if has_lite_limits && !topic.message_types.contains(&MessageType::Lite.into()) {
         Err(Status::invalid_argument("only a topic of type LITE has lite topics"))
     } else {
         Ok(())
@@ -287,7 +286,7 @@ fn check_queue_count(topic: &wire::TopicRecord, count: u32) -> Result<(), Status
     if names::group_of_topic(name).is_some() {
         return reject("is a retry or dead-letter topic, which always has one queue");
     }
-    if topic.message_types == [i32::from(MessageType::Lite)] {
+    if topic.settings().message_types == [i32::from(MessageType::Lite)] {
         return reject("is of type LITE, which has one queue per lite topic");
     }
     Ok(())
@@ -355,7 +354,7 @@ pub(crate) async fn undelete(
              restore a backup"
         )));
     };
-    let is_ordered = route::is_ordered(&deleted.message_types, deleted.compacted);
+    let is_ordered = deleted.settings().is_ordered();
     check_name_available(node, &name, is_ordered).await?;
     let is_taken = node.state.read().topic(&name).is_some();
     if is_taken {
@@ -454,21 +453,18 @@ pub fn topic_to_wire(topic: &Topic) -> wire::Topic {
 }
 
 fn to_wire(topic: &wire::TopicRecord, lite_topic_count: usize) -> wire::Topic {
-    let lite = topic.message_types.contains(&MessageType::Lite.into());
-    let lite_topics_max = if lite { state::lite_topics_max(topic) } else { 0 };
+    let mut settings = topic.settings().clone();
+    if settings.message_types.contains(&MessageType::Lite.into()) {
+        // Report the effective limit instead of the 0 that selects the default.
+        settings.lite_topics_max = Some(state::lite_topics_max(topic));
+    }
     wire::Topic {
-        lite_topic_count: lite_topic_count as u64,
-        lite_topics_max,
-        lite_expiration_ms: topic.lite_expiration_ms,
         name: topic.name.clone(),
         queue_count: topic.queue_count,
         total_queue_count: topic.queue_count,
-        message_types: topic.message_types.clone(),
+        settings: Some(settings),
         created_ms: topic.created_ms,
-        retention_ms: topic.retention_ms,
-        send_rate_max: topic.send_rate_max,
-        compacted: topic.compacted,
-        permission: topic.permission,
+        lite_topic_count: lite_topic_count as u64,
     }
 }
 

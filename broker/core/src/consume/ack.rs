@@ -85,7 +85,7 @@ fn holds_up_consumer(state: &State, receipt: &wire::Receipt) -> bool {
     }
     let inflight = state.delivery(receipt).and_then(Delivery::inflight);
     inflight.is_none_or(|inflight| inflight.client_id().is_none())
-        || state.groups.get(&receipt.group_id()).is_some_and(|group| group.fifo)
+        || state.groups.get(&receipt.group_id()).is_some_and(|group| group.settings().fifo())
 }
 
 /// A request to change the time at which an in-flight message becomes visible again.

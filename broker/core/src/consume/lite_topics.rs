@@ -218,7 +218,7 @@ fn diff_subscriptions(
         }
         let ids = GroupTopic::new(group.id(), topic.id());
         let before = subscriptions(&state, ids, client_id).map_or(0, BTreeSet::len);
-        (ids, group.lite_exclusive, state::lite_subscriptions_max(group), before)
+        (ids, group.settings().lite_exclusive(), state::lite_subscriptions_max(group), before)
     };
     let id_of = |state: &State, name: &str| state.topics.get(&ids.topic)?.lite.id(name);
     let is_subscribed = |state: &State, queue_id: QueueId| {
@@ -432,9 +432,12 @@ mod tests {
         node.wait_for_leadership().await;
         let topic = wire::CreateTopic {
             name: "t".to_owned(),
-            message_types: vec![MessageType::Lite.into()],
-            lite_topics_max: 1000,
-            lite_expiration_ms: 1,
+            settings: Some(wire::TopicSettings {
+                message_types: vec![MessageType::Lite.into()],
+                lite_topics_max: Some(1000),
+                lite_expiration_ms: Some(1),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
@@ -466,7 +469,13 @@ mod tests {
         create_parent(&node).await;
         let name = "g".to_owned();
         let lite_subscriptions_max = 600;
-        let group = wire::CreateGroup { name, lite_subscriptions_max, ..Default::default() };
+        let group = wire::CreateGroup {
+            name,
+            settings: Some(wire::GroupSettings {
+                lite_subscriptions_max: Some(lite_subscriptions_max),
+                ..Default::default()
+            }),
+        };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
         let commands = |numbers: std::ops::Range<u32>| {
             let request = SubscribeLite {

@@ -252,7 +252,13 @@ impl BrokerRequest for ReleaseLocks {
 
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
         let group_id = node.group_id(&self.group)?;
-        if node.state.read().groups.get(&group_id).is_some_and(|group| group.keep_locks) {
+        if node
+            .state
+            .read()
+            .groups
+            .get(&group_id)
+            .is_some_and(|group| group.settings().keep_locks())
+        {
             return Ok(());
         }
         for (client_id, queues) in self.locks_by_client(node)? {

@@ -247,7 +247,7 @@ impl BrokerRequest for Pull {
             let rate_max = {
                 let state = node.state.read();
                 check_unrestricted(&state, ids)?;
-                state.groups.get(&group_id).map_or(0, |group| group.receive_rate_max)
+                state.groups.get(&group_id).map_or(0, |group| group.settings().receive_rate_max())
             };
             let allowed = if caller.response_permit.has_capacity() {
                 node.rate_limiter.try_acquire_receive(group_id, rate_max, self.count)
@@ -456,7 +456,8 @@ impl Pull {
     /// delivery is not restricted.
     fn resolve_if_unlimited(&self, node: &Node) -> Option<(GroupId, ResolvedQueue)> {
         let state = node.state.read();
-        let group_id = state.group(&self.group).filter(|group| group.receive_rate_max == 0)?.id();
+        let group_id =
+            state.group(&self.group).filter(|group| group.settings().receive_rate_max() == 0)?.id();
         let found = resolve_queue(&state, &self.topic, self.queue_id).ok()?;
         check_unrestricted(&state, GroupTopic::new(group_id, found.topic_id)).ok()?;
         Some((group_id, found))
@@ -731,8 +732,10 @@ mod tests {
         let topic = wire::CreateTopic {
             name: "t".to_owned(),
             queue_count: 1,
-            message_types: vec![wire::MessageType::Lite.into()],
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                message_types: vec![wire::MessageType::Lite.into()],
+                ..Default::default()
+            }),
         };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         let caller = RequestContext::for_test(&node);

@@ -71,7 +71,7 @@ impl BrokerRequest for SendBack {
             let group = group.ok_or_else(|| RequestError::GroupNotFound(self.group.clone()))?;
             let consumer = state.consumer_states.get(&GroupTopic::new(group.id(), topic_id));
             let reset_at = consumer.map_or(LogIndex(0), |consumer| consumer.last_reset_index);
-            (group.id(), group.max_attempts, reset_at)
+            (group.id(), group.settings().max_attempts(), reset_at)
         };
         let entry = node.index_entry(topic_id, self.queue_id, self.offset).await;
         if entry.is_none() && node.state.read().compacted.contains(&topic_id) {
@@ -153,8 +153,10 @@ pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<Top
     let command = wire::CreateTopic {
         name: name.to_owned(),
         queue_count: 1,
-        message_types: vec![MessageType::Normal.into()],
-        ..Default::default()
+        settings: Some(wire::TopicSettings {
+            message_types: vec![MessageType::Normal.into()],
+            ..Default::default()
+        }),
     };
     match node.proposer.execute(command).await? {
         Ok(topic) => Ok(topic.id()),

@@ -32,11 +32,18 @@ async fn populate(node: &Node) {
     fill(node, false, (0..100).map(message).collect()).await;
     let name = "lite".to_owned();
     let message_types = vec![wire::MessageType::Lite.into()];
-    let parent = wire::CreateTopic { name, message_types, ..Default::default() };
+    let parent = wire::CreateTopic {
+        name,
+        settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+        ..Default::default()
+    };
     propose(node, Command::CreateTopic(parent)).await;
     for number in 0..40 {
         let name = format!("g{number}");
-        let group = wire::CreateGroup { name, max_attempts: 9, ..Default::default() };
+        let group = wire::CreateGroup {
+            name,
+            settings: Some(wire::GroupSettings { max_attempts: Some(9), ..Default::default() }),
+        };
         propose(node, Command::CreateGroup(group)).await;
     }
 }

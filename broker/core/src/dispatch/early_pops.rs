@@ -293,13 +293,13 @@ impl<'a> Tails<'a> {
         let topic = state.topics.get(&ids.topic)?;
         let consumer = state.consumer_states.get(&ids)?;
         // Only the regular selection charges the rate limit and compares the queues by priority.
-        if group.receive_rate_max != 0
+        if group.settings().receive_rate_max() != 0
             || topic.is_priority_topic()
             || Restriction::of_delivery(state, ids).is_some()
         {
             return None;
         }
-        let fifo = group.fifo;
+        let fifo = group.settings().fifo();
         let regular_pops: Vec<_> = regular_pops.iter().filter(|pop| pop.ids() == ids).collect();
         let queues = sent.iter().filter_map(|(&queue_id, messages)| {
             let queue = topic.queue(queue_id)?;
@@ -392,7 +392,10 @@ mod tests {
         node.wait_for_leadership().await;
         let topic =
             wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
-        let group = wire::CreateGroup { name: "g".to_owned(), fifo, ..Default::default() };
+        let group = wire::CreateGroup {
+            name: "g".to_owned(),
+            settings: Some(wire::GroupSettings { fifo: Some(fifo), ..Default::default() }),
+        };
         let subscription = Some(Filter::All.subscription());
         let subscribe =
             wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first: true };
@@ -521,9 +524,11 @@ mod tests {
         for (paused, rate_max, pop_count) in [(true, 0, 0), (false, 9, 0), (false, 0, 1)] {
             let update = wire::UpdateGroup {
                 name: "g".to_owned(),
-                paused: Some(paused),
-                receive_rate_max: Some(rate_max),
-                ..Default::default()
+                settings: Some(wire::GroupSettings {
+                    paused: Some(paused),
+                    receive_rate_max: Some(rate_max),
+                    ..Default::default()
+                }),
             };
             node.proposer.propose(&Command::UpdateGroup(update)).await.unwrap();
             let pops = assigned(&node, waiting(), [request(&node, 1)], &[send([in_group(0)])]);

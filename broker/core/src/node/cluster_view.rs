@@ -599,8 +599,10 @@ mod tests {
         let create = wire::CreateTopic {
             name: "t".to_owned(),
             queue_count: 1,
-            message_types: vec![wire::MessageType::Fifo.into()],
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                message_types: vec![wire::MessageType::Fifo.into()],
+                ..Default::default()
+            }),
         };
         let moved =
             wire::Drain { topic_id: 1, to_broker_group_id: broker_group_id, ..Default::default() };

@@ -517,9 +517,9 @@ pub fn route_topic(record: &wire::TopicRecord) -> RouteTopic {
     RouteTopic {
         name: record.name.clone(),
         queue_count: record.queue_count,
-        message_types: record.message_types.clone(),
-        compacted: record.compacted,
-        permission: record.permission,
+        message_types: record.settings().message_types.clone(),
+        compacted: record.settings().compacted(),
+        permission: record.settings().permission().into(),
     }
 }
 
@@ -537,7 +537,10 @@ mod tests {
     async fn route_lists_placeholder_retry_topics_up_to_a_limit() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let group = wire::CreateGroup { name: "g".into(), max_attempts: 1, ..Default::default() };
+        let group = wire::CreateGroup {
+            name: "g".into(),
+            settings: Some(wire::GroupSettings { max_attempts: Some(1), ..Default::default() }),
+        };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
         let topics = node.route().await.unwrap().topics.into_iter();
         let names: Vec<_> = topics.map(|topic| topic.name).collect();

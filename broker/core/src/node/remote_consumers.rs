@@ -42,7 +42,7 @@ pub(crate) struct RemoteConsumers {
 /// Returns whether a consumer group that starts at the latest message nevertheless reads `topic`
 /// from the start, because the topic was created after the consumer group.
 pub(crate) fn is_newer_topic(group: &wire::GroupRecord, topic: &wire::TopicRecord) -> bool {
-    group.start.is_some_and(|start| start.kind() == StartKind::Latest)
+    group.settings().start.is_some_and(|start| start.kind() == StartKind::Latest)
         && topic.created_ms >= group.created_ms
 }
 
@@ -140,7 +140,7 @@ impl Node {
             }
             let group = state.groups.get(&ids.group)?;
             let topic = state.topics.get(&ids.topic)?;
-            let start = group.start.filter(|_| !is_newer_topic(group, &topic.record));
+            let start = group.settings().start.filter(|_| !is_newer_topic(group, &topic.record));
             // A lite topic's cursor is created when a client subscribes to it.
             let queues = if topic.is_lite() { Vec::new() } else { topic.queues.clone() };
             (start.unwrap_or_default(), queues)

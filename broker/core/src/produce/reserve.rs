@@ -48,7 +48,7 @@ impl BrokerRequest for ReserveSends {
         let topic = node.state.read().topic(&self.topic).map(|topic| topic.record.clone());
         let topic = topic.ok_or_else(|| RequestError::TopicNotFound(self.topic.clone()))?;
         let wait_max = WAIT_MAX.min(context.remaining().saturating_sub(STORE_TIME));
-        let max = topic.send_rate_max;
+        let max = topic.settings().send_rate_max();
         let reserve = |count: &usize| {
             let wait = node.rate_limiter.reserve_send(topic.id(), max, *count, wait_max);
             let limit = || Limit::SendRate { topic: self.topic.clone(), max };

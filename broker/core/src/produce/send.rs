@@ -17,7 +17,7 @@ use raftmq_proto::limits::{
 };
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::route::RemotingQueue;
-use raftmq_proto::{names, raftmq as wire, route};
+use raftmq_proto::{names, raftmq as wire};
 use serde::{Deserialize, Serialize};
 
 use super::store::store;
@@ -210,20 +210,21 @@ async fn choose_queues(
     send: &SendMessages,
     topic: &wire::TopicRecord,
 ) -> Result<Vec<NewMessage>, HandleError> {
-    let is_ordered = route::is_ordered(&topic.message_types, topic.compacted);
+    let is_ordered = topic.settings().is_ordered();
     let names: BTreeSet<String> =
         send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
     let lite_ids = lite_topics::queue_ids(node, &caller.client_key, topic.id(), &names).await?;
     let now_ms = lazy_now_ms(node);
     let messages = send.messages.iter().enumerate().map(|(index, record)| {
-        let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());
+        let key = record.keys.iter().find(|key| topic.settings().compacted() && !key.is_empty());
         // Messages are also ordered within a lite topic, and per key in a compacted topic.
         let order = key.or(record.message_group.as_ref()).or(record.lite_topic.as_ref());
         let message_group_hash = command::message_group_hash(order.map(String::as_str));
         let lite_id = record.lite_topic.as_ref().and_then(|name| lite_ids.get(name));
         // A message that `raftmq migrate` or `raftmq mirror` copied from another cluster must stay
         // in its queue, because consumer offsets are copied per queue.
-        let is_copy = !topic.compacted && record.properties.contains_key(names::COPY_OF);
+        let is_copy =
+            !topic.settings().compacted() && record.properties.contains_key(names::COPY_OF);
         NewMessage {
             queue_id: match (lite_id, send.queue_ids.get(index).copied().or(send.queue_id)) {
                 (Some(queue_id), _) => *queue_id,
@@ -296,22 +297,22 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
     let name = send.topic.as_str();
     let state = node.state.read();
     let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
-    if !topic.record.permission().is_writable() {
+    if !topic.record.settings().permission().is_writable() {
         return Err(Restriction::TopicNotWritable(name.to_owned()).into());
     }
     let mut types = send.messages.iter().map(|message| message.message_type());
-    let checked = send.queue_id.is_none() || topic.is_lite() || topic.record.compacted;
+    let checked = send.queue_id.is_none() || topic.is_lite() || topic.record.settings().compacted();
     if let Some(message_type) = types.find(|message_type| checked && !topic.accepts(*message_type))
     {
         return Err(RequestError::MessageType {
             topic: name.to_owned(),
             message_type: message_type.as_str_name().to_owned(),
-            taken: type_names(&topic.record.message_types),
+            taken: type_names(&topic.record.settings().message_types),
         });
     }
     send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
     let topic_id = topic.id();
-    let rate_max = topic.record.send_rate_max;
+    let rate_max = topic.record.settings().send_rate_max();
     if send.queue_id.is_none()
         && !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len())
     {
@@ -396,7 +397,7 @@ fn check_for_topic(
     message: &wire::Message,
 ) -> Result<(), InvalidMessage> {
     let key_count = message.keys.iter().filter(|key| !key.is_empty()).count();
-    match topic.compacted {
+    match topic.settings().compacted() {
         true if key_count != 1 => {
             Err(InvalidMessage::KeyCount { topic: topic.name.clone(), count: key_count })
         }
@@ -508,7 +509,14 @@ mod tests {
     #[test]
     fn compacted_topics_require_a_key_and_other_topics_a_body() {
         let violation = |compacted, body: &'static [u8], keys: &[&str]| {
-            let topic = wire::TopicRecord { name: "t".into(), compacted, ..Default::default() };
+            let topic = wire::TopicRecord {
+                name: "t".into(),
+                settings: Some(wire::TopicSettings {
+                    compacted: Some(compacted),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
             let message = wire::Message { body: body.into(), keys, ..Default::default() };
             check_for_topic(&topic, &message).err()
@@ -545,8 +553,10 @@ mod tests {
         let topic = wire::CreateTopic {
             name: "t".to_owned(),
             queue_count: 2,
-            message_types: vec![MessageType::Fifo.into()],
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                message_types: vec![MessageType::Fifo.into()],
+                ..Default::default()
+            }),
         };
         node.proposer.propose(&command::Command::CreateTopic(topic)).await.unwrap();
         for queue_id in [0, 1].map(QueueId) {

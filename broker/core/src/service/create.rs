@@ -191,8 +191,10 @@ pub(super) async fn ensure_topic(
     let command = Command::CreateTopic(wire::CreateTopic {
         name: topic.name,
         queue_count: queue_count.unwrap_or(topic.queue_count),
-        message_types: topic.message_types,
-        ..Default::default()
+        settings: Some(wire::TopicSettings {
+            message_types: topic.message_types,
+            ..Default::default()
+        }),
     });
     create(node, "topic", name, command).await?;
     // A remoting consumer that started first has no route yet, and requests one when it rebalances.
@@ -220,8 +222,10 @@ pub(super) async fn ensure_group(
     check_capacity(node, client_key, GROUP_BYTES)?;
     let command = Command::CreateGroup(wire::CreateGroup {
         name: name.to_owned(),
-        max_attempts: ATTEMPTS_DEFAULT,
-        ..Default::default()
+        settings: Some(wire::GroupSettings {
+            max_attempts: Some(ATTEMPTS_DEFAULT),
+            ..Default::default()
+        }),
     });
     create(node, "consumer group", name, command).await
 }

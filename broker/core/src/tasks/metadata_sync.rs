@@ -579,46 +579,23 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
         return Some(Command::PutUser(put));
     }
     if let Some(group) = consumer_group {
-        let group = group.clone();
+        let name = group.name.clone();
+        let mut settings = group.settings().clone();
         return Some(if exists {
-            Command::UpdateGroup(wire::UpdateGroup {
-                name: group.name,
-                receive_rate_max: Some(group.receive_rate_max),
-                max_attempts: Some(group.max_attempts),
-                // An empty backoff selects the default.
-                backoff: Some(group.backoff.unwrap_or_default()),
-                lite_subscriptions_max: Some(group.lite_subscriptions_max),
-                keep_locks: Some(group.keep_locks),
-                broadcasting_disabled: Some(group.broadcasting_disabled),
-                paused: Some(group.paused),
-            })
+            // An absent backoff would keep the local one, but an empty one selects the default.
+            settings.backoff.get_or_insert_default();
+            Command::UpdateGroup(wire::UpdateGroup { name, settings: Some(settings) })
         } else {
-            Command::CreateGroup(wire::CreateGroup {
-                name: group.name,
-                max_attempts: group.max_attempts,
-                fifo: group.fifo,
-                start: group.start,
-                backoff: group.backoff,
-                receive_rate_max: group.receive_rate_max,
-                lite_subscriptions_max: group.lite_subscriptions_max,
-                lite_exclusive: group.lite_exclusive,
-                keep_locks: group.keep_locks,
-                broadcasting_disabled: group.broadcasting_disabled,
-                paused: group.paused,
-            })
+            Command::CreateGroup(wire::CreateGroup { name, settings: Some(settings) })
         });
     }
     let topic = topic.as_ref()?;
     Some(if exists {
         Command::UpdateTopic(wire::UpdateTopic {
             name: topic.name.clone(),
-            send_rate_max: Some(topic.send_rate_max),
             // A count below the current one is ignored.
             queue_count: Some(topic.queue_count),
-            retention_ms: Some(topic.retention_ms),
-            lite_topics_max: Some(topic.lite_topics_max),
-            lite_expiration_ms: Some(topic.lite_expiration_ms),
-            permission: Some(topic.permission),
+            settings: topic.settings.clone(),
         })
     } else {
         create_topic(topic)
@@ -626,17 +603,10 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
 }
 
 fn create_topic(topic: &wire::TopicRecord) -> Command {
-    let topic = topic.clone();
     Command::CreateTopic(wire::CreateTopic {
-        name: topic.name,
+        name: topic.name.clone(),
         queue_count: topic.queue_count,
-        message_types: topic.message_types,
-        retention_ms: topic.retention_ms,
-        send_rate_max: topic.send_rate_max,
-        lite_topics_max: topic.lite_topics_max,
-        lite_expiration_ms: topic.lite_expiration_ms,
-        compacted: topic.compacted,
-        permission: topic.permission,
+        settings: topic.settings.clone(),
     })
 }
 
@@ -852,7 +822,11 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let message_types = vec![wire::MessageType::Fifo.into()];
-        let topic = wire::TopicRecord { name: "t".to_owned(), message_types, ..Default::default() };
+        let topic = wire::TopicRecord {
+            name: "t".to_owned(),
+            settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+            ..Default::default()
+        };
         let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
         for command in [create_topic(&topic), Command::Drain(moved)] {
             node.proposer.propose(&command).await.unwrap();
@@ -873,7 +847,10 @@ mod tests {
         node.wait_for_leadership().await;
         let topic = wire::TopicRecord { name: "t".to_owned(), ..Default::default() };
         let message_types = vec![wire::MessageType::Fifo.into()];
-        let ordered = wire::TopicRecord { message_types, ..topic.clone() };
+        let ordered = wire::TopicRecord {
+            settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+            ..topic.clone()
+        };
         let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
         let delete = Command::DeleteTopic(wire::DeleteTopic { name: topic.name.clone() });
         let deleted = wire::MetadataVersion { deleted_ms: 5, ..Default::default() };

@@ -386,7 +386,8 @@ fn collect(node: &Node, term: LeaderTerm, ids: GroupTopic, now_ms: u64, due: &mu
     collect_overdue(node, term, ids, now_ms, due);
     let state = node.state.read();
     let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
-    let max_attempts = state.groups.get(&ids.group).map_or(u32::MAX, |group| group.max_attempts);
+    let max_attempts =
+        state.groups.get(&ids.group).map_or(u32::MAX, |group| group.settings().max_attempts());
     let past = (0, QueueId(0), QueueOffset(0))..(now_ms + 1, QueueId(0), QueueOffset(0));
     // Stale index entries left by an offset reset count towards the limit. They are removed soon.
     let exhausted = consumer_state.unowned(max_attempts.., past.clone());
@@ -543,7 +544,13 @@ pub(crate) mod tests {
         let topic = "t".to_owned();
         let group = "g".to_owned();
         let topic = Command::CreateTopic(wire::CreateTopic { name: topic, ..Default::default() });
-        let group = wire::CreateGroup { name: group, max_attempts, ..Default::default() };
+        let group = wire::CreateGroup {
+            name: group,
+            settings: Some(wire::GroupSettings {
+                max_attempts: Some(max_attempts),
+                ..Default::default()
+            }),
+        };
         for command in [topic, Command::CreateGroup(group)] {
             node.proposer.propose(&command).await.unwrap();
         }

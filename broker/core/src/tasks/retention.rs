@@ -694,7 +694,10 @@ mod tests {
             wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
         let group = |name: &str| {
             let name = name.to_owned();
-            Command::CreateGroup(wire::CreateGroup { name, max_attempts: 2, ..Default::default() })
+            Command::CreateGroup(wire::CreateGroup {
+                name,
+                settings: Some(wire::GroupSettings { max_attempts: Some(2), ..Default::default() }),
+            })
         };
         // The second consumer group never receives a message.
         let idle = wire::Subscribe { group_id: 2, topic_id: 1, ..Default::default() };
@@ -735,7 +738,14 @@ mod tests {
         node.wait_for_leadership().await;
         let name = "t".to_owned();
         let retention_ms = 300;
-        let topic = wire::CreateTopic { name, queue_count: 1, retention_ms, ..Default::default() };
+        let topic = wire::CreateTopic {
+            name,
+            queue_count: 1,
+            settings: Some(wire::TopicSettings {
+                retention_ms: Some(retention_ms),
+                ..Default::default()
+            }),
+        };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         let mut until_ms = u64::MAX;
         for number in 0_u32.. {

@@ -160,17 +160,18 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     let config: SubscriptionGroupConfig = crate::parse_json(&request.body)?;
     config.check_supported()?;
     let max_attempts = config.max_attempts()?;
-    let paused = config.consume_enable.map(|is_enabled| !is_enabled);
-    let broadcasting_disabled = config.consume_broadcast_enable.map(|is_enabled| !is_enabled);
-    let backoff = config.group_retry_policy.and_then(RetryPolicy::backoff);
+    let settings = wire::GroupSettings {
+        max_attempts: Some(max_attempts),
+        fifo: Some(config.consume_message_orderly),
+        backoff: config.group_retry_policy.and_then(RetryPolicy::backoff),
+        paused: config.consume_enable.map(|is_enabled| !is_enabled),
+        broadcasting_disabled: config.consume_broadcast_enable.map(|is_enabled| !is_enabled),
+        ..Default::default()
+    };
     let create = wire::CreateGroupRequest {
         name: config.group_name.clone(),
-        max_attempts,
-        fifo: config.consume_message_orderly,
-        backoff: backoff.clone(),
-        paused: paused.unwrap_or(false),
-        broadcasting_disabled: broadcasting_disabled.unwrap_or(false),
-        ..Default::default()
+        settings: Some(settings.clone()),
+        validate_only: false,
     };
     request.node().authorize(&request.caller.access, Resources::group(&config.group_name))?;
     let find = || request.node().state.read().group(&config.group_name).cloned();
@@ -190,9 +191,9 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
             Err(status) => return Err(status.into()),
         },
     };
-    if existing.fifo != config.consume_message_orderly {
+    if existing.settings().fifo() != config.consume_message_orderly {
         let name = config.group_name;
-        let fifo = existing.fifo;
+        let fifo = existing.settings().fifo();
         return Err(bad_request(format!(
             "consumer group {name} already exists, and consumeMessageOrderly cannot be changed; \
              set it to {fifo} (-o {fifo})"
@@ -200,19 +201,8 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     }
     // Skip a no-op update, because a user who may create groups is not necessarily allowed
     // to update them.
-    if existing.max_attempts != max_attempts
-        || backoff.is_some() && existing.backoff != backoff
-        || paused.is_some_and(|paused| paused != existing.paused)
-        || broadcasting_disabled.is_some_and(|disabled| disabled != existing.broadcasting_disabled)
-    {
-        let update = wire::UpdateGroupRequest {
-            name: config.group_name,
-            max_attempts: Some(max_attempts),
-            backoff,
-            paused,
-            broadcasting_disabled,
-            ..Default::default()
-        };
+    if existing.settings().merged(&settings) != *existing.settings() {
+        let update = wire::UpdateGroupRequest { name: config.group_name, settings: Some(settings) };
         admin_service(request).update_group(Request::new(update)).await?;
     }
     Ok(String::new())
@@ -256,19 +246,19 @@ fn group_config_json(group: &wire::GroupRecord) -> Value {
     let mut config = json!({
         "attributes": {},
         "brokerId": 0,
-        "consumeBroadcastEnable": !group.broadcasting_disabled,
-        "consumeEnable": !group.paused,
+        "consumeBroadcastEnable": !group.settings().broadcasting_disabled(),
+        "consumeEnable": !group.settings().paused(),
         "consumeFromMinEnable": true,
-        "consumeMessageOrderly": group.fifo,
+        "consumeMessageOrderly": group.settings().fifo(),
         "consumeTimeoutMinute": 15,
         "groupName": group.name,
         "groupSysFlag": 0,
         "notifyConsumerIdsChangedEnable": true,
-        "retryMaxTimes": group.max_attempts.saturating_sub(1),
+        "retryMaxTimes": group.settings().max_attempts().saturating_sub(1),
         "retryQueueNums": 1,
         "whichBrokerWhenConsumeSlowly": 1,
     });
-    if let Some(policy) = group.backoff.as_ref().and_then(retry_policy) {
+    if let Some(policy) = group.settings().backoff.as_ref().and_then(retry_policy) {
         config["groupRetryPolicy"] = policy;
     }
     config

@@ -70,9 +70,12 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     let create = wire::CreateTopicRequest {
         name: name.clone(),
         queue_count: initial_count,
-        message_types: message_types.clone(),
-        compacted,
-        permission: permission.into(),
+        settings: Some(wire::TopicSettings {
+            message_types: message_types.clone(),
+            compacted: Some(compacted),
+            permission: Some(permission.into()),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     match admin_service(request)
@@ -88,15 +91,16 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
     let owner = owner.as_deref();
     let specifies_type = attributes.contains(TYPE_ATTRIBUTE);
     if (specifies_type
-        && message_type_name(&existing.message_types) != message_type_name(&message_types))
-        || (compacted && !existing.compacted)
-        || (existing.compacted && attributes.contains(DELETE_ATTRIBUTE))
+        && message_type_name(&existing.settings().message_types)
+            != message_type_name(&message_types))
+        || (compacted && !existing.settings().compacted())
+        || (existing.settings().compacted() && attributes.contains(DELETE_ATTRIBUTE))
     {
         return Err(bad_request(format!(
             "topic {name} already exists; its type cannot be changed"
         )));
     }
-    if wants_order && !is_ordered(&existing.message_types, existing.compacted) {
+    if wants_order && !existing.settings().is_ordered() {
         return Err(order_error(&name));
     }
     let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
@@ -107,7 +111,7 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
             wire::UpdateTopicRequest { name: name.clone(), queue_count, ..Default::default() };
         admin_service(request).update_topic(request_for(owner, update)).await?;
     }
-    set_permission(request, owner, &name, existing.permission(), permission).await
+    set_permission(request, owner, &name, existing.settings().permission(), permission).await
 }
 
 fn order_error(name: &str) -> RemotingError {
@@ -159,7 +163,11 @@ async fn set_permission(
     if requested != current {
         let name = name.to_owned();
         let permission = Some(requested.into());
-        let update = wire::UpdateTopicRequest { name, permission, ..Default::default() };
+        let update = wire::UpdateTopicRequest {
+            name,
+            settings: Some(wire::TopicSettings { permission, ..Default::default() }),
+            ..Default::default()
+        };
         admin_service(request).update_topic(request_for(owner, update)).await?;
     }
     Ok(String::new())
@@ -311,7 +319,7 @@ pub(super) fn config(
     }
     // Report the lite (5) and priority (6) types, which the remoting protocol cannot express, so
     // that the mirror does not recreate such a topic with the wrong type.
-    if let [only @ 5..=6] = topic.record.message_types[..]
+    if let [only @ 5..=6] = topic.record.settings().message_types[..]
         && let Ok(only) = MessageType::try_from(only)
     {
         config["attributes"]["raftmq.type"] = only.as_str_name().into();
@@ -335,14 +343,15 @@ fn message_type_name(message_types: &[i32]) -> &'static str {
 }
 
 fn topic_config_json(topic: &wire::TopicRecord, count: usize) -> Value {
-    let mut attributes = json!({ "message.type": message_type_name(&topic.message_types) });
-    if topic.compacted {
+    let mut attributes =
+        json!({ "message.type": message_type_name(&topic.settings().message_types) });
+    if topic.settings().compacted() {
         attributes["cleanup.policy"] = "COMPACTION".into();
     }
     json!({
         "attributes": attributes,
-        "order": is_ordered(&topic.message_types, topic.compacted),
-        "perm": topic.permission().perm(),
+        "order": topic.settings().is_ordered(),
+        "perm": topic.settings().permission().perm(),
         "readQueueNums": count,
         "topicFilterType": "SINGLE_TAG",
         "topicName": topic.name,

@@ -34,8 +34,11 @@ impl ApplyContext<'_> {
                 let record = wire::TopicRecord {
                     name,
                     queue_count: 1,
-                    message_types: vec![1],
                     dead_letters_of: group.name,
+                    settings: Some(wire::TopicSettings {
+                        message_types: vec![1],
+                        ..Default::default()
+                    }),
                     ..Default::default()
                 };
                 self.add_topic(record).id()

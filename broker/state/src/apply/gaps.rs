@@ -165,9 +165,11 @@ impl ApplyContext<'_> {
         let create = Command::CreateTopic(wire::CreateTopic {
             name: record.topic.clone(),
             queue_count: 1,
-            message_types: vec![record.message_type],
-            compacted: matches!(message.visibility, Visibility::Compacted { .. }),
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                message_types: vec![record.message_type],
+                compacted: Some(matches!(message.visibility, Visibility::Compacted { .. })),
+                ..Default::default()
+            }),
         });
         let id = command::key_hash(&record.topic) | 1;
         let version = wire::MetadataVersion { id, ..Default::default() };

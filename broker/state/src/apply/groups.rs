@@ -18,18 +18,9 @@ impl ApplyContext<'_> {
         }
         let record = wire::GroupRecord {
             id: self.state.next_group_id.get(),
+            settings: Some(command.settings().completed()),
             name: command.name,
-            max_attempts: command.max_attempts.max(1),
             created_ms: self.time_ms,
-            fifo: command.fifo,
-            start: command.start,
-            backoff: command.backoff,
-            receive_rate_max: command.receive_rate_max,
-            lite_subscriptions_max: command.lite_subscriptions_max,
-            lite_exclusive: command.lite_exclusive,
-            keep_locks: command.keep_locks,
-            broadcasting_disabled: command.broadcasting_disabled,
-            paused: command.paused,
         };
         self.state.next_group_id = GroupId(record.id + 1);
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
@@ -43,18 +34,7 @@ impl ApplyContext<'_> {
         let id = self.state.group_ids.get(&command.name).copied();
         let group =
             id.and_then(|id| self.state.groups.get_mut(&id)).ok_or(ApplyError::GroupNotFound)?;
-        group.receive_rate_max = command.receive_rate_max.unwrap_or(group.receive_rate_max);
-        group.max_attempts = command.max_attempts.unwrap_or(group.max_attempts).max(1);
-        if let Some(backoff) = &command.backoff {
-            group.backoff =
-                Some(backoff.clone()).filter(|backoff| *backoff != wire::Backoff::default());
-        }
-        group.lite_subscriptions_max =
-            command.lite_subscriptions_max.unwrap_or(group.lite_subscriptions_max);
-        group.paused = command.paused.unwrap_or(group.paused);
-        group.keep_locks = command.keep_locks.unwrap_or(group.keep_locks);
-        group.broadcasting_disabled =
-            command.broadcasting_disabled.unwrap_or(group.broadcasting_disabled);
+        group.settings = Some(group.settings().merged(command.settings()));
         let record = group.clone();
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
         self.bump_revision();

@@ -26,7 +26,7 @@ impl ApplyContext<'_> {
         let ids = command.ids();
         let group = self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
         let topic = lite_parent(self.state, ids.topic)?;
-        let exclusive = group.lite_exclusive;
+        let exclusive = group.settings().lite_exclusive();
         let quota = crate::lite_subscriptions_max(group);
         let consumer_state = self.state.consumer_states.get(&ids);
         let subscribed =
@@ -191,7 +191,8 @@ impl ApplyContext<'_> {
         let offset = match start.and_then(|start| start.from) {
             None if has_cursor => return,
             None => {
-                let start = self.state.groups.get(&ids.group).and_then(|group| group.start);
+                let start =
+                    self.state.groups.get(&ids.group).and_then(|group| group.settings().start);
                 self.start_offset(ids.topic, queue_id, queue, &start.unwrap_or_default())
             }
             Some(From::First(_)) => queue.min,
@@ -215,7 +216,7 @@ impl State {
         let Some(lite) = topic.lite.get(queue_id) else { return false };
         let Queue { min, max, .. } = lite.queue;
         let idle_ms = time_ms.saturating_sub(lite.touched_ms);
-        let expiration_ms = topic.record.lite_expiration_ms;
+        let expiration_ms = topic.record.settings().lite_expiration_ms();
         let idle = (min == max && idle_ms >= EMPTY_LITE_TOPIC_TTL_MS)
             || (expiration_ms > 0 && idle_ms >= expiration_ms);
         let mut groups = self.consumer_states.for_topic(topic.id());

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use prost::Message;
-use raftmq_proto::{raftmq as wire, route};
+use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 use crate::Topic;
@@ -214,7 +214,7 @@ fn is_update(command: &Command) -> bool {
 
 fn is_shared(state: &State, (kind, name): &MetadataKey, command: &Command) -> bool {
     let is_ordered = match command {
-        Command::CreateTopic(topic) => route::is_ordered(&topic.message_types, topic.compacted),
+        Command::CreateTopic(topic) => topic.settings().is_ordered(),
         Command::UndeleteTopic(undelete) => {
             state.topic_including_deleted(undelete.topic_id()).is_some_and(Topic::is_ordered)
         }

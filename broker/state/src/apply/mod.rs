@@ -330,7 +330,7 @@ impl ApplyContext<'_> {
         if topic.moved_to != 0 {
             return Err(ApplyError::TopicMoved);
         }
-        if !topic.record.permission().is_writable() {
+        if !topic.record.settings().permission().is_writable() {
             return Err(ApplyError::TopicNotWritable);
         }
         let mut queue_ids = send.messages.iter().map(|message| message.queue_id);

@@ -56,7 +56,7 @@ impl ApplyContext<'_> {
         if cursor_count == queues.len() {
             return;
         }
-        let start = self.state.groups.get(&ids.group).and_then(|group| group.start);
+        let start = self.state.groups.get(&ids.group).and_then(|group| group.settings().start);
         let start = start.filter(|_| !from_first).unwrap_or_default();
         for (queue_id, queue) in QueueId::all().zip(queues.to_vec()) {
             if self.state.consumer_state(ids).cursor(queue_id).is_some() {

@@ -443,7 +443,7 @@ impl TrimCandidate {
     ) -> Option<Self> {
         let topic = state.topics.get(&topic_id)?;
         let queue = *topic.queue(queue_id)?;
-        let stored_before_ms = time_ms.saturating_sub(topic.record.retention_ms);
+        let stored_before_ms = time_ms.saturating_sub(topic.record.settings().retention_ms());
         let candidate = Self { topic_id, queue_id, queue, stored_before_ms };
         let is_old = queue.min < queue.max && queue.head.stored_ms < stored_before_ms;
         (is_old
@@ -562,8 +562,15 @@ mod tests {
         let id = TopicId(1);
         let queue_count = 2;
         let retention_ms = 10;
-        let record =
-            wire::TopicRecord { id: id.get(), queue_count, retention_ms, ..Default::default() };
+        let record = wire::TopicRecord {
+            id: id.get(),
+            queue_count,
+            settings: Some(wire::TopicSettings {
+                retention_ms: Some(retention_ms),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
         state.insert_topic(record);
         for queue_id in [0, 1].map(QueueId) {
             state.topics.get_mut(&id).unwrap().queue_mut(queue_id).unwrap().max = QueueOffset(5);
@@ -609,7 +616,10 @@ mod tests {
             let record = wire::TopicRecord {
                 id: id.get(),
                 queue_count: 1,
-                retention_ms: 10,
+                settings: Some(wire::TopicSettings {
+                    retention_ms: Some(10),
+                    ..Default::default()
+                }),
                 ..Default::default()
             };
             state.insert_topic(record);

@@ -31,7 +31,8 @@ pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage
     // messages that it sends are not reassigned.
     let is_mirrored = || {
         let record = wire::Message::decode(message.record.clone());
-        !topic.compacted && record.is_ok_and(|decoded| decoded.properties.contains_key(COPY_OF))
+        !topic.settings().compacted()
+            && record.is_ok_and(|decoded| decoded.properties.contains_key(COPY_OF))
     };
     if queue_id == message.queue_id || is_mirrored() { message.queue_id } else { queue_id }
 }
@@ -46,13 +47,7 @@ impl ApplyContext<'_> {
             dead_letters_of: group.unwrap_or_default().to_owned(),
             name: command.name,
             queue_count: command.queue_count.max(1),
-            message_types: command.message_types,
-            retention_ms: command.retention_ms,
-            send_rate_max: command.send_rate_max,
-            lite_topics_max: command.lite_topics_max,
-            lite_expiration_ms: command.lite_expiration_ms,
-            compacted: command.compacted,
-            permission: command.permission,
+            settings: command.settings,
             ..Default::default()
         };
         Ok(CommandReply::Topic(self.add_topic(record)))
@@ -64,15 +59,12 @@ impl ApplyContext<'_> {
         if let Some(count) = command.queue_count {
             self.add_queues(id, count);
         }
-        if let Some(retention_ms) = command.retention_ms {
+        if let Some(retention_ms) = command.settings().retention_ms {
             self.state.set_retention(id, retention_ms);
         }
         let topic = self.state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
-        record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
-        record.lite_topics_max = command.lite_topics_max.unwrap_or(record.lite_topics_max);
-        record.lite_expiration_ms = command.lite_expiration_ms.unwrap_or(record.lite_expiration_ms);
-        record.permission = command.permission.unwrap_or(record.permission);
+        record.settings = Some(record.settings().merged(command.settings()));
         let record = record.clone();
         self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
         self.bump_revision();
@@ -142,6 +134,7 @@ impl ApplyContext<'_> {
         let record = wire::TopicRecord {
             id: self.state.next_topic_id.get(),
             created_ms: self.time_ms,
+            settings: Some(record.settings().completed()),
             ..record
         };
         self.state.next_topic_id = TopicId(record.id + 1);
@@ -190,7 +183,7 @@ impl ApplyContext<'_> {
         let record = record.clone();
         self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
         self.state.topic_ids.insert(record.name.clone(), id);
-        if record.compacted {
+        if record.settings().compacted() {
             self.state.compacted.insert(id);
         }
         self.state.topics.insert(id, topic);
@@ -228,7 +221,7 @@ impl ApplyContext<'_> {
         let lite = topic.lite.iter_from(QueueId(0));
         let lite = lite.map(|(queue_id, _)| keys::key(table::LITE, (id, queue_id)));
         self.delete_prefix(&prefix(table::LITE), lite);
-        if topic.record.compacted {
+        if topic.record.settings().compacted() {
             self.scan_and_delete_prefix(&prefix(table::COMPACTED_KEY));
         }
         match topic.lite.len() {

@@ -20,9 +20,11 @@ fn compacted_replica(group: Command) -> Replica {
     let topic = wire::CreateTopic {
         name: "t".to_owned(),
         queue_count: 1,
-        message_types: vec![1],
-        compacted: true,
-        ..Default::default()
+        settings: Some(wire::TopicSettings {
+            message_types: vec![1],
+            compacted: Some(true),
+            ..Default::default()
+        }),
     };
     let mut replica = Replica::new();
     replica.apply(1, &[Command::CreateTopic(topic), group]);

@@ -233,9 +233,11 @@ impl Writer {
         let topic = wire::CreateTopic {
             name: "compacted".to_owned(),
             queue_count: 1,
-            message_types: vec![MessageType::Normal.into()],
-            compacted: true,
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                message_types: vec![MessageType::Normal.into()],
+                compacted: Some(true),
+                ..Default::default()
+            }),
         };
         let topic_id = self.create(Command::CreateTopic(topic)).await;
         let message = |id: &str| NewMessage {
@@ -287,21 +289,26 @@ impl Writer {
     async fn write_metadata(&mut self) {
         let topic = wire::UpdateTopic {
             name: "rest".to_owned(),
-            send_rate_max: Some(100),
             queue_count: Some(3),
-            retention_ms: Some(3_600_000),
-            permission: Some(wire::TopicPermission::WriteOnly.into()),
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                send_rate_max: Some(100),
+                retention_ms: Some(3_600_000),
+                permission: Some(wire::TopicPermission::WriteOnly.into()),
+                ..Default::default()
+            }),
         };
         let group = wire::UpdateGroup {
             name: "rest".to_owned(),
-            receive_rate_max: Some(100),
-            max_attempts: Some(5),
-            backoff: Some(wire::Backoff { delays_ms: vec![10, 20], ..Default::default() }),
-            lite_subscriptions_max: Some(10),
-            keep_locks: Some(true),
-            broadcasting_disabled: Some(true),
-            paused: Some(true),
+            settings: Some(wire::GroupSettings {
+                receive_rate_max: Some(100),
+                max_attempts: Some(5),
+                backoff: Some(wire::Backoff { delays_ms: vec![10, 20], ..Default::default() }),
+                lite_subscriptions_max: Some(10),
+                keep_locks: Some(true),
+                broadcasting_disabled: Some(true),
+                paused: Some(true),
+                ..Default::default()
+            }),
         };
         for update in [Command::UpdateTopic(topic), Command::UpdateGroup(group)] {
             self.write_one(Command::Versioned(Box::new(update), wire::MetadataVersion::default()))

@@ -28,9 +28,11 @@ fn subscriptions(replica: &Replica) -> Vec<String> {
 fn group_starting_at(kind: wire::start::Kind, timestamp_ms: u64) -> Command {
     Command::CreateGroup(wire::CreateGroup {
         name: "g".to_owned(),
-        max_attempts: 3,
-        start: Some(wire::Start { kind: kind.into(), timestamp_ms }),
-        ..Default::default()
+        settings: Some(wire::GroupSettings {
+            max_attempts: Some(3),
+            start: Some(wire::Start { kind: kind.into(), timestamp_ms }),
+            ..Default::default()
+        }),
     })
 }
 

@@ -29,10 +29,12 @@ fn lite_replica(exclusive: bool) -> Replica {
     let mut replica = Replica::new();
     let group = Command::CreateGroup(wire::CreateGroup {
         name: "g".to_owned(),
-        max_attempts: 2,
-        lite_subscriptions_max: 2,
-        lite_exclusive: exclusive,
-        ..Default::default()
+        settings: Some(wire::GroupSettings {
+            max_attempts: Some(2),
+            lite_subscriptions_max: Some(2),
+            lite_exclusive: Some(exclusive),
+            ..Default::default()
+        }),
     });
     replica.apply(1, &[commands::lite_parent("t", 3), group]);
     replica
@@ -207,8 +209,10 @@ fn client_with_many_subscriptions_is_released_in_batches() {
     let mut replica = Replica::new();
     let group = Command::CreateGroup(wire::CreateGroup {
         name: "g".to_owned(),
-        lite_subscriptions_max: MANY,
-        ..Default::default()
+        settings: Some(wire::GroupSettings {
+            lite_subscriptions_max: Some(MANY),
+            ..Default::default()
+        }),
     });
     replica.apply(1, &[commands::lite_parent("t", MANY), group]);
     let names: Vec<_> = (0..MANY).map(|number| number.to_string()).collect();
@@ -260,7 +264,7 @@ fn empty_lite_topic_expires_after_default_ttl() {
     let mut replica = Replica::new();
     let topic = Command::CreateTopic(wire::CreateTopic {
         name: "t".to_owned(),
-        message_types: vec![5],
+        settings: Some(wire::TopicSettings { message_types: vec![5], ..Default::default() }),
         ..Default::default()
     });
     replica.apply(1, &[topic, create(&["a", "b"])]);

@@ -29,14 +29,17 @@ fn with_id(id: u64, command: Command) -> Command {
 fn update(max_attempts: u32) -> Command {
     let name = "g".to_owned();
     let max_attempts = Some(max_attempts);
-    Command::UpdateGroup(wire::UpdateGroup { name, max_attempts, ..Default::default() })
+    Command::UpdateGroup(wire::UpdateGroup {
+        name,
+        settings: Some(wire::GroupSettings { max_attempts, ..Default::default() }),
+    })
 }
 
 /// Applies `command` and returns the `max_attempts` of consumer group `g`, or `None` if the group
 /// does not exist.
 fn attempts_after(replica: &mut Replica, time_ms: u64, command: Command) -> Option<u32> {
     setup::apply_one(replica, time_ms, command);
-    replica.state.read().group("g").map(|group| group.max_attempts)
+    replica.state.read().group("g").map(|group| group.settings().max_attempts())
 }
 
 #[test]
@@ -128,7 +131,11 @@ fn send_that_follows_a_permission_change_in_the_log_obeys_it() {
     {
         let name = "t".to_owned();
         let permission = Some(permission.into());
-        let update = wire::UpdateTopic { name, permission, ..Default::default() };
+        let update = wire::UpdateTopic {
+            name,
+            settings: Some(wire::TopicSettings { permission, ..Default::default() }),
+            ..Default::default()
+        };
         setup::apply_one(&mut replica, 10, Command::UpdateTopic(update));
         let reply = setup::apply_one(&mut replica, 10, commands::send_many(1));
         assert_eq!(reply == CommandReply::Rejected(ApplyError::TopicNotWritable), is_rejected);

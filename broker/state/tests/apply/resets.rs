@@ -232,7 +232,10 @@ fn restart_after_reset_does_not_change_replies_or_state() {
     let reread = wire::QueuePop { reread: vec![4_002, 4_500], ..Default::default() };
     let attempts = |max_attempts| {
         let name = "g".to_owned();
-        let update = wire::UpdateGroup { name, max_attempts, ..Default::default() };
+        let update = wire::UpdateGroup {
+            name,
+            settings: Some(wire::GroupSettings { max_attempts, ..Default::default() }),
+        };
         Command::UpdateGroup(update)
     };
     let replies = apply(

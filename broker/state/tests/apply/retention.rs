@@ -327,8 +327,8 @@ fn short_retention_replica() -> Replica {
 fn short_retention_replica_with_queues(queue_count: u32) -> Replica {
     let mut replica = Replica::new();
     let topic = commands::topic("t", queue_count);
-    let Command::CreateTopic(topic) = topic else { panic!("not a topic") };
-    let topic = wire::CreateTopic { retention_ms: 1000, ..topic };
+    let Command::CreateTopic(mut topic) = topic else { panic!("not a topic") };
+    topic.settings_mut().retention_ms = Some(1000);
     replica.apply(1, &[Command::CreateTopic(topic), commands::group("g", 1)]);
     replica
 }

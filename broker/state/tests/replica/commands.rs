@@ -19,8 +19,10 @@ pub fn topic(name: &str, queue_count: u32) -> Command {
     Command::CreateTopic(wire::CreateTopic {
         name: name.to_owned(),
         queue_count,
-        message_types: types.map(i32::from).to_vec(),
-        ..Default::default()
+        settings: Some(wire::TopicSettings {
+            message_types: types.map(i32::from).to_vec(),
+            ..Default::default()
+        }),
     })
 }
 
@@ -30,16 +32,24 @@ pub fn lite_parent(name: &str, lite_topics_max: u32) -> Command {
     Command::CreateTopic(wire::CreateTopic {
         name: name.to_owned(),
         queue_count: 1,
-        message_types: vec![MessageType::Lite.into()],
-        lite_topics_max,
-        lite_expiration_ms: 100,
-        ..Default::default()
+        settings: Some(wire::TopicSettings {
+            message_types: vec![MessageType::Lite.into()],
+            lite_topics_max: Some(lite_topics_max),
+            lite_expiration_ms: Some(100),
+            ..Default::default()
+        }),
     })
 }
 
 pub fn group(name: &str, max_attempts: u32) -> Command {
     let name = name.to_owned();
-    Command::CreateGroup(wire::CreateGroup { name, max_attempts, ..Default::default() })
+    Command::CreateGroup(wire::CreateGroup {
+        name,
+        settings: Some(wire::GroupSettings {
+            max_attempts: Some(max_attempts),
+            ..Default::default()
+        }),
+    })
 }
 
 /// Creates or replaces a user who may send to topics that start with the user's name. `replaces` is
@@ -62,7 +72,14 @@ pub fn user(name: &str, replaces: u64) -> Command {
 pub fn fifo_group(name: &str, max_attempts: u32) -> Command {
     let name = name.to_owned();
     let fifo = true;
-    Command::CreateGroup(wire::CreateGroup { name, max_attempts, fifo, ..Default::default() })
+    Command::CreateGroup(wire::CreateGroup {
+        name,
+        settings: Some(wire::GroupSettings {
+            max_attempts: Some(max_attempts),
+            fifo: Some(fifo),
+            ..Default::default()
+        }),
+    })
 }
 
 /// Returns a message for queue 0 that uses `id` both as its ID and as its encoded content.

@@ -20,8 +20,11 @@ async fn start(count: u64) -> (Cluster, Client) {
     cluster.create_topic_and_group("t", "other").await;
     cluster.create_topic_and_group("u", "another").await;
     let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
-    let group =
-        wire::CreateGroupRequest { name: "g".into(), max_attempts: 4, start, ..Default::default() };
+    let group = wire::CreateGroupRequest {
+        name: "g".into(),
+        settings: Some(wire::GroupSettings { max_attempts: Some(4), start, ..Default::default() }),
+        ..Default::default()
+    };
     cluster.admin(0).await.create_group(group).await.unwrap();
     cluster.wait_for_convergence().await;
     let client = Client::new(&cluster).await;

@@ -218,14 +218,16 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
             let request = wire::CreateTopicRequest {
                 name: invalid_name(random),
                 queue_count: random.random(),
-                message_types: vec![random.random()],
-                retention_ms: extreme_number(random),
-                send_rate_max: random.random(),
-                compacted: random.random(),
-                lite_topics_max: random.random(),
-                lite_expiration_ms: extreme_number(random),
-                permission: random.random(),
                 validate_only: false,
+                settings: Some(wire::TopicSettings {
+                    message_types: vec![random.random()],
+                    retention_ms: Some(extreme_number(random)),
+                    send_rate_max: Some(random.random()),
+                    compacted: Some(random.random()),
+                    lite_topics_max: Some(random.random()),
+                    lite_expiration_ms: Some(extreme_number(random)),
+                    permission: Some(random.random()),
+                }),
             };
             ("/raftmq.v1.Admin/CreateTopic", request.encode_to_vec())
         }
@@ -240,13 +242,16 @@ fn admin_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
         2 => {
             let request = wire::CreateGroupRequest {
                 name: invalid_name(random),
-                max_attempts: random.random(),
-                fifo: random.random(),
-                backoff: Some(wire::Backoff {
-                    delays_ms: vec![extreme_number(random); random.random_range(0..3)],
-                    initial_ms: extreme_number(random),
-                    max_ms: extreme_number(random),
-                    multiplier: random.random(),
+                settings: Some(wire::GroupSettings {
+                    max_attempts: Some(random.random()),
+                    fifo: Some(random.random()),
+                    backoff: Some(wire::Backoff {
+                        delays_ms: vec![extreme_number(random); random.random_range(0..3)],
+                        initial_ms: extreme_number(random),
+                        max_ms: extreme_number(random),
+                        multiplier: random.random(),
+                    }),
+                    ..Default::default()
                 }),
                 ..Default::default()
             };

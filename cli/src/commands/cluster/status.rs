@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_client::{Admin, AdminError};
+use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, ListGroupsRequest, ListTopicsRequest, MemberStatus, MissingBrokerGroup,
 };
-use raftmq_proto::{names, route};
 use serde::Serialize;
 
 use crate::exit::Failure;
@@ -72,8 +72,7 @@ async fn record_missing_metadata(admin: &Admin, broker_groups: &mut [BrokerGroup
         let groups = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
         let (Ok(topics), Ok(groups)) = (topics, groups) else { continue };
         let topics = topics.topics.into_iter().filter(|topic| {
-            names::validate_new_topic(&topic.name).is_ok()
-                && !route::is_ordered(&topic.message_types, topic.compacted)
+            names::validate_new_topic(&topic.name).is_ok() && !topic.settings().is_ordered()
         });
         let topics = topics.map(|topic| format!("topic {}", topic.name));
         let groups = groups.groups.iter().map(|group| format!("consumer group {}", group.name));

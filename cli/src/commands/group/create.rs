@@ -4,7 +4,7 @@ use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, Start};
+use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings, Start};
 use serde::Serialize;
 
 use super::GroupView;
@@ -63,17 +63,18 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
     names::validate_new_consumer_group(&args.name).map_err(Failure::usage)?;
     let request = CreateGroupRequest {
         name: args.name,
-        max_attempts: args.max_attempts,
-        fifo: args.fifo,
-        start: Some(args.start),
-        backoff: args.backoff,
-        receive_rate_max: args.max_receive_rate,
-        lite_subscriptions_max: args.max_lite_subscriptions,
-        lite_exclusive: args.lite_exclusive,
-        keep_locks: args.keep_locks,
-        paused: false,
-        broadcasting_disabled: false,
         validate_only: false,
+        settings: Some(GroupSettings {
+            max_attempts: Some(args.max_attempts),
+            fifo: Some(args.fifo),
+            start: Some(args.start),
+            backoff: args.backoff,
+            receive_rate_max: Some(args.max_receive_rate),
+            lite_subscriptions_max: Some(args.max_lite_subscriptions),
+            lite_exclusive: Some(args.lite_exclusive),
+            keep_locks: Some(args.keep_locks),
+            ..Default::default()
+        }),
     };
     let created = admin.call(request, AdminClient::create_group).await?;
     output

@@ -142,6 +142,10 @@ impl Subject<'_> {
                     "system_properties": { "message_id": "forged" },
                     "body": "eA==",
                 }]),
+                ("settings", _) if input.name().contains("Topic") => json!({ "send_rate_max": 9 }),
+                ("settings", _) if input.name().contains("Group") => {
+                    json!({ "receive_rate_max": 9 })
+                }
                 ("settings", _) => json!({ "subscription": { "group": { "name": group } } }),
                 ("entries", _) => json!([{ "receipt_handle": "forged" }]),
                 ("receipt_handles", _) => json!(["forged"]),
@@ -150,7 +154,7 @@ impl Subject<'_> {
                 }
                 ("client_type", _) => json!("SIMPLE_CONSUMER"),
                 ("resolution", _) => json!("COMMIT"),
-                ("batch_size" | "send_rate_max" | "receive_rate_max", _) => json!(9),
+                ("batch_size", _) => json!(9),
                 ("invisible_duration", _) => json!("60s"),
                 ("long_polling_timeout", _) => json!("1s"),
                 ("offset", _) => json!(0),

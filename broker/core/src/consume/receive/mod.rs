@@ -259,7 +259,7 @@ impl Receive {
         Ok(ReceiveTarget {
             ids,
             retry_ids: retry_topic.map(|retries| GroupTopic::new(ids.group, retries.id())),
-            rate_max: group.receive_rate_max,
+            rate_max: group.settings().receive_rate_max(),
             is_lite,
             is_subscribed: is_lite
                 || consumer.is_some_and(|consumer| consumer.subscriptions.contains(subscription)),
@@ -439,7 +439,10 @@ pub(super) mod tests {
         node.wait_for_leadership().await;
         let topic =
             wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
-        let group = wire::CreateGroup { name: "g".to_owned(), fifo, ..Default::default() };
+        let group = wire::CreateGroup {
+            name: "g".to_owned(),
+            settings: Some(wire::GroupSettings { fifo: Some(fifo), ..Default::default() }),
+        };
         for command in [
             Command::CreateTopic(topic),
             Command::CreateGroup(group),
@@ -880,7 +883,10 @@ pub(super) mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
-        let group = wire::CreateGroup { name: "last".to_owned(), start, ..Default::default() };
+        let group = wire::CreateGroup {
+            name: "last".to_owned(),
+            settings: Some(wire::GroupSettings { start, ..Default::default() }),
+        };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
         fill(&node, false, vec![NewMessage { message_id: "1".into(), ..Default::default() }]).await;
         let receive = Receive { group: "last".to_owned(), ..receive(32) };
@@ -895,7 +901,11 @@ pub(super) mod tests {
         fill(node, false, vec![NewMessage::default()]).await;
         let name = "lite".to_owned();
         let message_types = vec![wire::MessageType::Lite.into()];
-        let topic = wire::CreateTopic { name, message_types, ..Default::default() };
+        let topic = wire::CreateTopic {
+            name,
+            settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+            ..Default::default()
+        };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         {
             // Change the state directly, because a command would wake the subscribers.

@@ -98,7 +98,7 @@ impl PopAttempt<'_> {
     /// Returns the oldest deliverable retries of one original topic, with the hash of that topic.
     fn candidates(&self, state: &State, ids: GroupTopic) -> Option<(u64, Vec<Candidate>)> {
         let cursor = state.consumer_states.get(&ids)?.cursor(QUEUE)?;
-        let max_attempts = state.groups.get(&ids.group)?.max_attempts;
+        let max_attempts = state.groups.get(&ids.group)?.settings().max_attempts();
         let now_ms = clock::not_before(state.time_ms);
         let hash = origin_hash(&self.receive.topic);
         let origins = if ids == self.target.ids { 0..=u64::MAX } else { hash..=hash };
@@ -258,7 +258,7 @@ async fn import_batch(node: &Node, ids: GroupTopic) -> Option<BTreeSet<String>> 
     }
     let (offsets, max_attempts, now_ms) = {
         let state = node.state.read();
-        let max_attempts = state.groups.get(&ids.group)?.max_attempts;
+        let max_attempts = state.groups.get(&ids.group)?.settings().max_attempts();
         (importable(&state, ids), max_attempts, clock::not_before(state.time_ms))
     };
     let Some(Range { start, end }) = offsets else { return Some(BTreeSet::new()) };

@@ -652,8 +652,7 @@ pub(crate) mod tests {
         for paused in [true, false] {
             let update = wire::UpdateGroup {
                 name: "g".to_owned(),
-                paused: Some(paused),
-                ..Default::default()
+                settings: Some(wire::GroupSettings { paused: Some(paused), ..Default::default() }),
             };
             node.proposer.propose(&Command::UpdateGroup(update)).await.unwrap();
             assert_eq!(idle().is_empty(), paused, "the filters of a paused group must not expire");

@@ -179,7 +179,7 @@ fn record_command_events(
                 })
             });
             record_event(counts, "a reread was rejected", rejected);
-            let fifo = before.groups[&pop.group_id].fifo;
+            let fifo = before.groups[&pop.group_id].settings().fifo();
             let deferred = parts.iter().any(|part| !part.held.is_empty());
             record_event(counts, "a message was deferred", deferred);
             let chosen: usize = parts.iter().map(|part| part.taken.len()).sum();

@@ -154,7 +154,7 @@ fn send(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
 
 fn pop(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
     let ids = ids(applied, rng)?;
-    let fifo = applied.groups[&ids.0].fifo;
+    let fifo = applied.groups[&ids.0].settings().fifo();
     let attempt_hash = if fifo && rng.chance(60) { 1 + rng.below(2) } else { 0 };
     let wanted_tag = if rng.chance(30) { Some(rng.below(3)) } else { None };
     let has_other_filters =
@@ -273,7 +273,7 @@ fn early_pop(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<
     for offset in &taken {
         let message = topic.queues[queue_id].messages.get(offset).filter(|_| rng.chance(90));
         part.predicted_tags.push(message.map_or(rng.below(3), |message| message.tag));
-        if applied.groups[&ids.0].fifo {
+        if applied.groups[&ids.0].settings().fifo() {
             let hash = message.map_or(rng.below(3), |message| message.message_group);
             part.taken_message_groups.push(hash);
         }
@@ -514,12 +514,14 @@ fn create_group(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Com
     start.timestamp_ms = projected.time_ms + 10 - rng.below(200);
     Some(Command::CreateGroup(wire::CreateGroup {
         name: format!("group-{}", rng.below(4)),
-        max_attempts: 3,
-        fifo: rng.chance(50),
-        start: Some(start),
-        backoff: None,
-        receive_rate_max: rng.below(3) as u32,
-        ..Default::default()
+        settings: Some(wire::GroupSettings {
+            max_attempts: Some(3),
+            fifo: Some(rng.chance(50)),
+            start: Some(start),
+            backoff: None,
+            receive_rate_max: Some(rng.below(3) as u32),
+            ..Default::default()
+        }),
     }))
 }
 
@@ -529,16 +531,20 @@ fn update(_: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
     Some(if rng.chance(50) {
         Command::UpdateTopic(wire::UpdateTopic {
             name: format!("topic-{number}"),
-            send_rate_max: rng.chance(50).then_some(rate_max),
             queue_count: rng.chance(50).then(|| 1 + rng.below(4) as u32),
-            ..Default::default()
+            settings: Some(wire::TopicSettings {
+                send_rate_max: rng.chance(50).then_some(rate_max),
+                ..Default::default()
+            }),
         })
     } else {
         Command::UpdateGroup(wire::UpdateGroup {
             name: format!("group-{number}"),
-            receive_rate_max: Some(rate_max),
-            max_attempts: rng.chance(50).then(|| 2 + rng.below(3) as u32),
-            ..Default::default()
+            settings: Some(wire::GroupSettings {
+                receive_rate_max: Some(rate_max),
+                max_attempts: rng.chance(50).then(|| 2 + rng.below(3) as u32),
+                ..Default::default()
+            }),
         })
     })
 }

@@ -258,9 +258,7 @@ impl Model {
         let record = self.add_topic(wire::TopicRecord {
             name: command.name,
             queue_count: command.queue_count,
-            message_types: command.message_types,
-            retention_ms: command.retention_ms,
-            send_rate_max: command.send_rate_max,
+            settings: command.settings,
             ..Default::default()
         });
         Ok(ModelReply::Topic(record))
@@ -270,6 +268,7 @@ impl Model {
         self.topic_count += 1;
         record.id = self.topic_count;
         record.created_ms = self.time_ms;
+        record.settings = Some(record.settings().completed());
         let queues = vec![Queue::default(); record.queue_count as usize];
         self.topics.insert(record.id, Topic { record: record.clone(), queues });
         record
@@ -279,7 +278,9 @@ impl Model {
         let mut topics = self.topics.values_mut();
         let topic = topics.find(|topic| topic.record.name == command.name).ok_or("no topic")?;
         let record = &mut topic.record;
-        record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
+        if let Some(rate_max) = command.settings().send_rate_max {
+            record.settings_mut().send_rate_max = Some(rate_max);
+        }
         let id = record.id;
         let before = record.queue_count;
         let count = command.queue_count.unwrap_or(0);
@@ -302,8 +303,10 @@ impl Model {
     fn update_group(&mut self, command: &wire::UpdateGroup) -> Result<ModelReply, &'static str> {
         let mut groups = self.groups.values_mut();
         let group = groups.find(|group| group.name == command.name).ok_or("no group")?;
-        group.receive_rate_max = command.receive_rate_max.unwrap_or(group.receive_rate_max);
-        group.max_attempts = command.max_attempts.unwrap_or(group.max_attempts);
+        let update = command.settings();
+        let settings = group.settings_mut();
+        settings.receive_rate_max = update.receive_rate_max.or(settings.receive_rate_max);
+        settings.max_attempts = update.max_attempts.or(settings.max_attempts);
         Ok(ModelReply::Group(group.clone()))
     }
 
@@ -323,14 +326,9 @@ impl Model {
         self.group_count += 1;
         let record = wire::GroupRecord {
             id: self.group_count,
+            settings: Some(command.settings().completed()),
             name: command.name,
-            max_attempts: command.max_attempts,
             created_ms: self.time_ms,
-            fifo: command.fifo,
-            start: command.start,
-            backoff: command.backoff,
-            receive_rate_max: command.receive_rate_max,
-            ..Default::default()
         };
         self.groups.insert(record.id, record.clone());
         Ok(ModelReply::Group(record))
@@ -423,7 +421,8 @@ impl Model {
     // Consumers.
 
     fn init_cursors(&mut self, ids: ConsumerKey, from_first: bool) {
-        let start = self.groups[&ids.0].start.filter(|_| !from_first).unwrap_or_default();
+        let start =
+            self.groups[&ids.0].settings().start.filter(|_| !from_first).unwrap_or_default();
         let cursor = |queue: &Queue| match start.kind() {
             wire::start::Kind::Earliest => queue.min,
             wire::start::Kind::Latest => queue.max,
@@ -893,8 +892,8 @@ impl Model {
                 let record = wire::TopicRecord {
                     name,
                     queue_count,
-                    message_types,
                     dead_letters_of,
+                    settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
                     ..Default::default()
                 };
                 self.add_topic(record).id

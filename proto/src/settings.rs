@@ -1,0 +1,128 @@
+//! Accessors and the update rules for the settings of topics and consumer groups.
+//!
+//! A new setting needs a field in `command.proto` and a line in `merged`. Requests, responses,
+//! commands and records embed the whole message, so they carry it without further changes.
+
+use std::sync::LazyLock;
+
+use crate::raftmq::{self as wire, Backoff, GroupSettings, TopicSettings};
+use crate::route;
+
+static NO_TOPIC_SETTINGS: LazyLock<TopicSettings> = LazyLock::new(TopicSettings::default);
+static NO_GROUP_SETTINGS: LazyLock<GroupSettings> = LazyLock::new(GroupSettings::default);
+
+/// Implements the accessors of the `settings` field for each listed message.
+macro_rules! settings_accessors {
+    ($settings:ty, $absent:ident, [$($message:ident),+]) => {$(
+        impl wire::$message {
+            /// Returns the settings. If they are absent, all of their fields are absent.
+            #[inline]
+            pub fn settings(&self) -> &$settings {
+                match &self.settings {
+                    Some(settings) => settings,
+                    None => &$absent,
+                }
+            }
+
+            /// Returns the settings for modification, and adds them if they are absent.
+            pub fn settings_mut(&mut self) -> &mut $settings {
+                self.settings.get_or_insert_default()
+            }
+        }
+    )+};
+}
+
+settings_accessors!(
+    TopicSettings,
+    NO_TOPIC_SETTINGS,
+    [CreateTopicRequest, UpdateTopicRequest, Topic, CreateTopic, UpdateTopic, TopicRecord]
+);
+settings_accessors!(
+    GroupSettings,
+    NO_GROUP_SETTINGS,
+    [CreateGroupRequest, UpdateGroupRequest, ConsumerGroup, CreateGroup, UpdateGroup, GroupRecord]
+);
+
+impl TopicSettings {
+    /// Returns these settings with the mutable settings that are present in `update`. Every field
+    /// of the result is present.
+    pub fn merged(&self, update: &Self) -> Self {
+        Self {
+            message_types: self.message_types.clone(),
+            compacted: Some(self.compacted()),
+            retention_ms: merge(self.retention_ms, update.retention_ms),
+            send_rate_max: merge(self.send_rate_max, update.send_rate_max),
+            lite_topics_max: merge(self.lite_topics_max, update.lite_topics_max),
+            lite_expiration_ms: merge(self.lite_expiration_ms, update.lite_expiration_ms),
+            permission: merge(self.permission, update.permission),
+        }
+    }
+
+    /// Returns these settings with a zero value in each absent field, as records store them.
+    pub fn completed(&self) -> Self {
+        self.merged(&Self::default())
+    }
+
+    /// Returns whether the topic is stored in only one broker group; see [`route::is_ordered`].
+    pub fn is_ordered(&self) -> bool {
+        route::is_ordered(&self.message_types, self.compacted())
+    }
+}
+
+impl GroupSettings {
+    /// Returns these settings with the mutable settings that are present in `update`. In the
+    /// result, only `start` and `backoff` can be absent, and `max_attempts` is at least 1.
+    pub fn merged(&self, update: &Self) -> Self {
+        let backoff = update.backoff.as_ref().or(self.backoff.as_ref());
+        Self {
+            fifo: Some(self.fifo()),
+            start: self.start,
+            lite_exclusive: Some(self.lite_exclusive()),
+            max_attempts: merge(self.max_attempts, update.max_attempts).max(Some(1)),
+            // An empty backoff selects the default.
+            backoff: backoff.filter(|backoff| **backoff != Backoff::default()).cloned(),
+            receive_rate_max: merge(self.receive_rate_max, update.receive_rate_max),
+            lite_subscriptions_max: merge(
+                self.lite_subscriptions_max,
+                update.lite_subscriptions_max,
+            ),
+            paused: merge(self.paused, update.paused),
+            keep_locks: merge(self.keep_locks, update.keep_locks),
+            broadcasting_disabled: merge(self.broadcasting_disabled, update.broadcasting_disabled),
+        }
+    }
+
+    /// Returns these settings with a value in each absent scalar field, as records store them.
+    pub fn completed(&self) -> Self {
+        self.merged(&Self::default())
+    }
+}
+
+/// Returns the updated value, or else the current value, or else zero.
+fn merge<T: Default>(current: Option<T>, update: Option<T>) -> Option<T> {
+    Some(update.or(current).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topic_update_changes_only_present_mutable_settings() {
+        let current =
+            TopicSettings { retention_ms: Some(5), send_rate_max: Some(7), ..Default::default() };
+        let update =
+            TopicSettings { send_rate_max: Some(0), compacted: Some(true), ..Default::default() };
+        let expected = TopicSettings { retention_ms: Some(5), ..Default::default() };
+        assert_eq!(current.merged(&update), expected.completed());
+    }
+
+    #[test]
+    fn empty_backoff_restores_the_default() {
+        let backoff = Some(Backoff { delays_ms: vec![1], ..Default::default() });
+        let current = GroupSettings { backoff: backoff.clone(), ..Default::default() };
+        assert_eq!(current.completed().backoff, backoff);
+        let update = GroupSettings { backoff: Some(Backoff::default()), ..Default::default() };
+        assert_eq!(current.merged(&update).backoff, None);
+    }
+}
