@@ -11,7 +11,7 @@ use raftmq_proto::route::UNSHARED_REASON;
 use raftmq_proto::v2::Code;
 use raftmq_transport::TlsError;
 
-use crate::{logging, output};
+use crate::{escaping, logging};
 
 /// The list of exit codes in `--help`.
 pub const EXIT_CODES: &str = "\
@@ -113,7 +113,7 @@ pub struct Failure {
 
 impl Failure {
     pub fn new(exit: Exit, message: impl fmt::Display) -> Self {
-        let message = output::escape(&message.to_string()).into_owned();
+        let message = escaping::escape(&message.to_string()).into_owned();
         Self { exit, message, hint: None, suspect_address: None }
     }
 
@@ -145,7 +145,8 @@ impl Failure {
 
     /// Appends `lines` to the message, each on its own line.
     pub fn details(mut self, lines: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.message = format!("{}\n{}", self.message, output::lines(lines)).trim_end().to_owned();
+        self.message =
+            format!("{}\n{}", self.message, escaping::lines(lines)).trim_end().to_owned();
         self
     }
 
@@ -156,7 +157,7 @@ impl Failure {
 
     /// Prefixes the message with what it concerns.
     pub fn about(self, subject: &str) -> Self {
-        Self { message: format!("{}: {}", output::escape(subject), self.message), ..self }
+        Self { message: format!("{}: {}", escaping::escape(subject), self.message), ..self }
     }
 
     /// Returns the message without the hint.
@@ -201,7 +202,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
         match &self.hint {
-            Some(hint) => write!(f, "\n  hint: {}", output::escape(hint)),
+            Some(hint) => write!(f, "\n  hint: {}", escaping::escape(hint)),
             None => Ok(()),
         }
     }

@@ -26,7 +26,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
-use crate::output;
+use crate::escaping;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -106,7 +106,7 @@ struct EscapedStderr;
 impl Write for EscapedStderr {
     /// The subscriber passes one complete line to each call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = output::lines([String::from_utf8_lossy(line).trim_end()]);
+        let text = escaping::lines([String::from_utf8_lossy(line).trim_end()]);
         io::stderr().write_all(text.as_bytes()).map(|()| line.len())
     }
 
@@ -138,7 +138,7 @@ pub fn dropped_lines() -> u64 {
 
 /// Prints text that is not a log line to standard error.
 pub fn print(text: &str) {
-    let text = output::escape_each_line(text);
+    let text = escaping::escape_each_line(text);
     match QUEUES.get() {
         // An error means that the process is already exiting.
         Some(queues) => drop(queues.priority.clone().write_all(text.as_bytes())),

@@ -10,7 +10,7 @@
 //! - `definitions` has the file format and the diff of `export` and `apply`.
 //! - `config` merges flags, environment variables and the TOML file into a server configuration.
 //! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
-//!   to standard error.
+//!   to standard error. `escaping` keeps the text that they quote from controlling the terminal.
 //! - `exit` defines `Failure`, the error type of every command, and the exit codes.
 //!
 //! Doc comments on clap types are the `--help` text.
@@ -26,6 +26,7 @@ mod copy;
 mod definitions;
 mod descriptors;
 mod diagnose;
+mod escaping;
 mod exit;
 mod logging;
 mod memory;
