@@ -3,6 +3,7 @@
 #
 #   planted-bugs.sh chaos [BUG...]   each bug must fail its drill
 #   planted-bugs.sh simulation       the simulation must find each bug that it can trigger
+#   planted-bugs.sh check            the copy must pass `cargo check`
 #   planted-bugs.sh edit             creates the copy; hunks that do not apply go to .rej files
 #   planted-bugs.sh save             writes the changes in the copy back to the patch
 
@@ -56,6 +57,10 @@ simulation)
     create_copy
     "$copy/simulation/run.sh" selftest
     ;;
+check)
+    create_copy
+    (cd "$copy" && scripts/setup.sh test && CARGO_TARGET_DIR=$copy/target cargo_workspace check)
+    ;;
 edit)
     create_copy
     echo "Edit the copy in $copy, then run: $0 save"
@@ -65,5 +70,5 @@ save)
     git -C "$copy" add --intent-to-add --all
     git -C "$copy" diff > "$patch"
     ;;
-*) fail "usage: $0 chaos [BUG...] | simulation | edit | save" ;;
+*) fail "usage: $0 chaos [BUG...] | simulation | check | edit | save" ;;
 esac

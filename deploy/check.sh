@@ -3,8 +3,7 @@
 # supported Kubernetes version and of newer ones. If Helm is available ($HELM, or in PATH), it also
 # validates the rendered chart.
 #
-# The manifests must match the chart rendered with profiles/dev.yaml, and the chart's alerts and
-# dashboards must match those in grafana/. `write` regenerates both.
+# The manifests must match the chart rendered with profiles/dev.yaml. `write` regenerates them.
 # The validator is installed in a cache directory on the first run.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -22,20 +21,8 @@ rendered=$(mktemp -d)
 trap 'rm -rf "$rendered"' EXIT
 quietly() { said=$("$@" 2>&1) || { grep -v '^INFO' <<< "$said" >&2; exit 1; }; }
 
-# The chart has copies, because symbolic links would break when the chart is copied.
-if [ "${1:-}" = write ]; then
-    rm -rf "$here/helm/files"
-    mkdir "$here/helm/files"
-    cp -r "$here"/../grafana/{alerts.yml,dashboards} "$here/helm/files"
-fi
-for name in alerts.yml dashboards; do
-    diff --brief --recursive "$here/../grafana/$name" "$here/helm/files/$name" ||
-        { echo "the chart's copy of grafana/$name is outdated; run $here/check.sh write" >&2; exit 1; }
-done
-if find "$here/helm" -type l | grep .; then
-    echo "the chart must not contain symbolic links" >&2
-    exit 1
-fi
+export CHART=$rendered/chart
+"$here/chart.sh" "$CHART"
 
 files=("$here"/kubernetes/*.yaml "$here/restore.yaml")
 export HELM=${HELM:-helm}

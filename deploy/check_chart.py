@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Renders and checks the chart with $HELM: check_chart.py check|write DIRECTORY
+"""Renders and checks the assembled chart $CHART with $HELM: check_chart.py check|write DIRECTORY
 
 Checks that invalid values are rejected, that each option takes effect, and that adding a broker group restarts no
 existing pod. The rendered profiles are written to DIRECTORY. `check` compares deploy/kubernetes/ with the rendered
@@ -251,7 +251,7 @@ def selects(selector, labels):
 
 
 def run(*options, release="raftmq", **more):
-    return subprocess.run([*RENDER, release, HERE / "helm", *options], capture_output=True, text=True, **more)
+    return subprocess.run([*RENDER, release, os.environ["CHART"], *options], capture_output=True, text=True, **more)
 
 
 def render(*options, **more):

@@ -535,7 +535,8 @@ main() {
         started_lab=yes
         "$lab/up.sh"
     fi
-    chart=$here/helm
+    chart=$work/source-chart
+    "$here/chart.sh" "$chart"
     if [ -n "${RELEASE:-}" ]; then load_release "$(realpath "$RELEASE")"; else load_image "$binary" "$tag"; fi
     for part in $parts; do
         [ "$part" != disks ] || continue

@@ -25,7 +25,8 @@ part_files() {
     jq --exit-status '.components[] | .purl | select(contains("facebook/rocksdb@"))' "$release"/*.cdx.json
     lintian --allow-root --jobs 1 --fail-on error,warning "$release"/*.deb
     helm lint --quiet "$release/raftmq-$version.tgz"
-    diff <(helm template raftmq deploy/helm) <(helm template raftmq "$release/raftmq-$version.tgz")
+    deploy/chart.sh "$work/chart"
+    diff <(helm template raftmq "$work/chart") <(helm template raftmq "$release/raftmq-$version.tgz")
 
     skopeo inspect --config "oci-archive:$image" | jq --exit-status '.config.User == "10001:10001"'
     mkdir "$work/oci"
@@ -200,5 +201,5 @@ export XDG_CONFIG_HOME=/nonexistent
 work=$(mktemp -d) nspawn='' init='' composing=''
 trap finish EXIT
 for part in ${PARTS:-debian compose files}; do
-    step "$part" "part_$part"
+    step "$part" "a few minutes" "part_$part"
 done

@@ -55,7 +55,7 @@ build_tree() {
     gzip -9 --no-name "$tree"/share/man/man1/*
 
     deploy/package/documents.py "$tree/share/doc/raftmq" README*.md CHANGELOG.md SECURITY.md LICENSE docs examples \
-        grafana/{alerts.yml,dashboards} deploy/{compose,helm,kubernetes,restore.yaml,security.env}
+        grafana/{alerts.yml,dashboards} deploy/{chart.sh,compose,helm,kubernetes,restore.yaml,security.env}
     deploy/sbom.py "$out/raftmq-$version-$machine.cdx.json" "$tree/share/doc/raftmq/THIRD-PARTY-LICENSES"
 }
 
@@ -136,8 +136,7 @@ build_image() {
 
 # A packaged chart is a tar file of the chart's directory, so building it needs no Helm.
 build_chart() {
-    mkdir "$work/chart"
-    cp -r deploy/helm "$work/chart/raftmq"
+    deploy/chart.sh "$work/chart/raftmq"
     pack "$work/chart" --mode=u=rwX,go=rX raftmq | gzip --no-name > "$out/raftmq-$version.tgz"
 }
 
@@ -150,7 +149,7 @@ machine=$(uname -m)
 destination=${OUT:-$CARGO_TARGET_DIR/release-$version}
 [ ! -e "${OUT:-}" ] || fail "$OUT already exists"
 
-[ -n "${BINARY:-}" ] || step "build the binary" build_dist
+[ -n "${BINARY:-}" ] || step "compiling the binary" "up to an hour the first time" build_dist
 binary=${BINARY:-$CARGO_TARGET_DIR/dist/raftmq}
 [ -x "$binary" ] || fail "$binary is not an executable"
 check_binary
@@ -161,7 +160,7 @@ trap 'rm -rf "$work"' EXIT
 tree=$work/tree out=$work/out
 mkdir "$out"
 for part in tree archive deb image chart; do
-    step "$part" "build_$part"
+    step "$part" "under 2 min" "build_$part"
 done
 (cd "$out" && sha256sum -- raftmq* > SHA256SUMS)
 

@@ -18,11 +18,12 @@ fail() {
     exit 1
 }
 
-# step NAME COMMAND...: runs the command and prints its duration.
+# step NAME USUAL COMMAND...: runs the command. Prints its USUAL duration on two cores before, and
+# its actual duration afterwards.
 step() {
-    local name=$1 start=$SECONDS
-    shift
-    echo "==> $name"
+    local name=$1 usual=$2 start=$SECONDS
+    shift 2
+    echo "==> $name (on two cores, usually $usual)"
     "$@"
     echo "<== $name: $((SECONDS - start)) s"
 }

@@ -7,16 +7,15 @@ Markdown file is rendered, any other file is shown as code, and a directory is s
 
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
+from markdown_links import LINK
+
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
 PARENT_CHAPTER = "Repository files"
-# Matches either code, which must stay unchanged, or the target of a relative link in Markdown or HTML.
-LINK = re.compile(r"""(?ms)^ *```.*?^ *```|`[^`\n]*`|(?P<start>\]\(| src="| href=")(?!\w+:)(?P<path>[^)"#\s]+)""")
 
 
 def site_path(file):

@@ -24,6 +24,15 @@ upgrade_drill() {
     RAFTMQ_BIN=$CARGO_TARGET_DIR/debug/raftmq RAFTMQ_OLD=$old RAFTMQ_FEATURE_LEVEL=$level chaos-tests/run.sh drill upgrade --seed "${SEED:-1}"
 }
 
+# client_wait_scenarios K: the part of the ignored client scenarios that belongs to shard failover-K.
+client_wait_scenarios() {
+    case $1 in
+    1) cargo_workspace test --test clients -- --ignored --nocapture leader ;;
+    2) cargo_workspace test --test clients -- --ignored --nocapture --skip leader follower ;;
+    3) cargo_workspace test --test clients -- --ignored --nocapture --skip leader --skip follower ;;
+    esac
+}
+
 object_store() {
     cargo test --locked --package raftmq --package raftmq-raft-store --features raftmq/object-store \
         --lib --bins --test docs -- backup objects
@@ -41,7 +50,8 @@ check_dependencies() {
 
 run_shard() {
     case $1 in
-    chaos-[1-3]) ## most failure drills, with the built-in and the official clients; needs root
+    chaos-[1-3]) ## most failure drills, with the built-in and the official clients; the third also tests slow and full disks; needs root
+        [ "$1" != chaos-3 ] || cargo_workspace test --no-fail-fast --test disk --test slow_disks
         build_client_drivers
         chaos_shard ci "${1#chaos-}/3"
         ;;
@@ -57,24 +67,12 @@ run_shard() {
     simulation) ## ten seeds of each directed plan, the seeds that once failed, and 60 more
         simulation/run.sh plans
         ;;
-    failover-[1-4]) ## the official clients, while a leader or follower stays killed or frozen for two minutes
+    failover-[1-4]) ## the official clients, while a leader or follower stays killed or frozen for two minutes, or a consumer is killed
         local cells=(leader-killed follower-killed leader-frozen follower-frozen)
         build_client_drivers
         build_release
         FAILOVER_CELLS=${cells[${1#failover-} - 1]} cargo_workspace test --test failover -- --nocapture
-        ;;
-    client-failover) ## consumers and ordered producers, while a broker or a consumer is killed
-        build_client_drivers
-        build_release
-        cargo_workspace test --test clients -- --ignored --nocapture
-        ;;
-    two-groups) ## the scenarios of the remoting clients, in a cluster with two broker groups
-        build_client_drivers
-        build_debug
-        SECOND_BROKER_GROUP=1 cargo_workspace test --test clients classic-
-        ;;
-    disks) ## slow and full disks; needs root
-        cargo_workspace test --no-fail-fast --test disk --test slow_disks
+        client_wait_scenarios "${1#failover-}"
         ;;
     large) ## large variants of Rust tests, with new random seeds; a 10 GiB backup needs 40 GiB of space
         PROPTEST_CASES=100 cargo_workspace test --test apply model::
@@ -85,16 +83,10 @@ run_shard() {
         build_client_drivers
         upgrade_drill
         ;;
-    migration) ## migration from and to Apache RocketMQ
+    interop) ## Apache RocketMQ: the differential test, and migration in both directions; Spring Cloud Stream, Camel and RocketMQ Connect
         build_client_drivers
-        cargo_workspace test --test migrate
-        ;;
-    differential) ## the same remoting requests against RaftMQ and Apache RocketMQ; SEQUENCES=pull/ selects some
-        scripts/setup.sh java
         cargo_workspace test --test differential -- --ignored --nocapture
-        ;;
-    ecosystem) ## Spring Cloud Stream, Camel, and the client calls of RocketMQ Connect
-        scripts/setup.sh java
+        cargo_workspace test --test migrate
         cargo_workspace test --test ecosystem -- --test-threads 1
         ;;
     object-store) ## backups and tiered storage against MinIO
@@ -107,28 +99,21 @@ run_shard() {
     console) ## every page and action in a browser; PARTS="pages users" selects some
         broker/console/tests/check.sh
         ;;
-    dashboards) ## dashboards and alerts against a real Prometheus
-        scripts/setup.sh python prometheus
-        build_debug
-        RAFTMQ=${RAFTMQ_BIN:-$CARGO_TARGET_DIR/debug/raftmq} grafana/check.sh
-        ;;
-    chart) ## the Helm chart and the manifests against the Kubernetes schemas
-        scripts/setup.sh python helm
-        deploy/check.sh
-        ;;
-    docs) ## the documentation site, with its links and anchors
-        scripts/docs.sh
-        ;;
     package) ## `make release`, then the artifacts in a clean Debian under systemd; RELEASE=DIR skips the build; needs root
         [ -n "${RELEASE:-}" ] || deploy/release.sh
         deploy/package-test.sh
         ;;
-    lint) ## licences and advisories of dependencies, shell scripts, and the GitHub workflow
-        scripts/setup.sh cargo-deny shellcheck actionlint
+    lint) ## dependencies, shell scripts, the GitHub workflow, the injected bugs, the documentation site, the chart and the dashboards
+        scripts/setup.sh cargo-deny shellcheck actionlint python helm prometheus
         check_dependencies
         shellcheck --external-sources .ci/run {scripts,benchmarks,benchmarks/java,chaos-tests,simulation,fuzz,broker/console/tests}/*.sh
-        shellcheck --external-sources deploy/{release,image,libraries,package-test}.sh deploy/package/debian/{post,pre}*
+        shellcheck --external-sources deploy/{release,chart,image,libraries,package-test}.sh deploy/package/debian/{post,pre}*
         actionlint
+        scripts/docs.sh
+        deploy/check.sh
+        build_debug
+        RAFTMQ=${RAFTMQ_BIN:-$CARGO_TARGET_DIR/debug/raftmq} grafana/check.sh
+        chaos-tests/planted-bugs.sh check
         ;;
     *) fail "unknown shard \"$1\"; \`make extended\` lists the shards" ;;
     esac
@@ -150,7 +135,7 @@ case ${1:-} in
     scripts/setup.sh test
     raise_descriptor_limit
     for shard in "$@"; do
-        (step "shard $shard" run_shard "$shard")
+        (step "shard $shard" "up to 15 min, plus the build" run_shard "$shard")
     done
     ;;
 esac

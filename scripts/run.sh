@@ -4,7 +4,8 @@
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
 
-scripts/setup.sh build
+step "installing missing build tools" "1 min the first time" scripts/setup.sh build
 unset RAFTMQ_BIN
-build_release
+step "compiling the release binary" "10 min the first time, then seconds" build_release
+echo "==> starting a name server and three brokers, with their data in ./data (usually 2 s)"
 exec "$RAFTMQ_BIN" dev --data-dir ./data

@@ -5,18 +5,17 @@ The copies keep their relative paths, so every link in a copied page works. File
 """
 
 import os
-import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "scripts"))
+from markdown_links import relative_links
+
 
 def links(page):
-    text = re.sub(r"```.*?```|`[^`\n]*`", "", page.read_text(), flags=re.S)
-    for link in re.findall(r'(?:\]\(|\b(?:src|srcset|href)=")([^\s)"#]+)', text):
-        if ":" not in link:
-            yield os.path.normpath(page.parent / link)
+    return [os.path.normpath(page.parent / link) for link in relative_links(page.read_text())]
 
 
 def main():

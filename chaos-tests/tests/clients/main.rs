@@ -9,7 +9,7 @@
 //! `docs/reference/compatibility.md` must have a table row for each scenario, which a test checks.
 //!
 //! If `SECOND_BROKER_GROUP` is set, the shared cluster has a second broker group. The remoting
-//! scenarios must pass with both kinds of cluster (`make extended SHARD=two-groups`).
+//! scenarios must pass with both kinds of cluster (`make compat` runs both).
 
 mod cross;
 mod deliver;
@@ -58,7 +58,7 @@ const CONCURRENT_SCENARIOS: usize = 8;
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.
-/// They are ignored by default. `make extended SHARD=client-failover` runs them, one at a time.
+/// They are ignored by default. The `failover` shards of `make extended` run them, one at a time.
 const MEASURED: [&str; 5] = [
     "queues_are_rebalanced_within_a_second",
     "fifo_sends_survive_a_leader_kill",

@@ -45,8 +45,8 @@ pub async fn queues_are_rebalanced_within_a_second(ctx: &TestContext<'_>) -> any
     driver.consumer(&survivor, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     let another = ctx.another_driver("another").await?;
-    // `another` is a second client process. Warm it up, so that startup costs such as Java class
-    // loading are not measured.
+    // `another_driver` warms up only a producer. Warm up a consumer too, so that startup costs such
+    // as Java class loading are not measured.
     let warm = ctx.name("warm");
     another.consumer(&warm, &format!("{warm}-group"), &topic, json!({})).await?;
     let sending = async {

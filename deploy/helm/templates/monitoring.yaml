@@ -19,6 +19,9 @@ spec:
           targetLabel: cluster
           replacement: {{ .Release.Namespace }}/{{ .Release.Name }}
 {{- end }}
+{{- if and (or .Values.monitoring.rules .Values.monitoring.dashboards) (not (.Files.Get "files/alerts.yml")) }}
+{{- fail "the chart's source has no alerts or dashboards; install the packaged chart, or assemble it with deploy/chart.sh" }}
+{{- end }}
 {{- if .Values.monitoring.rules }}
 ---
 apiVersion: monitoring.coreos.com/v1
