@@ -28,11 +28,12 @@ use tonic::transport::server::Router;
 
 use crate::fatal::fatal_exit;
 use crate::http;
+use crate::peers::peer_routes;
 use raftmq_console::Console;
 use raftmq_core::admission::memory::MemoryBudget;
 use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
-use raftmq_core::service::{Service, members, peer_routes};
+use raftmq_core::service::{Service, members};
 use raftmq_core::tasks::{
     bootstrap_user, disk, metadata_sync, redelivery, registrar, retention, revocation, tiering,
     timers,
@@ -159,7 +160,7 @@ impl Broker {
 
         let service = Service::new(node.clone());
         let console = Console::new(service.clone());
-        raft.serve_peers(peers, connection_budget.peers, console.serve_part(peer_routes(&node)))
+        raft.serve_peers(peers, connection_budget.peers, peer_routes(&node))
             .map_err(|source| listen_error(&config.peer_listen, source))?;
         let tasks = TaskTracker::new();
         tasks.spawn(redelivery::run(node.clone(), stop.clone()));

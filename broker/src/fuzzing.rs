@@ -62,7 +62,7 @@ pub fn console_request(request: &str) {
 /// Decodes MessagePack from a peer as every forwarded request type, every response type and a
 /// client notification.
 pub fn relayed(bytes: &[u8]) {
-    raftmq_core::service::fuzz(bytes);
+    crate::peers::requests().fuzz(bytes);
 }
 
 /// Parses the resources, actions and networks of the policies in an encoded

@@ -6,6 +6,7 @@
 //! | crate | responsibility |
 //! |---|---|
 //! | `raftmq-grpc`, `raftmq-remoting`, `raftmq-console` | decode requests and encode responses |
+//! | `raftmq-admin` | executes admin requests, also across broker groups |
 //! | `raftmq-core` | authorizes, forwards and executes requests; runs background tasks |
 //! | `raftmq-filter` | evaluates tag and SQL92 filters |
 //! | `raftmq-state` | applies commands deterministically on every replica |
@@ -19,6 +20,7 @@ mod fatal;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod http;
+mod peers;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 

@@ -21,11 +21,12 @@ use tonic::codec::Codec as _;
 use tonic::{Status, Streaming};
 
 use crate::broker::StartError;
+use crate::peers::peer_routes;
 use raftmq_admin::handlers::losses;
 use raftmq_core::config::Config;
 use raftmq_core::log::proposer::ProposeResult;
 use raftmq_core::node::{Node, assemble};
-use raftmq_core::service::{Service, peer_routes};
+use raftmq_core::service::Service;
 use raftmq_core::tasks::{redelivery, retention, tiering, timers};
 use raftmq_grpc::MessagingService;
 use raftmq_state as state;

@@ -73,6 +73,11 @@ pub enum Purpose {
     ForwardGeneral = 4,
     /// Forwarded requests that are large.
     ForwardLarge = 5,
+    /// Small requests of a node itself to a member of its broker group.
+    Member = 6,
+    /// Small requests of a node itself to another broker group. Every node of the cluster may open
+    /// such a connection, so the receiver evicts it first at its connection limit.
+    OtherBrokerGroup = 7,
 }
 
 impl Purpose {
@@ -84,8 +89,15 @@ impl Purpose {
 
     /// Returns the purpose that `preamble` announces, or `None` if it is invalid.
     pub fn from_preamble(preamble: [u8; PREAMBLE_BYTES]) -> Option<Self> {
-        use Purpose::{Append, ForwardGeneral, ForwardLarge, ForwardSmall, Heartbeat};
-        let all = [Append, Heartbeat, ForwardSmall, ForwardGeneral, ForwardLarge];
+        let all = [
+            Self::Append,
+            Self::Heartbeat,
+            Self::ForwardSmall,
+            Self::ForwardGeneral,
+            Self::ForwardLarge,
+            Self::Member,
+            Self::OtherBrokerGroup,
+        ];
         all.into_iter().find(|purpose| purpose.preamble() == preamble)
     }
 }

@@ -4,9 +4,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures::TryFutureExt;
-use raftmq_proto::raftmq::console_part_client::ConsolePartClient;
-use raftmq_proto::raftmq::console_part_server::ConsolePart;
 use raftmq_proto::raftmq::get_series_request::Subject;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use tonic::{Request, Response, Status};
@@ -18,7 +15,7 @@ use crate::{Console, clients, health, merge, stats};
 use raftmq_admin::handlers::{run_blocking, validate_limit};
 use raftmq_admin::service as admin_api;
 use raftmq_admin::service::AdminResult;
-use raftmq_admin::service::fan_out::{BrokerGroups, Part};
+use raftmq_admin::service::fan_out::BrokerGroups;
 use raftmq_core::consume::Ack;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
@@ -33,8 +30,6 @@ const TOPIC_GROUPS_MAX: usize = 1000;
 /// The default length of the time range of a history.
 const RANGE_DEFAULT_MS: u64 = 900_000;
 const RANGE_MIN_MS: u64 = 60_000;
-/// The maximum encoded size of another broker group's part of a response.
-const PART_BYTES_MAX: usize = 64 << 20;
 /// The timeout for sending, receiving, acknowledging and recalling messages. It must exceed the 20
 /// s for which a receive may long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
@@ -96,7 +91,8 @@ impl ConsoleHandler {
 
     /// Returns the service of this node's broker group. `timeout` limits its wait for the leader.
     fn local(&self, timeout: Duration) -> PartHandler {
-        PartHandler { console: self.console.clone(), caller: Some(self.request_context(timeout)) }
+        let caller = (self.console.service.clone(), self.request_context(timeout));
+        PartHandler::new(self.node().clone(), Some(caller))
     }
 
     /// Returns the broker groups that the request covers. `method` is its permission key.
@@ -119,20 +115,6 @@ impl ConsoleHandler {
             )))
         })
     }
-}
-
-/// Calls `all` or `first` of `$broker_groups` with the method `$method` of `ConsolePart`.
-macro_rules! fan_out {
-    ($broker_groups:ident.$mode:ident, $local:ident.$method:ident($request:ident)) => {{
-        let remote = |channel| -> Part<'static, _> {
-            let client = ConsolePartClient::new(channel);
-            let mut client = client.max_decoding_message_size(PART_BYTES_MAX);
-            let request = $request.to_owned();
-            Box::pin(async move { client.$method(request).await.map(Response::into_inner) })
-        };
-        let local = $local.$method(Request::new($request.to_owned())).map_ok(Response::into_inner);
-        $broker_groups.$mode(Box::pin(local), &remote).await
-    }};
 }
 
 /// The merged series of all broker groups that have responded.
@@ -190,7 +172,7 @@ impl ConsoleHandler {
         let to_ms = now_ms();
         let from_ms = to_ms.saturating_sub(range_ms);
         let request = wire::GetSeriesRequest { subject, from_ms };
-        let parts = fan_out!(broker_groups.all, local.get_series(request))?;
+        let parts = local.all::<wire::Series>(&broker_groups, &request).await?;
         let spans: Vec<_> = parts.found.iter().map(|(_, part)| part.spans.as_slice()).collect();
         let resampled = series::resample(&spans, from_ms, to_ms, kind);
         Ok(History { from_ms, to_ms, resampled, missing_broker_groups: parts.missing })
@@ -208,7 +190,7 @@ impl wire::console_server::Console for ConsoleHandler {
         let local = self.local(LEADER_TIMEOUT);
         let parts = async {
             let broker_groups = self.broker_groups("cluster_status").await;
-            fan_out!(broker_groups.all, local.get_overview(request))
+            local.all::<wire::OverviewPart>(&broker_groups, &request).await
         };
         let (parts, name_servers) = tokio::join!(parts, self.node().name_server_statuses());
         let overview = merge::overview(parts?);
@@ -244,7 +226,7 @@ impl wire::console_server::Console for ConsoleHandler {
         self.authorize(Resources::topic(&request.topic))?;
         let broker_groups = self.broker_groups("describe_topic").await;
         let mut stats =
-            merge::topic_stats(fan_out!(broker_groups.all, local.get_topic_stats(request))?);
+            merge::topic_stats(local.all::<wire::TopicStats>(&broker_groups, &request).await?);
         let access =
             AuthContext { request: RequestName::Method("describe_group"), ..self.access.clone() };
         stats
@@ -263,7 +245,7 @@ impl wire::console_server::Console for ConsoleHandler {
         let local = self.local(REQUEST_TIMEOUT);
         let filter = clients::filter(&request)?;
         let broker_groups = self.broker_groups("cluster_status").await;
-        let parts = fan_out!(broker_groups.all, local.list_clients(request))?;
+        let parts = local.all::<wire::ListClientsResponse>(&broker_groups, &request).await?;
         Ok(Response::new(clients::merge(parts, &filter)))
     }
 
@@ -289,7 +271,7 @@ impl wire::console_server::Console for ConsoleHandler {
         let (snapshot, parts) = if broker_groups.is_local_only() {
             (Some(local.snapshot().await?), None)
         } else {
-            (None, Some(fan_out!(broker_groups.all, local.page_topics(request))?))
+            (None, Some(local.all::<wire::PageTopicsResponse>(&broker_groups, &request).await?))
         };
         let page = run_blocking(self.node(), move |_| {
             let merged = parts.map(merge::topics).unwrap_or_default();
@@ -314,7 +296,7 @@ impl wire::console_server::Console for ConsoleHandler {
         let (snapshot, parts) = if broker_groups.is_local_only() {
             (Some(local.snapshot().await?), None)
         } else {
-            (None, Some(fan_out!(broker_groups.all, local.page_groups(request))?))
+            (None, Some(local.all::<wire::PageGroupsResponse>(&broker_groups, &request).await?))
         };
         let page = run_blocking(self.node(), move |_| {
             let merged = parts.map(merge::groups).unwrap_or_default();
@@ -344,7 +326,7 @@ impl wire::console_server::Console for ConsoleHandler {
         self.authorize(Resources::topic(&request.topic))?;
         let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)? as usize;
         let broker_groups = self.broker_groups("list_transactions").await;
-        let parts = fan_out!(broker_groups.all, local.list_delayed(request))?;
+        let parts = local.all::<wire::ListDelayedResponse>(&broker_groups, &request).await?;
         Ok(Response::new(merge::delayed(parts, count)))
     }
 
@@ -356,7 +338,7 @@ impl wire::console_server::Console for ConsoleHandler {
         self.authorize(Resources::topic(&request.topic))?;
         let broker_groups = self.broker_groups("recall_message").await;
         let local = self.local(REQUEST_TIMEOUT);
-        let recalled = fan_out!(broker_groups.first, local.recall_delayed(request));
+        let recalled = local.first::<wire::RecallDelayedResponse>(&broker_groups, &request).await;
         self.audit(&admin_api::RequestJson::from_message(&request), &recalled);
         recalled.map(Response::new)
     }

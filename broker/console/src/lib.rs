@@ -46,8 +46,6 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::middleware::{Next, from_fn, map_response};
 use axum::response::Response;
-use raftmq_proto::raftmq::console_part_server::ConsolePartServer;
-use raftmq_raft_store::PeerRoutes;
 use raftmq_transport::{ConnectionInfo, Plaintext, is_loopback};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -57,7 +55,7 @@ use self::access::Sessions;
 pub use self::api::fuzz;
 pub use self::routes::HttpRoute;
 use self::stats::Stats;
-use raftmq_core::service::{Service, with_peer_service};
+use raftmq_core::service::Service;
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -114,6 +112,8 @@ const FILES: &[(&str, &str, &str)] = &[
     asset!(SCRIPT, "zh-messages.js"),
 ];
 
+pub use self::part::register_requests;
+
 /// The content security policy. It forbids third-party resources, inline scripts and framing.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
@@ -129,7 +129,8 @@ pub struct Console {
 impl Console {
     /// Creates a console without sessions or samples. Requests are executed through `service`.
     pub fn new(service: Service) -> Self {
-        Self { service, stats: Arc::default(), sessions: Arc::default() }
+        let stats = service.node.extension();
+        Self { service, stats, sessions: Arc::default() }
     }
 
     /// Samples statistics for rates and time series until `stop` is cancelled.
@@ -137,13 +138,6 @@ impl Console {
         let node = &self.service.node;
         let both = futures::future::join(self.stats.run(node), self.stats.sampler.run(node));
         stop.run_until_cancelled(both).await;
-    }
-
-    /// Adds the service with which the consoles of other broker groups read this one's statistics
-    /// to the `routes` of the peer port.
-    pub fn serve_part(&self, routes: PeerRoutes) -> PeerRoutes {
-        let handler = part::PartHandler { console: self.clone(), caller: None };
-        with_peer_service(&self.service.node, routes, ConsolePartServer::new(handler))
     }
 
     /// Returns the table of the console's routes: the API and the pages.

@@ -1,29 +1,35 @@
-//! Implements the `ConsolePart` service: one broker group's part of the console's statistics.
+//! Computes one broker group's part of the console's statistics, for this node or for a peer.
 //! `handlers` authorizes the request and merges the parts.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::ids::{GroupTopic, TopicId};
+use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::get_series_request::Subject as NamedSubject;
 use raftmq_proto::raftmq::topic_stats::RetentionSource;
-use raftmq_proto::{ClientKey, raftmq as wire};
-use tonic::{Request, Response, Status};
+use serde::{Deserialize, Serialize};
+use tonic::{Code, Request, Status};
 
 use crate::error::to_status;
 use crate::handlers::{COUNT_DEFAULT, COUNT_MAX};
 use crate::sampler::Subject;
-use crate::stats::StatsSnapshot;
-use crate::{Console, clients, stats};
+use crate::stats::{Stats, StatsSnapshot};
+use crate::{clients, stats};
 use raftmq_admin::handlers as admin;
 use raftmq_admin::handlers::{run_blocking, validate_limit};
-use raftmq_admin::service::{AdminOrigin, AdminResult, AdminService};
+use raftmq_admin::service::fan_out;
+use raftmq_admin::service::{AdminOrigin, AdminService};
 use raftmq_core::gauges::Lag;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 use raftmq_core::produce::Recall;
-use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, handle};
+use raftmq_core::remote::{Destination, Protobuf};
+use raftmq_core::request::{
+    BrokerRequest, HandleError, Receiver, RequestContext, Resources, handle,
+};
 use raftmq_core::service::throughput::{GetSendLatency, GetThroughput};
+use raftmq_core::service::{RequestRegistry, Service};
 use raftmq_state as state;
 
 /// The maximum number of timers to scan for one page of delayed messages. Each delayed message has
@@ -37,26 +43,135 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum age of the log for a meaningful estimate of its growth rate.
 const LOG_AGE_MIN_MS: u64 = 600_000;
 
-/// The `ConsolePart` service of this node's broker group.
+/// The timeout of a request to another broker group.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// One broker group's part of a response.
+pub(super) trait Part: prost::Message + Default + 'static {
+    /// The name of the request between nodes.
+    const NAME: &'static str;
+    type Request: prost::Message + Default + Clone + 'static;
+
+    fn compute(handler: &PartHandler, request: Self::Request) -> fan_out::Part<'_, Self>;
+}
+
+/// Implements [`Part`] with a method of [`PartHandler`] for each row, and registers the requests.
+macro_rules! parts {
+    ($($method:ident($request:ident) -> $part:ident;)+) => {
+        $(impl Part for wire::$part {
+            const NAME: &'static str = concat!("console/", stringify!($method));
+            type Request = wire::$request;
+
+            fn compute(handler: &PartHandler, request: Self::Request) -> fan_out::Part<'_, Self> {
+                Box::pin(handler.$method(request))
+            }
+        })+
+
+        /// Registers the requests with which the consoles of other broker groups read this one.
+        pub fn register_requests(registry: &mut RequestRegistry) {
+            $(registry.register::<GetPart<wire::$part>>();)+
+        }
+    };
+}
+
+parts! {
+    get_overview(GetOverviewRequest) -> OverviewPart;
+    get_series(GetSeriesRequest) -> Series;
+    get_topic_stats(GetTopicStatsRequest) -> TopicStats;
+    list_clients(ListClientsRequest) -> ListClientsResponse;
+    page_topics(PageRequest) -> PageTopicsResponse;
+    page_groups(PageRequest) -> PageGroupsResponse;
+    list_delayed(ListDelayedRequest) -> ListDelayedResponse;
+    recall_delayed(RecallDelayedRequest) -> RecallDelayedResponse;
+}
+
+/// Requests a part from another broker group. The sending node has authorized the request.
+#[derive(Serialize, Deserialize)]
+#[serde(bound = "")]
+struct GetPart<P: Part>(Protobuf<P::Request>);
+
+#[tonic::async_trait]
+impl<P: Part> BrokerRequest for GetPart<P> {
+    const NAME: &'static str = P::NAME;
+    // The overview is also useful without a leader.
+    const RECEIVER: Receiver = Receiver::AnyNode;
+    /// The part, or the code and the message of a gRPC status.
+    type Response = Result<Protobuf<P>, (i32, String)>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        let handler = PartHandler::new(node.clone(), None);
+        let part = P::compute(&handler, self.0.0.clone()).await;
+        Ok(part.map(Protobuf).map_err(|error| (error.code().into(), error.message().to_owned())))
+    }
+}
+
+/// Computes the parts of this node's broker group, and fetches those of the others.
 pub(super) struct PartHandler {
-    pub(super) console: Console,
-    /// The context of the HTTP request, or `None` if another broker group has authorized it.
-    pub(super) caller: Option<RequestContext>,
+    node: Node,
+    stats: Arc<Stats>,
+    /// The service and the context of the HTTP request, or `None` if another broker group has
+    /// authorized it.
+    caller: Option<(Service, RequestContext)>,
 }
 
 impl PartHandler {
+    pub(super) fn new(node: Node, caller: Option<(Service, RequestContext)>) -> Self {
+        Self { stats: node.extension(), node, caller }
+    }
+
     fn node(&self) -> &Node {
-        &self.console.service.node
+        &self.node
+    }
+
+    /// Returns the parts of all `broker_groups`.
+    pub(super) async fn all<P: Part>(
+        &self,
+        broker_groups: &fan_out::BrokerGroups<'_>,
+        request: &P::Request,
+    ) -> Result<fan_out::Parts<P>, Status> {
+        broker_groups
+            .all(P::compute(self, request.clone()), &|other, _| self.fetch(other, request))
+            .await
+    }
+
+    /// Returns the part of the first of `broker_groups` that has the requested resource.
+    pub(super) async fn first<P: Part>(
+        &self,
+        broker_groups: &fan_out::BrokerGroups<'_>,
+        request: &P::Request,
+    ) -> Result<P, Status> {
+        broker_groups
+            .first(P::compute(self, request.clone()), &|other, _| self.fetch(other, request))
+            .await
+    }
+
+    fn fetch<P: Part>(
+        &self,
+        other: &wire::BrokerGroup,
+        request: &P::Request,
+    ) -> fan_out::Part<'static, P> {
+        let node = self.node.clone();
+        let other = other.clone();
+        let request = GetPart::<P>(Protobuf(request.clone()));
+        Box::pin(async move {
+            match node.call_peer(Destination::leader_of(&other), &request, REMOTE_TIMEOUT).await? {
+                Ok(Protobuf(part)) => Ok(part),
+                Err((code, message)) => Err(Status::new(Code::from(code), message)),
+            }
+        })
     }
 
     /// Executes `request` on the leader. Other broker groups address the leader directly.
     async fn call<R: BrokerRequest>(&self, request: &R) -> Result<R::Response, Status> {
-        if let Some(caller) = &self.caller {
-            let result = self.console.service.call(caller, request).await;
+        if let Some((service, caller)) = &self.caller {
+            let result = service.call(caller, request).await;
             return result.map_err(|error| to_status(&error));
         }
-        let key = ClientKey::new(None, "console");
-        let context = RequestContext::new(self.node(), key, String::new(), CATCH_UP_TIMEOUT);
+        let context = RequestContext::internal(self.node(), CATCH_UP_TIMEOUT);
         request.handle(self.node(), &context).await.map_err(|error| match error {
             HandleError::Rejected(error) => to_status(&error),
             HandleError::RetryOnLeader(error) => Status::unavailable(error.to_string()),
@@ -66,7 +181,7 @@ impl PartHandler {
     /// Waits until this node has applied every write that has been acknowledged so far.
     async fn catch_up(&self) -> Result<(), Status> {
         let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
-        self.console.service.catch_up(deadline).await.map_err(|error| to_status(&error))
+        self.node.catch_up(deadline).await.map_err(|error| to_status(&error))
     }
 
     /// Looks up a topic or consumer group in this node's state.
@@ -84,24 +199,21 @@ impl PartHandler {
     /// Returns statistics that reflect every write that has been acknowledged so far.
     pub(super) async fn snapshot(&self) -> Result<Arc<StatsSnapshot>, Status> {
         self.catch_up().await?;
-        let snapshot = self.console.stats.current_snapshot(self.node()).await;
+        let snapshot = self.stats.current_snapshot(self.node()).await;
         snapshot.ok_or_else(shutting_down)
     }
-}
 
-#[tonic::async_trait]
-impl wire::console_part_server::ConsolePart for PartHandler {
     async fn get_overview(
         &self,
-        _: Request<wire::GetOverviewRequest>,
-    ) -> AdminResult<wire::OverviewPart> {
+        _: wire::GetOverviewRequest,
+    ) -> Result<wire::OverviewPart, Status> {
         let node = self.node();
         let admin_service = AdminService::new(node.clone(), AdminOrigin::ThisNode);
         let (cluster, traffic, send_ms, snapshot) = tokio::join!(
             admin_service.cluster_status(Request::new(wire::ClusterStatusRequest {})),
             self.call(&GetThroughput),
             self.call(&GetSendLatency),
-            self.console.stats.snapshot_or_stale(node),
+            self.stats.snapshot_or_stale(node),
         );
         let cluster = cluster?.into_inner();
         let snapshot = snapshot.ok_or_else(shutting_down)?;
@@ -119,44 +231,41 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         };
         let first_full = cluster.members.iter().filter_map(time_to_full).min();
         let overview = wire::Overview {
-            leader_since_ms: self.console.stats.leader_since_ms(),
+            leader_since_ms: self.stats.leader_since_ms(),
             sent_per_second: traffic.map(|[sent, _]| sent),
             received_per_second: traffic.map(|[_, received]| received),
             send_ms: send_ms.ok(),
             topic_count: topic_count.saturating_sub(snapshot.unshared_topics.len()) as u64,
             group_count,
             lagging: lagging.filter(|group| group.lag_count > 0).cloned().collect(),
-            dead_letter_count: self.console.stats.new_dead_letters(&snapshot),
+            dead_letter_count: self.stats.new_dead_letters(&snapshot),
             disk_full_after_ms: first_full.map(|(after_ms, _)| after_ms),
             disk_full_node_id: first_full.map_or(0, |(_, node_id)| node_id),
             cluster: Some(cluster),
             ..Default::default()
         };
         let unshared_topics = snapshot.unshared_topics.clone();
-        Ok(Response::new(wire::OverviewPart { overview: Some(overview), unshared_topics }))
+        Ok(wire::OverviewPart { overview: Some(overview), unshared_topics })
     }
 
-    async fn get_series(
-        &self,
-        request: Request<wire::GetSeriesRequest>,
-    ) -> AdminResult<wire::Series> {
-        let wire::GetSeriesRequest { subject, from_ms } = request.into_inner();
+    async fn get_series(&self, request: wire::GetSeriesRequest) -> Result<wire::Series, Status> {
+        let wire::GetSeriesRequest { subject, from_ms } = request;
         // Only a name that this node does not know needs a quorum.
         if subject.as_ref().is_some_and(|named| self.find(named).is_err()) {
             self.catch_up().await?;
         }
         let subject = subject.map_or(Ok(Subject::BrokerGroup), |named| self.find(&named))?;
-        let spans = self.console.stats.sampler.spans(subject, from_ms);
-        Ok(Response::new(wire::Series { spans }))
+        let spans = self.stats.sampler.spans(subject, from_ms);
+        Ok(wire::Series { spans })
     }
 
     async fn get_topic_stats(
         &self,
-        request: Request<wire::GetTopicStatsRequest>,
-    ) -> AdminResult<wire::TopicStats> {
+        request: wire::GetTopicStatsRequest,
+    ) -> Result<wire::TopicStats, Status> {
         let node = self.node();
         self.catch_up().await?;
-        let topic = local_topic(&node.state.read(), &request.get_ref().topic)?.record.clone();
+        let topic = local_topic(&node.state.read(), &request.topic)?.record.clone();
         let topic_id = topic.id();
         let broker_ms = node.config.retention.as_millis() as u64;
         let (retention_ms, source) = match topic.settings().retention_ms() {
@@ -168,8 +277,8 @@ impl wire::console_part_server::ConsolePart for PartHandler {
         };
         node.refresh_remote_consumers().await;
         let groups = run_blocking(node, move |node| Ok(topic_consumers(node, topic_id))).await?;
-        let rates = self.console.stats.sampler.rates(topic_id);
-        Ok(Response::new(wire::TopicStats {
+        let rates = self.stats.sampler.rates(topic_id);
+        Ok(wire::TopicStats {
             sent_per_second: rates.map(|[sent, _]| sent),
             received_per_second: rates.map(|[_, received]| received),
             retention_ms,
@@ -181,50 +290,50 @@ impl wire::console_part_server::ConsolePart for PartHandler {
             },
             groups,
             ..Default::default()
-        }))
+        })
     }
 
     async fn list_clients(
         &self,
-        request: Request<wire::ListClientsRequest>,
-    ) -> AdminResult<wire::ListClientsResponse> {
-        let pages = self.node().list_clients(clients::filter(request.get_ref())?).await;
-        Ok(Response::new(clients::part(&self.node().config.broker_group, pages)))
+        request: wire::ListClientsRequest,
+    ) -> Result<wire::ListClientsResponse, Status> {
+        let pages = self.node().list_clients(clients::filter(&request)?).await;
+        Ok(clients::part(&self.node().config.broker_group, pages))
     }
 
     async fn page_topics(
         &self,
-        request: Request<wire::PageRequest>,
-    ) -> AdminResult<wire::PageTopicsResponse> {
+        request: wire::PageRequest,
+    ) -> Result<wire::PageTopicsResponse, Status> {
         let snapshot = self.snapshot().await?;
-        let search = request.into_inner().search;
+        let search = request.search;
         let found = run_blocking(self.node(), move |_| {
             let all = snapshot.topics.iter().map(|row| &row.stats);
             let topics = stats::search(all, &search, stats::topic_key).cloned().collect();
             Ok(wire::PageTopicsResponse { topics, ..Default::default() })
         });
-        found.await.map(Response::new)
+        found.await
     }
 
     async fn page_groups(
         &self,
-        request: Request<wire::PageRequest>,
-    ) -> AdminResult<wire::PageGroupsResponse> {
+        request: wire::PageRequest,
+    ) -> Result<wire::PageGroupsResponse, Status> {
         let snapshot = self.snapshot().await?;
-        let search = request.into_inner().search;
+        let search = request.search;
         let found = run_blocking(self.node(), move |_| {
             let all = snapshot.groups.iter().map(|row| &row.stats);
             let groups = stats::search(all, &search, stats::group_key).cloned().collect();
             Ok(wire::PageGroupsResponse { groups, ..Default::default() })
         });
-        found.await.map(Response::new)
+        found.await
     }
 
     async fn list_delayed(
         &self,
-        request: Request<wire::ListDelayedRequest>,
-    ) -> AdminResult<wire::ListDelayedResponse> {
-        let wire::ListDelayedRequest { topic, count, after } = request.into_inner();
+        request: wire::ListDelayedRequest,
+    ) -> Result<wire::ListDelayedResponse, Status> {
+        let wire::ListDelayedRequest { topic, count, after } = request;
         self.catch_up().await?;
         let count = validate_limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
         let (topic_id, next_due_ms) = {
@@ -271,16 +380,16 @@ impl wire::console_part_server::ConsolePart for PartHandler {
                 .unwrap_or_default();
             Ok(wire::ListDelayedResponse { messages, stopped_at_ms, next, ..Default::default() })
         });
-        listed.await.map(Response::new)
+        listed.await
     }
 
     async fn recall_delayed(
         &self,
-        request: Request<wire::RecallDelayedRequest>,
-    ) -> AdminResult<wire::RecallDelayedResponse> {
-        let wire::RecallDelayedRequest { topic, recall_handle } = request.into_inner();
+        request: wire::RecallDelayedRequest,
+    ) -> Result<wire::RecallDelayedResponse, Status> {
+        let wire::RecallDelayedRequest { topic, recall_handle } = request;
         let message_id = self.call(&Recall { topic, recall_handle }).await?;
-        Ok(Response::new(wire::RecallDelayedResponse { message_id }))
+        Ok(wire::RecallDelayedResponse { message_id })
     }
 }
 

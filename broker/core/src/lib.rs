@@ -15,7 +15,7 @@
 //! |---|---|---|
 //! | service | `service` | authorizes requests and routes them to the leader |
 //! | handlers | `api_types`, `tasks`, `produce`, `consume` | messaging logic |
-//! | context | `request`, `gauges`, `node` | what a handler receives |
+//! | context | `remote`, `request`, `gauges`, `node` | what a handler receives, and requests to other nodes |
 //! | components | `clients`, `peers`, `dispatch`, `admission`, `metrics` | node-local state |
 //! | base | `error`, `config`, `log` | errors, settings, and batching of commands into entries |
 
@@ -34,6 +34,7 @@ pub mod metrics;
 pub mod node;
 pub mod peers;
 pub mod produce;
+pub mod remote;
 pub mod request;
 pub mod service;
 pub mod tasks;

@@ -424,7 +424,7 @@ async fn connect(address: String) -> Channel {
 
 /// Returns a separate address in 127.0.0.0/8 for a node, so that no other node takes its fixed
 /// ports, even while it is stopped. Addresses repeat only after 512 nodes of one process.
-fn new_host() -> Ipv4Addr {
+pub fn new_host() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // The bound socket reserves the prefix for this process.
     static PREFIX: LazyLock<(u32, UdpSocket)> = LazyLock::new(|| {

@@ -5,7 +5,7 @@ mod isolation;
 use std::time::{Duration, Instant};
 
 use raftmq_broker::Config;
-use raftmq_proto::raftmq::relay_client::RelayClient;
+use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::signature::Credentials;
 use raftmq_proto::v2::Code;
@@ -156,9 +156,9 @@ async fn a_client_cannot_impersonate_a_peer() {
         [(&config.client_listen, Grpc::Unimplemented), (&config.peer_listen, Grpc::Ok)]
     {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-        let mut relay = RelayClient::new(endpoint.connect().await.unwrap());
-        let request = as_peer(signed_by("app", wire::ChangedGroups::default()), broker_group_id);
-        let response = relay.notify_members(request).await;
+        let mut admin = AdminClient::new(endpoint.connect().await.unwrap());
+        let request = as_peer(signed_by("app", wire::ClusterStatusRequest {}), broker_group_id);
+        let response = admin.cluster_status(request).await;
         assert_eq!(response.err().map_or(Grpc::Ok, |status| status.code()), expected, "{address}");
     }
 }

@@ -23,6 +23,7 @@ mod neighbours;
 mod outcomes;
 mod pull;
 mod readers;
+mod registry;
 mod remoting;
 #[path = "../../state/tests/replica/mod.rs"]
 mod replica;

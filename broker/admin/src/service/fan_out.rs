@@ -19,8 +19,9 @@ const READ_TIMEOUT: Duration = Duration::from_millis(8500);
 
 /// One broker group's part of a request.
 pub type Part<'a, A> = BoxFuture<'a, Result<A, Status>>;
-/// Sends the request over a channel to the leader of another broker group.
-pub type Remote<'a, A> = &'a (dyn Fn(BrokerGroupChannel) -> Part<'static, A> + Sync);
+/// Sends the request to the leader of another broker group, which has just responded on the channel.
+pub type Remote<'a, A> =
+    &'a (dyn Fn(&wire::BrokerGroup, BrokerGroupChannel) -> Part<'static, A> + Sync);
 
 /// The broker groups that a request covers.
 pub struct BrokerGroups<'a> {
@@ -104,7 +105,7 @@ impl<'a> BrokerGroups<'a> {
         let local = async { if self.includes_local { Some(local.await) } else { None } };
         let others = self.others.iter().map(|other| async move {
             let result = match self.node.connect_to(other).await {
-                Ok(channel) => self.send(channel, remote).await,
+                Ok(channel) => self.send(other, channel, remote).await,
                 Err(error) => Err(error),
             };
             (other.route.name.clone(), result)
@@ -146,7 +147,7 @@ impl<'a> BrokerGroups<'a> {
         let channels = join_all(self.others.iter().map(|other| self.node.connect_to(other))).await;
         for (other, channel) in self.others.iter().zip(channels) {
             let error = match channel {
-                Ok(channel) => match self.send(channel, remote).await {
+                Ok(channel) => match self.send(other, channel, remote).await {
                     Err(error) if matches!(error.code(), Code::NotFound | Code::Unavailable) => {
                         error
                     }
@@ -165,11 +166,12 @@ impl<'a> BrokerGroups<'a> {
 
     async fn send<A>(
         &self,
+        other: &OtherBrokerGroup,
         channel: BrokerGroupChannel,
         remote: Remote<'_, A>,
     ) -> Result<A, Status> {
-        let response = remote(channel);
-        // Cancelling a change would leave it half done. The keepalive of the channel bounds it.
+        let response = remote(&other.route, channel);
+        // Cancelling a change would leave it half done. A keepalive or a timeout bounds it.
         if self.is_change() {
             return map_transport_error(self.method, response.await);
         }

@@ -33,7 +33,7 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 
 use self::fan_out::{BrokerGroups, Part, Parts};
 use self::merge::Scope;
-pub use self::server::AdminGrpcServer;
+pub use self::server::{AdminGrpcServer, serve_peers};
 use crate::handlers::backups::USE_A_FOLLOWER;
 use raftmq_core::admission::audit;
 pub use raftmq_core::admission::audit::RequestJson;
@@ -464,7 +464,7 @@ impl AdminService {
         let mut metadata = request.metadata().clone();
         let message = request.get_ref().clone();
         metadata.remove(USER_REVISION_HEADER);
-        let remote = |channel| {
+        let remote = |_: &wire::BrokerGroup, channel| {
             let leader = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             let request =
                 Request::from_parts(metadata.clone(), Default::default(), message.clone());

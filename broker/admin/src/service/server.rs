@@ -10,8 +10,17 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
-use super::AdminService;
+use super::{AdminOrigin, AdminService};
 use raftmq_core::admission::memory::ResponsePermit;
+use raftmq_core::node::Node;
+use raftmq_core::service::with_peer_service;
+use raftmq_raft_store::PeerRoutes;
+
+/// Adds the service that executes the admin requests of other nodes to the `routes` of the peer port.
+pub fn serve_peers(node: &Node, routes: PeerRoutes) -> PeerRoutes {
+    let service = AdminService::new(node.clone(), AdminOrigin::PeerPort);
+    with_peer_service(node, routes, AdminGrpcServer::new(service))
+}
 
 /// Serves an [`AdminService`] over gRPC, and keeps each response charged until it has been sent.
 #[derive(Clone)]

@@ -2,7 +2,7 @@
 //!
 //! The client registry knows clients by their IDs, which several processes may share. A process has
 //! at most one connection to each port of a node, so connections tell such processes apart. The
-//! leader queries this table (`node::connections`) before it moves or releases a queue lock.
+//! leader queries this table (`remote::connections`) before it moves or releases a queue lock.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};

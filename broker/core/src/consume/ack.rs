@@ -28,6 +28,7 @@ pub struct Ack {
     pub receipt_handles: Vec<String>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for Ack {
     const NAME: &'static str = "ack";
     /// One result per receipt handle.
@@ -104,6 +105,7 @@ pub struct ChangeInvisible {
     pub suspend: bool,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ChangeInvisible {
     const NAME: &'static str = "change-invisible";
     /// The new receipt handle.
@@ -142,6 +144,7 @@ pub struct ForwardToDeadLetter {
     pub receipt_handle: String,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ForwardToDeadLetter {
     const NAME: &'static str = "forward-to-dead-letter";
     type Response = ();
@@ -165,6 +168,7 @@ impl BrokerRequest for ForwardToDeadLetter {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ClientTermination;
 
+#[tonic::async_trait]
 impl BrokerRequest for ClientTermination {
     const NAME: &'static str = "leave";
     type Response = ();

@@ -156,6 +156,7 @@ impl From<Start> for wire::LiteStart {
     }
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for SubscribeLite {
     const NAME: &'static str = "subscribe-lite";
     type Response = ();

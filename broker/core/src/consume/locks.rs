@@ -63,6 +63,7 @@ pub struct LockQueues {
     pub release: bool,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for LockQueues {
     const NAME: &'static str = "lock-queues";
     /// Whether the client holds the lock, for each queue.
@@ -242,6 +243,7 @@ pub(crate) struct ReleaseLocks {
     pub(crate) connection_id: ConnectionId,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ReleaseLocks {
     const NAME: &'static str = "release-locks";
     type Response = ();

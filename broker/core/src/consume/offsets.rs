@@ -51,6 +51,7 @@ pub struct GetOffset {
     pub start: Option<ConsumeFrom>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for GetOffset {
     const NAME: &'static str = "get-offset";
     type Response = QueueOffset;
@@ -170,6 +171,7 @@ pub struct CommitOffset {
     pub reader: Option<Reader>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for CommitOffset {
     const NAME: &'static str = "commit-offset";
     type Response = ();
@@ -382,6 +384,7 @@ pub struct QueryOffset {
     pub position: Position,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for QueryOffset {
     const NAME: &'static str = "query-offset";
     type Response = QueueOffset;

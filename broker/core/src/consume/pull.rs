@@ -131,6 +131,7 @@ impl ReportPull {
     }
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ReportPull {
     const NAME: &'static str = "report-pull";
     type Response = bool;
@@ -165,6 +166,7 @@ impl BrokerRequest for ReportPull {
     }
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for Pull {
     const NAME: &'static str = "pull";
     const AUTO_CREATE: AutoCreation = AutoCreation::ConsumerResources;

@@ -55,6 +55,7 @@ pub struct SendBack {
     pub retries_max: Option<u32>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for SendBack {
     const NAME: &'static str = "send-back";
     type Response = ();

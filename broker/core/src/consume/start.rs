@@ -78,6 +78,7 @@ pub(crate) struct GetFirstStoreTime {
     pub(crate) queue_id: i64,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for GetFirstStoreTime {
     const NAME: &'static str = "first-store-time";
     type Response = Option<u64>;
@@ -119,6 +120,7 @@ impl GetSubscriptionTime {
     }
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for GetSubscriptionTime {
     const NAME: &'static str = "subscription-time";
     type Response = Option<u64>;

@@ -78,6 +78,7 @@ pub async fn assemble(
         missing_consumer_groups: Arc::default(),
         metrics_renderer: Arc::default(),
         read_rounds: Arc::default(),
+        extensions: Arc::default(),
         stop,
     };
     Ok((node, raft))

@@ -16,8 +16,6 @@ use tonic::Status;
 use super::Node;
 use crate::peers::BrokerGroupChannel;
 
-/// The maximum size of a page of metadata from another broker group.
-pub(crate) const METADATA_BYTES_MAX: usize = 16 << 20;
 /// The time after which a leader that does not respond to a probe is considered hung.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 

@@ -10,8 +10,7 @@
 mod assemble;
 pub(crate) mod broker_groups;
 pub(crate) mod cluster_view;
-pub(crate) mod connections;
-mod notify;
+mod extensions;
 pub(crate) mod remote_consumers;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
@@ -39,6 +38,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::cluster_view::ClusterView;
+use self::extensions::Extensions;
 use crate::admission::audit::AuditLimiter;
 use crate::admission::authentication::FailedAuthentications;
 use crate::admission::disk::DiskBudget;
@@ -140,6 +140,7 @@ pub struct Node {
     /// Renders the metrics page. The code that serves the HTTP port sets it.
     pub metrics_renderer: Arc<std::sync::OnceLock<MetricsRenderer>>,
     pub(crate) read_rounds: Arc<ReadRounds>,
+    pub(crate) extensions: Arc<Extensions>,
     /// Cancelled when the node stops serving requests.
     pub stop: CancellationToken,
 }
@@ -153,6 +154,13 @@ impl Node {
     /// Returns the number of retention rounds that this node has started.
     pub fn retention_round_count(&self) -> u64 {
         self.retention_rounds.load(Ordering::Relaxed)
+    }
+
+    /// Returns this node's value of type `T`, and creates it on first use. A front end keeps there
+    /// what the handlers of its own request types need. `T` must not hold a `Node`, which would
+    /// then never be dropped.
+    pub fn extension<T: std::any::Any + Default + Send + Sync>(&self) -> Arc<T> {
+        self.extensions.get()
     }
 
     /// Returns the current term if this node is the leader and ready to serve.

@@ -1,5 +1,5 @@
-//! Pooled connections: framed connections to peers for forwarded client requests, and gRPC
-//! connections to peers and name servers for everything else.
+//! Pooled connections: framed connections to peers for broker requests, and gRPC connections to
+//! peers and name servers for admin requests, statuses and routes.
 //!
 //! Raft replication uses separate connections (see `raft-store`).
 
@@ -16,7 +16,6 @@ use raftmq_proto::framed::Purpose;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
-use raftmq_proto::raftmq::relay_client::RelayClient;
 use raftmq_raft_store::RaftHandle;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -33,8 +32,6 @@ pub const PEER_MESSAGE_BYTES_MAX: usize = 18 << 20;
 /// The maximum size of a frame with a forwarded request, including the caller's identity.
 pub(crate) const FORWARDED_FRAME_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX + (1 << 20);
 
-/// A client for the service of another node that forwards notifications.
-pub(crate) type Peer = RelayClient<BrokerGroupChannel>;
 /// A channel that tags each request with the ID of the target broker group.
 pub type BrokerGroupChannel = InterceptedService<Channel, BrokerGroupTag>;
 
@@ -71,10 +68,11 @@ impl PeerPool {
         }
     }
 
-    /// Returns a `Relay` client for the peer at `address`, or `None` if the address is invalid.
-    pub fn peer(&self, address: &str) -> Option<Peer> {
-        let client = RelayClient::new(self.peer_channel(address)?);
-        Some(client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
+    /// Removes `stream` from the pool. It closes when its pending calls have finished.
+    pub(crate) fn discard(&self, stream: &Arc<PeerRequestStream>) {
+        for streams in self.request_streams.lock().values_mut() {
+            streams.retain(|_, pooled| !Arc::ptr_eq(pooled, stream));
+        }
     }
 
     /// Returns the shared connection for `purpose` to the node of broker group `group_id` at
@@ -197,9 +195,6 @@ impl Interceptor for BrokerGroupTag {
 #[derive(Clone)]
 pub(crate) struct BrokerGroupCheck {
     pub(crate) raft: RaftHandle,
-    /// Whether an accepted request protects its connection. A listener at its connection limit
-    /// closes connections to admit new ones, but not a protected one with a request in flight.
-    pub(crate) protects_connections: bool,
 }
 
 impl Interceptor for BrokerGroupCheck {
@@ -208,9 +203,7 @@ impl Interceptor for BrokerGroupCheck {
             Some(broker_group)
                 if *broker_group == BrokerGroupTag::new(self.raft.broker_group_id()).0 =>
             {
-                if self.protects_connections {
-                    net::protect_connection(&request);
-                }
+                net::protect_connection(&request);
                 Ok(request)
             }
             other => Err(Status::unavailable(format!(

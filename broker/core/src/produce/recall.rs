@@ -18,6 +18,7 @@ pub struct Recall {
     pub recall_handle: String,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for Recall {
     const NAME: &'static str = "recall";
     /// The id of the recalled message.

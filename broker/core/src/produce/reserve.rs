@@ -23,6 +23,7 @@ pub struct ReserveSends {
     pub counts: Vec<usize>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ReserveSends {
     const NAME: &'static str = "reserve-sends";
     /// For each send, the time to wait, or an error if it would have to wait too long.

@@ -80,6 +80,7 @@ pub struct Stored {
     pub new_id: String,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for SendMessages {
     const NAME: &'static str = "send";
     const AUTO_CREATE: AutoCreation = AutoCreation::Everything;

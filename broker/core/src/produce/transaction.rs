@@ -25,6 +25,7 @@ pub struct EndTransaction {
     pub commit: bool,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for EndTransaction {
     const NAME: &'static str = "end-transaction";
     type Response = ();

@@ -37,18 +37,34 @@ pub enum AutoCreation {
     Everything,
 }
 
-/// A client request that only the leader can execute.
+/// The node that may execute a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Receiver {
+    /// Only the leader executes the request.
+    Leader,
+    /// The node to which the request is sent executes it, whatever its role.
+    AnyNode,
+}
+
+/// A request that a node executes for a client or for another node.
+///
+/// `Service::call` sends it to the leader, and [`Node::call_peer`] to a given node. The type must be
+/// in the `RequestRegistry` of the receiving node. `async_trait` boxes the handler, so that it is
+/// compiled only in the crate that defines it.
 ///
 /// A request is retried when its outcome is unknown, so it may execute more than once. Every
 /// implementation must deduplicate or tolerate retries.
+#[tonic::async_trait]
 pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name that identifies the request type when it is forwarded between nodes.
     const NAME: &'static str;
+    /// The node that may execute the request.
+    const RECEIVER: Receiver = Receiver::Leader;
     /// The missing resources that the request creates, if the configuration allows it.
     const AUTO_CREATE: AutoCreation = AutoCreation::Nothing;
 
     /// The response to a successful request.
-    type Response: Serialize + DeserializeOwned + Send;
+    type Response: Serialize + DeserializeOwned + Send + 'static;
 
     /// Returns the topic and consumer group that the request accesses.
     fn resources(&self) -> Resources<'_>;
@@ -105,16 +121,16 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Executes the request on the leader.
+    /// Executes the request on the node that [`Self::RECEIVER`] names.
     ///
     /// # Errors
     /// After `HandleError::Rejected` the request has had no effect, unless the implementation
     /// documents otherwise. After `HandleError::RetryOnLeader` it may have taken effect.
-    fn handle(
+    async fn handle(
         &self,
         node: &Node,
         context: &RequestContext,
-    ) -> impl Future<Output = Result<Self::Response, HandleError>> + Send;
+    ) -> Result<Self::Response, HandleError>;
 }
 
 /// The topic and consumer group that a request accesses, if any.

@@ -40,6 +40,7 @@ pub(super) struct AutoCreate {
     queue_count: Option<u32>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for AutoCreate {
     const NAME: &'static str = "create";
     type Response = ();

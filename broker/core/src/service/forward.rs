@@ -1,5 +1,4 @@
-//! Forwarding between nodes: client requests go to the leader, and notifications go to the node
-//! that their client is connected to.
+//! Forwards client requests to a leader, and serves the requests that other nodes send.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,45 +16,26 @@ use futures::{FutureExt, StreamExt};
 use raftmq_env::task;
 use raftmq_proto::framed::{FramedStream, Purpose};
 use raftmq_proto::raftmq::forwarded_request::Action;
-use raftmq_proto::raftmq::relay_server::Relay;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_raft_store::ProposeError;
-use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
-use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use super::create::AutoCreate;
 use super::handle_as_leader;
-use super::members::{
-    ClientListComplete, ConfirmDeliveries, GetGroupFilter, ListGroupClients, ListMembers,
-    RegisterClient,
-};
-use super::read_index::GetReadIndex;
-use super::throughput::{GetConsumed, GetSendLatency, GetThroughput};
+use super::registry::{AnyRequest, AnyResponse, RequestRegistry};
 use crate::admission::limits::REQUESTS_MAX;
-use crate::admission::memory::{
-    RequestPermit, ResponsePermit, requester, response_budget_exceeded,
-};
+use crate::admission::memory::{RequestPermit, ResponsePermit, requester};
 use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
-use crate::consume::{
-    Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetFirstStoreTime,
-    GetOffset, GetSubscriptionTime, LockQueues, Pull, QueryOffset, Receive, ReleaseLocks,
-    ReportPull, SendBack, SubscribeLite,
-};
 use crate::node::Node;
-use crate::peers::request_stream::STREAMED_BYTES_MAX;
-use crate::peers::{FORWARDED_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
-use crate::produce::{EndTransaction, Recall, ReserveSends, SendMessages};
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError};
+use crate::peers::FORWARDED_FRAME_BYTES_MAX;
+use crate::remote::{self, Destination, EncodedRequest};
+use crate::request::{HandleError, Receiver, RequestContext};
 
 /// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
 /// requests the rest once its memory budget allows.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
-/// The encoded size in bytes that is enough for the names and numbers of a typical request.
-const SMALL_FIELDS_BYTES: usize = 256;
 /// The maximum number of unfinished requests on one connection: as many as the forwarding node
 /// may admit, including long polls.
 const CALLS_MAX: usize = 2 * REQUESTS_MAX;
@@ -63,42 +43,35 @@ const CALLS_MAX: usize = 2 * REQUESTS_MAX;
 /// responded itself, its response arrives first, and the client ignores the second one.
 const ABANDON_DELAY: Duration = Duration::from_millis(200);
 
-/// The leader's result for a forwarded request.
-#[derive(Serialize, Deserialize)]
-enum Outcome<A> {
-    Answered(A),
-    Refused(RequestError),
-    /// The peer is not the leader, or the outcome is unknown.
-    Elsewhere,
-}
-
 /// Forwards a request to the leader at `peer_address`.
 ///
 /// # Errors
 /// The outer error means that no valid response arrived. The inner error comes from the handler.
-pub(super) async fn forward_to_leader<C: BrokerRequest>(
+pub(super) async fn forward_to_leader(
     node: &Node,
     peer_address: &str,
     context: &RequestContext,
-    request: &C,
-) -> Result<Result<C::Response, HandleError>, Status> {
-    forward(node, peer_address, node.raft.broker_group_id(), context, request).await
+    request: &dyn AnyRequest,
+) -> Result<Result<AnyResponse, HandleError>, Status> {
+    forward(node, Destination::member(node, peer_address), context, request, request.encode()?)
+        .await
 }
 
 /// Forwards a request to the leader of another broker group.
 ///
 /// # Errors
 /// Returns the handler's error, or [`HandleError::RetryOnLeader`] if no valid response arrived.
-pub(super) async fn forward_to_broker_group<C: BrokerRequest>(
+pub(super) async fn forward_to_broker_group(
     node: &Node,
     broker_group_id: u64,
     context: &RequestContext,
-    request: &C,
-) -> Result<C::Response, HandleError> {
+    request: &dyn AnyRequest,
+) -> Result<AnyResponse, HandleError> {
     let response = async {
         let leader =
             node.broker_group_leader(broker_group_id).await.map_err(Status::unavailable)?;
-        forward(node, &leader, broker_group_id, context, request).await
+        let destination = Destination { peer_address: &leader, broker_group_id };
+        forward(node, destination, context, request, request.encode_for_other_broker_group()?).await
     };
     response.await.unwrap_or_else(|status| {
         tracing::debug!(%status, "failed to forward the request to another broker group");
@@ -106,162 +79,16 @@ pub(super) async fn forward_to_broker_group<C: BrokerRequest>(
     })
 }
 
-/// Forwards a request to a node of the given broker group, and reassembles the chunked response.
-async fn forward<C: BrokerRequest>(
+async fn forward(
     node: &Node,
-    peer_address: &str,
-    broker_group_id: u64,
+    destination: Destination<'_>,
     context: &RequestContext,
-    request: &C,
-) -> Result<Result<C::Response, HandleError>, Status> {
-    let encoded = Bytes::from(encode_with_capacity(request, request.payload_bytes())?);
-    let purpose = match encoded.len() {
-        ..=STREAMED_BYTES_MAX if request.is_multiplexed() => Purpose::ForwardSmall,
-        ..=STREAMED_BYTES_MAX => Purpose::ForwardGeneral,
-        bytes if bytes <= PEER_MESSAGE_BYTES_MAX => Purpose::ForwardLarge,
-        bytes => {
-            return Err(Status::out_of_range(format!(
-                "the request has {bytes} bytes, but at most {PEER_MESSAGE_BYTES_MAX} are forwarded"
-            )));
-        }
-    };
-    let stream = node.peers.request_stream(peer_address, broker_group_id, purpose);
-    let mut call = stream.call();
-    let mut envelope = envelope::<C>(context, encoded);
-    if broker_group_id != node.raft.broker_group_id() {
-        // A revision is a log index of this broker group, whose leader has already checked it.
-        envelope.user_revision = 0;
-    }
-    let first = timeout_at(context.deadline, call.send(envelope)).await;
-    let mut chunk = first.map_err(|_| deadline_exceeded())??;
-    if chunk.remaining_bytes == 0 {
-        // A small response needs no charge, and the permit may hold one for data that the caller
-        // already has, such as the messages of a pull that a follower serves itself.
-        if purpose != Purpose::ForwardSmall {
-            context.response_permit.resize_unless_small(chunk.part.len());
-        }
-        return decode_outcome::<C>(&chunk.part);
-    }
-    // The leader buffers the remaining chunks until this node has capacity, but no longer than the
-    // client's deadline.
-    let bytes = chunk.part.len() + chunk.remaining_bytes.min(u32::MAX.into()) as usize;
-    let reserved = context.response_permit.reserve_forwarded(bytes, chunk.part.len());
-    if !timeout_at(context.deadline, reserved).await.unwrap_or(false) {
-        return Ok(Err(response_budget_exceeded().into()));
-    }
-    let mut response = Vec::with_capacity(bytes.min(PEER_MESSAGE_BYTES_MAX));
-    response.extend_from_slice(&chunk.part);
-    while chunk.remaining_bytes > 0 {
-        let next = timeout_at(context.deadline, call.next_chunk()).await;
-        chunk = next.map_err(|_| deadline_exceeded())??;
-        response.extend_from_slice(&chunk.part);
-    }
-    decode_outcome::<C>(&response)
-}
-
-fn envelope<C: BrokerRequest>(context: &RequestContext, call: Bytes) -> wire::ForwardedRequest {
-    wire::ForwardedRequest {
-        name: C::NAME.to_owned(),
-        client_key: context.client_key.to_string(),
-        language: context.language.clone(),
-        client_address: context.address.clone(),
-        timeout_ms: context.remaining().as_millis() as u64,
-        call,
-        user_revision: context.access.revision,
-        number: 0,
-        action: Action::Call.into(),
-        awaited_request_id: context.awaited_request_id,
-    }
-}
-
-fn deadline_exceeded() -> Status {
-    Status::deadline_exceeded("no response before the request deadline")
-}
-
-fn decode_outcome<C: BrokerRequest>(
-    bytes: &[u8],
-) -> Result<Result<C::Response, HandleError>, Status> {
-    Ok(match decode(bytes)? {
-        Outcome::Answered(response) => Ok(response),
-        Outcome::Refused(error) => Err(error.into()),
-        Outcome::Elsewhere => Err(HandleError::RetryOnLeader(ProposeError::NotLeader)),
-    })
-}
-
-fn encode(value: &impl Serialize) -> Result<Vec<u8>, Status> {
-    encode_with_capacity(value, 0)
-}
-
-/// Encodes `value` into a buffer that has capacity for `payload_bytes` and a few small fields.
-/// A buffer that has to grow copies its content each time.
-fn encode_with_capacity(value: &impl Serialize, payload_bytes: usize) -> Result<Vec<u8>, Status> {
-    let mut bytes = Vec::with_capacity(payload_bytes + SMALL_FIELDS_BYTES);
-    // Encode field names, so that nodes of adjacent versions stay compatible.
-    rmp_serde::encode::write_named(&mut bytes, value)
-        .map_err(|error| Status::internal(error.to_string()))?;
-    Ok(bytes)
-}
-
-fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Status> {
-    rmp_serde::from_slice(bytes).map_err(|error| {
-        Status::invalid_argument(format!(
-            "failed to decode a peer message (the peer may run a different version): {error}"
-        ))
-    })
-}
-
-/// The gRPC service that handles notifications and queries from other nodes.
-pub(super) struct ForwardService {
-    pub(super) node: Node,
-}
-
-#[tonic::async_trait]
-impl Relay for ForwardService {
-    async fn notify(
-        &self,
-        request: Request<wire::ForwardedNotification>,
-    ) -> Result<Response<wire::NotifyResponse>, Status> {
-        let (recipient, notification): (Recipient, Notification) =
-            decode(&request.get_ref().notice)?;
-        if let index @ 1.. = request.get_ref().applied_index {
-            self.node.raft.wait_for_index(index).await.map_err(Status::unavailable)?;
-        }
-        let response = match (&recipient, notification) {
-            (recipient, Notification::Question { question, .. }) => {
-                let reply = self.node.clients.query(recipient, question).await;
-                let encoded = reply.as_ref().map(encode).transpose()?;
-                wire::NotifyResponse {
-                    told: reply.is_some(),
-                    answer: encoded.unwrap_or_default().into(),
-                }
-            }
-            (recipient, notification) if request.get_ref().whole_group => wire::NotifyResponse {
-                told: self.node.notify(recipient, &notification).await,
-                ..Default::default()
-            },
-            (recipient, notification) => wire::NotifyResponse {
-                told: self.node.notify_local(recipient, &notification),
-                ..Default::default()
-            },
-        };
-        Ok(Response::new(response))
-    }
-
-    async fn notify_members(
-        &self,
-        request: Request<wire::ChangedGroups>,
-    ) -> Result<Response<wire::NotifyMembersResponse>, Status> {
-        self.node.clients.notify_members(&request.into_inner().groups.into_iter().collect());
-        Ok(Response::new(wire::NotifyMembersResponse {}))
-    }
-
-    async fn query_connections(
-        &self,
-        request: Request<wire::ConnectionQuery>,
-    ) -> Result<Response<wire::ConnectionReport>, Status> {
-        let query = decode(&request.get_ref().query)?;
-        let report = self.node.report_connections(&query).await;
-        Ok(Response::new(wire::ConnectionReport { report: encode(&report)?.into() }))
+    request: &dyn AnyRequest,
+    encoded: EncodedRequest,
+) -> Result<Result<AnyResponse, HandleError>, Status> {
+    match remote::forward(node, destination, context, encoded).await? {
+        Ok(outcome) => request.decode_outcome(&outcome),
+        Err(error) => Ok(Err(error.into())),
     }
 }
 
@@ -277,11 +104,12 @@ fn reserve_memory(node: &Node, request: &wire::ForwardedRequest) -> Result<Reque
 /// requests have no timers here, because the forwarding node cancels them at their deadline.
 pub(super) async fn serve_connection(
     node: Node,
+    registry: Arc<RequestRegistry>,
     purpose: Purpose,
     mut stream: FramedStream,
 ) -> io::Result<Infallible> {
     stream.set_frame_bytes_max(FORWARDED_FRAME_BYTES_MAX);
-    let mut calls = ForwardedCalls::new(node, purpose);
+    let mut calls = ForwardedCalls::new(node, registry, purpose);
     poll_fn(|context| {
         // A peer that does not read its responses cannot add more.
         while calls.sendable.len() < CALLS_MAX
@@ -307,6 +135,7 @@ type HandlerResult = Result<EncodedResponse, Status>;
 /// The unfinished requests of one connection. The maps are keyed by call number.
 struct ForwardedCalls {
     node: Arc<Node>,
+    registry: Arc<RequestRegistry>,
     purpose: Purpose,
     handlers: FuturesUnordered<Abortable<BoxFuture<'static, (u64, HandlerResult)>>>,
     running: BTreeMap<u64, AbortHandle>,
@@ -317,9 +146,10 @@ struct ForwardedCalls {
 }
 
 impl ForwardedCalls {
-    fn new(node: Node, purpose: Purpose) -> Self {
+    fn new(node: Node, registry: Arc<RequestRegistry>, purpose: Purpose) -> Self {
         Self {
             node: Arc::new(node),
+            registry,
             purpose,
             handlers: FuturesUnordered::new(),
             running: BTreeMap::new(),
@@ -364,6 +194,7 @@ impl ForwardedCalls {
         }
         let number = request.number;
         let node = self.node.clone();
+        let registry = self.registry.clone();
         let abandon_guard = request.awaited_request_id.map(|request_id| AbandonGuard {
             node: node.clone(),
             runtime: task::Handle::current(),
@@ -371,7 +202,7 @@ impl ForwardedCalls {
         });
         let handler = async move {
             let _permit = permit;
-            let result = handle_forwarded(&node, request).await;
+            let result = handle_forwarded(&node, &registry, request).await;
             if let Some(guard) = abandon_guard {
                 guard.disarm();
             }
@@ -467,6 +298,7 @@ struct EncodedResponse {
 
 async fn handle_forwarded(
     node: &Node,
+    registry: &RequestRegistry,
     request: wire::ForwardedRequest,
 ) -> Result<EncodedResponse, Status> {
     let client_key = ClientKey::from_encoded(&request.client_key);
@@ -477,70 +309,14 @@ async fn handle_forwarded(
     context.language = request.language;
     context.access.user = context.client_key.user().map(Arc::from);
     context.access.revision = request.user_revision;
-    handle_by_name(node, context, &request.name, &request.call).await
-}
-
-/// Generates the dispatcher and the fuzzing entry point from one list of request types, so that
-/// every request that a peer can send is also fuzzed.
-macro_rules! forwarded_requests {
-    ($($request:ident),+ $(,)?) => {
-        /// Handles `call` as the request type that has the given name.
-        async fn handle_by_name(
-            node: &Node,
-            context: RequestContext,
-            name: &str,
-            call: &Bytes,
-        ) -> Result<EncodedResponse, Status> {
-            match name {
-                $($request::NAME => handle_as::<$request>(node, context, call).await,)+
-                _ => Err(Status::unimplemented(format!(
-                    "raftmq {} on this node does not support request {name:?}; finish the upgrade",
-                    env!("CARGO_PKG_VERSION")
-                ))),
-            }
-        }
-
-        /// Decodes `bytes` as a notification and as every forwarded request and response type.
-        #[cfg(feature = "fuzzing")]
-        pub fn fuzz(bytes: &[u8]) {
-            let _ = decode::<(Recipient, Notification)>(bytes);
-            let _ = decode::<crate::node::connections::ConnectionQuery>(bytes);
-            $(
-                let _ = decode::<$request>(bytes);
-                let _ = decode::<Outcome<<$request as BrokerRequest>::Response>>(bytes);
-            )+
-        }
+    let request = registry.decode(&request.name, &request.call)?;
+    let result = match request.receiver() {
+        Receiver::Leader => handle_as_leader(node, &context, &*request).await,
+        Receiver::AnyNode => request.handle(node, &context).await,
     };
-}
-
-forwarded_requests! {
-    SendMessages, EndTransaction, Recall, AutoCreate,
-    Receive, Ack, ChangeInvisible, ForwardToDeadLetter, SubscribeLite, ClientTermination,
-    Pull, ReportPull, GetOffset, CommitOffset, QueryOffset, SendBack, LockQueues,
-    RegisterClient, ClientListComplete, ListMembers, GetGroupFilter, ListGroupClients,
-    ConfirmDeliveries,
-    GetFirstStoreTime, GetSubscriptionTime,
-    GetConsumed, GetThroughput, GetSendLatency, GetReadIndex,
-    ReserveSends, ReleaseLocks,
-}
-
-/// Handles an encoded request of type `C`. The future is boxed to reduce compile time.
-fn handle_as<'a, C: BrokerRequest>(
-    node: &'a Node,
-    context: RequestContext,
-    request: &'a Bytes,
-) -> BoxFuture<'a, Result<EncodedResponse, Status>> {
-    Box::pin(async move {
-        let request: C = decode(request)?;
-        let (receipt_handles, outcome) = match handle_as_leader(node, &context, &request).await {
-            Ok(response) => (request.receipt_handles(&response), Outcome::Answered(response)),
-            Err(HandleError::Rejected(error)) => (Vec::new(), Outcome::Refused(error)),
-            Err(HandleError::RetryOnLeader(_)) => (Vec::new(), Outcome::Elsewhere),
-        };
-        let bytes = Bytes::from(encode(&outcome)?);
-        context.response_permit.resize_unless_small(bytes.len());
-        Ok(EncodedResponse { bytes, receipt_handles, _permit: context.response_permit })
-    })
+    let (bytes, receipt_handles) = request.encode_outcome(result)?;
+    context.response_permit.resize_unless_small(bytes.len());
+    Ok(EncodedResponse { bytes, receipt_handles, _permit: context.response_permit })
 }
 
 #[cfg(test)]
@@ -556,15 +332,18 @@ mod tests {
 
     use super::*;
     use crate::clients::{ClientKind, test_profile};
+    use crate::consume::{Ack, Pull};
     use crate::log::Record;
     use crate::node::test_util::single_node_fixture;
-    use crate::service::peer_routes;
+    use crate::produce::{Recall, SendMessages};
+    use crate::request::RequestError;
+    use crate::service::{core_requests, peer_routes};
     use raftmq_filter::Filter;
     use raftmq_state::ApplyError;
     use tokio::time::Instant;
 
-    fn round_trip<T: Serialize + for<'a> Deserialize<'a>>(value: &T) -> T {
-        decode(&encode(value).unwrap()).unwrap()
+    fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
+        remote::decode(&remote::encode(value, 0).unwrap()).unwrap()
     }
 
     /// Serves `routes` on the peer port of `raft`, and returns its address.
@@ -579,7 +358,7 @@ mod tests {
     async fn large_forwarded_requests_are_rejected_when_over_budget() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let leader = serve(&raft, peer_routes(&node));
+        let leader = serve(&raft, peer_routes(&node, core_requests()));
         let group_id = node.raft.broker_group_id();
         let stream = node.peers.request_stream(&leader, group_id, Purpose::ForwardLarge);
         let is_over_budget = async |bytes| {
@@ -603,11 +382,14 @@ mod tests {
     async fn request_for_another_broker_group_is_rejected() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let leader = serve(&raft, peer_routes(&node));
+        let leader = serve(&raft, peer_routes(&node, core_requests()));
         let other = !node.raft.broker_group_id();
         let context = RequestContext::for_test(&node);
         let request = ack("t");
-        let status = forward(&node, &leader, other, &context, &request).await.unwrap_err();
+        let destination = Destination { peer_address: &leader, broker_group_id: other };
+        let status = forward(&node, destination, &context, &request, request.encode().unwrap())
+            .await
+            .unwrap_err();
         assert!(status.message().contains("addressed to") && status.source().is_none(), "{status}");
         raft.shutdown().await;
     }
@@ -622,7 +404,7 @@ mod tests {
     async fn multiplexed_requests_receive_matching_responses() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let leader = serve(&raft, peer_routes(&node));
+        let leader = serve(&raft, peer_routes(&node, core_requests()));
         let context = RequestContext::for_test(&node);
         let requests = (0..1000).map(async |number| {
             let name = format!("n{number}n");
@@ -638,7 +420,7 @@ mod tests {
     async fn multiplexed_request_keeps_the_memory_charge_of_its_caller() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let leader = serve(&raft, peer_routes(&node));
+        let leader = serve(&raft, peer_routes(&node, core_requests()));
         let context = RequestContext::for_test(&node);
         context.response_permit.resize(1 << 20);
         assert!(forward_to_leader(&node, &leader, &context, &ack("t")).await.is_ok());
@@ -701,7 +483,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn large_response_is_sent_on_request_and_freed_by_a_cancellation() {
         let (node, _raft, _directory) = single_node_fixture().await;
-        let mut calls = ForwardedCalls::new(node.clone(), Purpose::ForwardGeneral);
+        let mut calls =
+            ForwardedCalls::new(node.clone(), Arc::new(core_requests()), Purpose::ForwardGeneral);
         let permit = node.memory.response_permit("c", "");
         let bytes = 3 * CHUNK_BYTES_MAX;
         permit.resize(bytes);
@@ -722,7 +505,7 @@ mod tests {
     async fn stalled_clients_do_not_block_the_connections_to_the_leader() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let mut routes = peer_routes(&node);
+        let mut routes = peer_routes(&node, core_requests());
         routes.forwarding.serve = Arc::new(|_, stream| respond_in_chunks(stream).boxed());
         let leader = serve(&raft, routes);
 
@@ -777,7 +560,7 @@ mod tests {
         let wait = Duration::from_secs(20);
         let context = RequestContext::new(&node, ClientKey::new(None, "c"), String::new(), wait);
         let context = RequestContext { awaited_request_id: Some(7), ..context };
-        let leader = serve(&raft, peer_routes(&node));
+        let leader = serve(&raft, peer_routes(&node, core_requests()));
         let pull = Pull::for_test(0, wait);
         let mut call = Box::pin(forward_to_leader(&node, &leader, &context, &pull));
         // The leader charges the request to its budget when it receives it.

@@ -386,6 +386,7 @@ pub(super) struct RegisterClient {
     profile: Option<Profile>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for RegisterClient {
     const NAME: &'static str = "register-client";
     type Response = ();
@@ -425,6 +426,7 @@ pub(super) struct ClientListComplete {
     arrived: Vec<String>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ClientListComplete {
     const NAME: &'static str = "client-list-complete";
     type Response = ();
@@ -449,6 +451,7 @@ pub(super) struct ConfirmDeliveries {
     arrived: Vec<String>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ConfirmDeliveries {
     const NAME: &'static str = "confirm-deliveries";
     type Response = ();
@@ -470,6 +473,7 @@ pub struct ListMembers {
     pub group: String,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ListMembers {
     const NAME: &'static str = "members";
     type Response = Vec<String>;
@@ -500,6 +504,7 @@ pub struct ListGroupClients {
     pub producers: bool,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for ListGroupClients {
     const NAME: &'static str = "connected";
     type Response = Vec<(String, Profile)>;
@@ -528,6 +533,7 @@ pub struct GetGroupFilter {
     pub version: i64,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for GetGroupFilter {
     const NAME: &'static str = "group-filter";
     type Response = FilterLookup;

@@ -9,7 +9,7 @@
 //! once `LEADER_FAILURES_MAX` leaders have failed while handling the request, because the request
 //! itself may be crashing them.
 //!
-//! Admin requests have their own entry point, [`admin_api`]. A protocol that instead serves an admin
+//! Admin requests have their own entry point, `raftmq-admin`. A protocol that instead serves an admin
 //! read from this node's state calls [`Service::catch_up`] first.
 
 pub(crate) mod access;
@@ -22,6 +22,7 @@ mod peer_port;
 mod permissions;
 mod pull;
 mod read_index;
+mod registry;
 pub mod throughput;
 
 use std::borrow::Cow;
@@ -37,11 +38,11 @@ use raftmq_transport::{Quota, QuotaPermit};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-#[cfg(feature = "fuzzing")]
-pub use self::forward::fuzz;
 use self::members::PendingRegistrations;
-pub use self::peer_port::{peer_routes, with_peer_service};
+pub use self::peer_port::{core_requests, peer_routes, with_peer_service};
 use self::pull::ReadLeases;
+pub use self::registry::RequestRegistry;
+use self::registry::{AnyRequest, AnyResponse};
 use crate::admission::memory::response_budget_exceeded;
 use crate::log::proposer;
 use crate::node::Node;
@@ -101,9 +102,15 @@ impl Service {
         &'a self,
         context: &'a RequestContext,
         request: &'a C,
-    ) -> BoxFuture<'a, Result<C::Response, RequestError>> {
-        // Boxing keeps this large future out of the type of every caller, where the compiler would
-        // process it again each time.
+    ) -> impl Future<Output = Result<C::Response, RequestError>> + Send + use<'a, C> {
+        self.call_any(context, request).map_ok(registry::downcast::<C>)
+    }
+
+    fn call_any<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        request: &'a dyn AnyRequest,
+    ) -> BoxFuture<'a, Result<AnyResponse, RequestError>> {
         Box::pin(self.admit_and_execute(context, request).inspect_err(move |error| {
             if let RequestError::TopicNotFound(topic) = error {
                 self.node.record_missing_topic(topic, &context.address);
@@ -113,11 +120,11 @@ impl Service {
         }))
     }
 
-    async fn admit_and_execute<C: BrokerRequest>(
+    async fn admit_and_execute(
         &self,
         context: &RequestContext,
-        request: &C,
-    ) -> Result<C::Response, RequestError> {
+        request: &dyn AnyRequest,
+    ) -> Result<AnyResponse, RequestError> {
         self.node.authorize(&context.access, request.resources())?;
         validate_names(request.resources())?;
         request.validate(&self.node)?;
@@ -126,7 +133,7 @@ impl Service {
             self.node.memory.reserve_decoded(requester, request.decoded_bytes())?;
         let Some(empty_response) = request.empty_response() else {
             let _permit = self.acquire_permit(context, false)?;
-            return execute_with_retry(&self.node, context, request).await;
+            return retry_on_leader(&self.node, context, request).await;
         };
         if !context.response_permit.has_capacity() {
             return Err(response_budget_exceeded());
@@ -134,7 +141,7 @@ impl Service {
         let _permit = self.acquire_permit(context, true)?;
         tokio::select! {
             biased;
-            result = execute_with_retry(&self.node, context, request) => result,
+            result = retry_on_leader(&self.node, context, request) => result,
             () = self.wait_for_long_poll_shutdown() => Ok(empty_response),
         }
     }
@@ -168,6 +175,14 @@ async fn execute_with_retry<C: BrokerRequest>(
     context: &RequestContext,
     request: &C,
 ) -> Result<C::Response, RequestError> {
+    Box::pin(retry_on_leader(node, context, request)).await.map(registry::downcast::<C>)
+}
+
+async fn retry_on_leader(
+    node: &Node,
+    context: &RequestContext,
+    request: &dyn AnyRequest,
+) -> Result<AnyResponse, RequestError> {
     let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
     let mut leadership = node.leadership.clone();
     let mut failed_leaders = Vec::new();
@@ -245,11 +260,11 @@ async fn execute_with_retry<C: BrokerRequest>(
 /// A leader whose process was paused may have been replaced and have stale state. It therefore
 /// confirms its leadership before returning an error that depends on the state. Such an error can
 /// do harm: a consumer that is wrongly told that its offset is out of range resets that offset.
-async fn handle_as_leader<C: BrokerRequest>(
+async fn handle_as_leader(
     node: &Node,
     context: &RequestContext,
-    request: &C,
-) -> Result<C::Response, HandleError> {
+    request: &dyn AnyRequest,
+) -> Result<AnyResponse, HandleError> {
     let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
     let outcome = handle_while_authorized(node, context, request).await;
     let needs_confirmation =
@@ -265,11 +280,11 @@ async fn handle_as_leader<C: BrokerRequest>(
 
 /// Executes a request unless it was authorized against a stale revision of its user. A long poll
 /// ends as soon as its user is revoked. The receiving node then authorizes the request again.
-async fn handle_while_authorized<C: BrokerRequest>(
+async fn handle_while_authorized(
     node: &Node,
     context: &RequestContext,
-    request: &C,
-) -> Result<C::Response, HandleError> {
+    request: &dyn AnyRequest,
+) -> Result<AnyResponse, HandleError> {
     let stale = HandleError::RetryOnLeader(ProposeError::NotLeader);
     if node.has_stale_revision(&context.access) {
         return Err(stale);
@@ -283,11 +298,11 @@ async fn handle_while_authorized<C: BrokerRequest>(
     }
 }
 
-async fn handle_unconfirmed<C: BrokerRequest>(
+async fn handle_unconfirmed(
     node: &Node,
     context: &RequestContext,
-    request: &C,
-) -> Result<C::Response, HandleError> {
+    request: &dyn AnyRequest,
+) -> Result<AnyResponse, HandleError> {
     // If the topic also exists in other broker groups, wait until this leader has fetched their
     // topic changes. One of them may have deleted the topic, and messages stored now would be
     // deleted with it.
@@ -302,16 +317,14 @@ async fn handle_unconfirmed<C: BrokerRequest>(
     if let Some(topic) = request.target_topic()
         && let Some(broker_group_id) = node.moved_to(topic).await
     {
-        let adapted = request.for_other_broker_group().map(Box::new);
-        let request = adapted.as_deref().unwrap_or(request);
         return Box::pin(forward::forward_to_broker_group(node, broker_group_id, context, request))
             .await;
     }
-    if C::AUTO_CREATE != AutoCreation::Nothing {
+    if request.auto_creation() != AutoCreation::Nothing {
         let Resources { topic, group } = create::missing_resources(node, request.resources());
         // The futures are boxed, so that they do not enlarge the future of every request.
         if let Some(topic) = topic {
-            if C::AUTO_CREATE == AutoCreation::ConsumerResources
+            if request.auto_creation() == AutoCreation::ConsumerResources
                 && !names::is_broker_managed_topic(topic)
             {
                 return Err(RequestError::TopicNotFound(topic.to_owned()).into());

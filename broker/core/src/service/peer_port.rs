@@ -6,8 +6,6 @@ use std::sync::Arc;
 use futures::FutureExt;
 use raftmq_env::{net, task};
 use raftmq_proto::raftmq::PortKind;
-use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
-use raftmq_proto::raftmq::relay_server::RelayServer;
 use raftmq_raft_store::{ForwardingServer, PeerRoutes};
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
@@ -15,52 +13,82 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-use super::admin_api::{AdminGrpcServer, AdminOrigin, AdminService};
-use super::discovery;
-use super::forward::{ForwardService, serve_connection};
+use super::create::AutoCreate;
+use super::forward::serve_connection;
+use super::registry::RequestRegistry;
+use super::{discovery, members, read_index, throughput};
 use crate::node::Node;
-use crate::peers::{BrokerGroupCheck, PEER_MESSAGE_BYTES_MAX};
-use crate::tasks::metadata_sync::MetadataSyncService;
+use crate::peers::BrokerGroupCheck;
+use crate::remote::{connections, notify};
+use crate::tasks::metadata_sync;
+use crate::{consume, produce};
 
-/// Adds a service for other broker groups to `routes`. It rejects requests that are not addressed
-/// to the broker group of `node`.
+/// Returns a registry with the request types of this crate.
+pub fn core_requests() -> RequestRegistry {
+    let mut registry = RequestRegistry::empty();
+    registry.register::<AutoCreate>();
+    registry.register::<produce::SendMessages>();
+    registry.register::<produce::EndTransaction>();
+    registry.register::<produce::Recall>();
+    registry.register::<produce::ReserveSends>();
+    registry.register::<consume::Receive>();
+    registry.register::<consume::Ack>();
+    registry.register::<consume::ChangeInvisible>();
+    registry.register::<consume::ForwardToDeadLetter>();
+    registry.register::<consume::SubscribeLite>();
+    registry.register::<consume::ClientTermination>();
+    registry.register::<consume::Pull>();
+    registry.register::<consume::ReportPull>();
+    registry.register::<consume::GetOffset>();
+    registry.register::<consume::CommitOffset>();
+    registry.register::<consume::QueryOffset>();
+    registry.register::<consume::GetFirstStoreTime>();
+    registry.register::<consume::GetSubscriptionTime>();
+    registry.register::<consume::SendBack>();
+    registry.register::<consume::LockQueues>();
+    registry.register::<consume::ReleaseLocks>();
+    registry.register::<members::RegisterClient>();
+    registry.register::<members::ClientListComplete>();
+    registry.register::<members::ListMembers>();
+    registry.register::<members::GetGroupFilter>();
+    registry.register::<members::ListGroupClients>();
+    registry.register::<members::ConfirmDeliveries>();
+    registry.register::<throughput::GetConsumed>();
+    registry.register::<throughput::GetThroughput>();
+    registry.register::<throughput::GetSendLatency>();
+    registry.register::<read_index::GetReadIndex>();
+    registry.register::<notify::Notify>();
+    registry.register::<notify::QueryClient>();
+    registry.register::<notify::NotifyMembers>();
+    registry.register::<connections::ConnectionQuery>();
+    registry.register::<metadata_sync::ListMetadata>();
+    registry.register::<metadata_sync::MergeMetadata>();
+    registry
+}
+
+/// Adds a gRPC service to `routes`. It rejects requests that are not addressed to the broker group
+/// of `node`.
 pub fn with_peer_service<S>(node: &Node, routes: PeerRoutes, service: S) -> PeerRoutes
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     S: NamedService + Clone + Send + Sync + 'static,
     S::Future: Send + 'static,
 {
-    let check = BrokerGroupCheck { raft: node.raft.clone(), protects_connections: false };
+    let check = BrokerGroupCheck { raft: node.raft.clone() };
     let service = net::bind_service_to_node(InterceptedService::new(service, check));
     PeerRoutes { grpc: routes.grpc.add_service(service), ..routes }
 }
 
-/// Returns the services of the peer port: forwarded client requests, notifications, forwarded admin
-/// requests, and the sync of metadata (topics, consumer groups and users) with other broker groups.
-/// Forwarded client requests run on the current runtime.
-pub fn peer_routes(node: &Node) -> PeerRoutes {
-    let group_check = BrokerGroupCheck { raft: node.raft.clone(), protects_connections: true };
-    let forward = RelayServer::new(ForwardService { node: node.clone() })
-        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let admin = AdminGrpcServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
-    let metadata_sync = DefinitionsServer::new(MetadataSyncService(node.clone()));
-    // At its connection limit, the port evicts unprotected connections to admit new ones. The
-    // leader of every other broker group may connect to sync metadata, so these connections stay
-    // unprotected, or they could fill the port.
-    let remote_check = BrokerGroupCheck { protects_connections: false, ..group_check.clone() };
-    let metadata_sync = InterceptedService::new(metadata_sync, remote_check);
-    let grpc = Routes::new(net::bind_service_to_node(InterceptedService::new(
-        forward,
-        group_check.clone(),
-    )))
-    .add_service(net::bind_service_to_node(InterceptedService::new(admin, group_check)))
-    .add_service(net::bind_service_to_node(metadata_sync))
-    .add_service(net::bind_service_to_node(discovery::server(node, PortKind::Peer)));
+/// Returns the services of the peer port: discovery, and the request types in `requests`, which
+/// run on the current runtime.
+pub fn peer_routes(node: &Node, requests: RequestRegistry) -> PeerRoutes {
+    let grpc = Routes::new(net::bind_service_to_node(discovery::server(node, PortKind::Peer)));
     let node = node.clone();
+    let requests = Arc::new(requests);
     let forwarding = ForwardingServer {
         runtime: task::Handle::current(),
         serve: Arc::new(move |purpose, stream| {
-            serve_connection(node.clone(), purpose, stream).boxed()
+            serve_connection(node.clone(), requests.clone(), purpose, stream).boxed()
         }),
     };
     PeerRoutes { grpc, forwarding }

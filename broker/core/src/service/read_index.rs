@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_raft_store::{Leadership, LogIndex, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -23,6 +24,7 @@ const OPTIONAL_WAIT_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct GetReadIndex;
 
+#[tonic::async_trait]
 impl BrokerRequest for GetReadIndex {
     const NAME: &'static str = "read-index";
     type Response = LogIndex;
@@ -73,20 +75,32 @@ fn timeout_error() -> RequestError {
     RequestError::Unavailable(text.to_owned())
 }
 
-impl Service {
+impl Node {
     /// Waits until this node has applied every write that was acknowledged before the call.
     ///
     /// # Errors
     /// Returns [`RequestError::Unavailable`] if the broker group has no leader, if this node does
     /// not catch up by `deadline`, or if its state has diverged from the other replicas.
-    pub async fn catch_up(&self, deadline: Instant) -> Result<(), RequestError> {
-        let index = request(&self.node, deadline).await?;
-        wait_until_applied(&self.node, index, deadline).await?;
-        if self.node.raft.is_quarantined() {
-            let text = "this node is rebuilding its state; use another node";
-            return Err(RequestError::Unavailable(text.to_owned()));
-        }
-        Ok(())
+    pub fn catch_up(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let index = request(self, deadline).await?;
+            wait_until_applied(self, index, deadline).await?;
+            if self.raft.is_quarantined() {
+                let text = "this node is rebuilding its state; use another node";
+                return Err(RequestError::Unavailable(text.to_owned()));
+            }
+            Ok(())
+        })
+    }
+}
+
+impl Service {
+    /// Calls [`Node::catch_up`].
+    ///
+    /// # Errors
+    /// Returns the error of that function.
+    pub fn catch_up(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        self.node.catch_up(deadline)
     }
 
     /// Like [`Self::catch_up`], but gives up if there is no leader or after a short time. It is for

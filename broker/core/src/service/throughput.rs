@@ -26,6 +26,7 @@ pub struct FlowStats {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetThroughput;
 
+#[tonic::async_trait]
 impl BrokerRequest for GetThroughput {
     const NAME: &'static str = "get-traffic";
     type Response = [FlowStats; 2];
@@ -52,6 +53,7 @@ impl BrokerRequest for GetThroughput {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetSendLatency;
 
+#[tonic::async_trait]
 impl BrokerRequest for GetSendLatency {
     const NAME: &'static str = "get-send-time";
     type Response = f64;
@@ -75,6 +77,7 @@ pub struct GetConsumed {
     pub topic: Option<String>,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for GetConsumed {
     const NAME: &'static str = "get-consumed";
     type Response = Vec<ConsumedVolume>;

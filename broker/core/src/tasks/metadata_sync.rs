@@ -21,19 +21,16 @@ use futures::future::join_all;
 use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::definitions_client::DefinitionsClient;
-use raftmq_proto::raftmq::definitions_server::Definitions;
-use raftmq_raft_store::Problem;
 use raftmq_raft_store::timer::sleep_aligned;
 use raftmq_raft_store::{Leadership, ProposeError};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status};
 
 use crate::log::clock;
 use crate::node::Node;
-use crate::node::broker_groups::METADATA_BYTES_MAX;
-use crate::peers::{BrokerGroupChannel, request_with_timeout};
+use crate::remote::{Destination, Protobuf};
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
 use raftmq_state::metadata::{AUTO_CREATED_VERSION, Kind, is_deleted, last_modified_ms};
@@ -349,13 +346,13 @@ async fn pull(
     other: &wire::BrokerGroup,
     since_ms: u64,
 ) -> Result<wire::DefinitionsVersion, String> {
-    let mut leader = connect(node, other)?;
+    let leader = leader(other)?;
     let mut request = wire::ListMetadataRequest { since_ms, ..Default::default() };
     let mut first_version = None;
     loop {
-        let listed = leader.list(request_with_timeout(TIMEOUT, request.clone())).await;
-        let mut page =
-            listed.map_err(|status| request_error(other, status.message()))?.into_inner();
+        let list = ListMetadata(Protobuf(request.clone()));
+        let listed = node.call_peer(leader, &list, TIMEOUT).await;
+        let Protobuf(mut page) = listed.map_err(|status| request_error(other, status.message()))?;
         record_other_groups(node).await;
         // The cluster's settings override any that a broker group had before it joined.
         let is_joining = node.state.read().cluster_id == 0 && other.cluster_id != 0;
@@ -413,20 +410,18 @@ pub async fn push(
     other: &wire::BrokerGroup,
     definition: wire::MetadataEntry,
 ) -> Result<(), String> {
-    let request = wire::MergeMetadataRequest { definitions: vec![definition] };
-    let result = connect(node, other)?.take(request_with_timeout(TIMEOUT, request)).await;
+    let result =
+        node.call_peer(leader(other)?, &MergeMetadata(Protobuf(definition)), TIMEOUT).await;
     result.map_err(|status| request_error(other, status.message()))?;
     record_other_groups(node).await;
     Ok(())
 }
 
-fn connect(
-    node: &Node,
-    other: &wire::BrokerGroup,
-) -> Result<DefinitionsClient<BrokerGroupChannel>, String> {
-    let no_leader = || format!("broker group {} has no leader; start its nodes", other.name);
-    let leader = node.peers.leader_channel(other).ok_or_else(no_leader)?;
-    Ok(DefinitionsClient::new(leader).max_decoding_message_size(METADATA_BYTES_MAX))
+fn leader(other: &wire::BrokerGroup) -> Result<Destination<'_>, String> {
+    if other.leader_peer_address.is_empty() {
+        return Err(format!("broker group {} has no leader; start its nodes", other.name));
+    }
+    Ok(Destination::leader_of(other))
 }
 
 fn request_error(other: &wire::BrokerGroup, reason: &str) -> String {
@@ -678,47 +673,47 @@ async fn init_consumer_offsets(
     Ok(())
 }
 
-/// The gRPC service through which the leaders of other broker groups pull and push metadata.
-pub struct MetadataSyncService(pub Node);
+/// Lists one page of the metadata of the receiving broker group.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListMetadata(pub(super) Protobuf<wire::ListMetadataRequest>);
 
-impl MetadataSyncService {
-    fn require_leader(&self) -> Result<(), Status> {
-        match self.0.leading_term() {
-            Some(_) => Ok(()),
-            None => Err(Status::unavailable("this node is not the leader of its broker group")),
-        }
+#[tonic::async_trait]
+impl BrokerRequest for ListMetadata {
+    const NAME: &'static str = "list-metadata";
+    type Response = Protobuf<wire::ListMetadataResponse>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        record_other_groups(node).await;
+        // The scan may be long, so keep it off the async worker threads.
+        let Protobuf(request) = self.0.clone();
+        let page = node.spawn_blocking(move |node| list_page(node, &request)).await;
+        let stopping = || RequestError::Unavailable("this node is shutting down".to_owned());
+        Ok(Protobuf(page.ok_or_else(stopping)?))
     }
 }
 
+/// Merges an item into the receiving broker group, which adopts it if it is newer than its own.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct MergeMetadata(Protobuf<wire::MetadataEntry>);
+
 #[tonic::async_trait]
-impl Definitions for MetadataSyncService {
-    async fn list(
-        &self,
-        request: Request<wire::ListMetadataRequest>,
-    ) -> Result<Response<wire::ListMetadataResponse>, Status> {
-        self.require_leader()?;
-        record_other_groups(&self.0).await;
-        // The scan may be long, so keep it off the async worker threads.
-        let asked = request.into_inner();
-        let page = self.0.spawn_blocking(move |node| list_page(node, &asked)).await;
-        page.map(Response::new).ok_or_else(|| Status::unavailable("this node is shutting down"))
+impl BrokerRequest for MergeMetadata {
+    const NAME: &'static str = "merge-metadata";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
     }
 
-    async fn take(
-        &self,
-        request: Request<wire::MergeMetadataRequest>,
-    ) -> Result<Response<wire::MergeMetadataResponse>, Status> {
-        self.require_leader()?;
-        record_other_groups(&self.0).await;
-        let definitions = &request.get_ref().definitions;
-        let merged = async {
-            for definition in definitions {
-                delete_moved(&self.0, definition).await?;
-            }
-            merge_all(&self.0, definitions).await
-        };
-        merged.await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(wire::MergeMetadataResponse {}))
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        let Protobuf(definition) = &self.0;
+        record_other_groups(node).await;
+        delete_moved(node, definition).await?;
+        Ok(merge_one(node, definition).await?)
     }
 }
 
@@ -834,8 +829,10 @@ mod tests {
         assert!(!node.state.read().topic("t").unwrap().is_local());
         // The other group pushes this item after it deletes the topic.
         let deleted = State::default().export_metadata(Kind::Topic, "t");
-        let request = wire::MergeMetadataRequest { definitions: vec![deleted] };
-        MetadataSyncService(node.clone()).take(Request::new(request)).await.unwrap();
+        MergeMetadata(Protobuf(deleted))
+            .handle(&node, &RequestContext::for_test(&node))
+            .await
+            .unwrap();
         let created = node.proposer.propose(&create_topic(&topic)).await.unwrap();
         assert!(matches!(created, CommandReply::Topic(_)), "{created:?}");
         raft.shutdown().await;

@@ -22,6 +22,7 @@ mod known_broker_groups;
 pub mod metadata_sync;
 pub mod redelivery;
 pub mod registrar;
+mod remote_consumers;
 pub mod retention;
 pub mod revocation;
 pub mod tiering;

@@ -22,8 +22,8 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::append_response::Result as Outcome;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::{PeerService, internal, validate_vote};
@@ -46,15 +46,6 @@ pub struct ForwardingServer {
     pub runtime: task::Handle,
     /// Serves a connection that is addressed to this broker group.
     pub serve: Arc<ServeForwarded>,
-}
-
-/// Aborts a task when it is dropped.
-struct AbortOnDrop<T>(JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 impl PeerService {
@@ -87,8 +78,7 @@ impl PeerService {
             .ok_or_else(|| io::Error::other(format!("unknown preamble {preamble:02x?}")))?;
         let runtime = if is_raft(purpose) { &self.member.runtime } else { &forwarding.runtime };
         let serve = self.clone().serve(connection, purpose, forwarding.serve.clone());
-        let mut serving = AbortOnDrop(runtime.spawn(serve));
-        (&mut serving.0).await?
+        AbortOnDropHandle::new(runtime.spawn(serve)).await?
     }
 
     async fn serve(
@@ -111,7 +101,9 @@ impl PeerService {
             stream.flush().await?;
             return Err(io::Error::other(status));
         }
-        protect();
+        if purpose != Purpose::OtherBrokerGroup {
+            protect();
+        }
         stream.queue().push(&wire::HelloResponse::default());
         if !is_raft(purpose) {
             return serve_forwarded(purpose, stream).await;

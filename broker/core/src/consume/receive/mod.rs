@@ -90,6 +90,7 @@ pub struct Delivered {
     pub attempt: u32,
 }
 
+#[tonic::async_trait]
 impl BrokerRequest for Receive {
     const NAME: &'static str = "receive";
     const AUTO_CREATE: AutoCreation = AutoCreation::Everything;

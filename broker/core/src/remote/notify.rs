@@ -3,19 +3,110 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::MemberInfo;
+use serde::{Deserialize, Serialize};
 
-use super::Node;
+use super::Destination;
 use crate::clients::CLIENT_QUERY_TIMEOUT;
 use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
-use crate::peers::{Peer, request_with_timeout};
+use crate::node::Node;
+use crate::request::{
+    BrokerRequest, HandleError, Receiver, RequestContext, RequestError, Resources,
+};
 
 /// The timeout for a peer to pass a notification to one of its clients.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for another broker group to pass a notification to one of its clients. It leaves
 /// time to try a further group before a remoting request times out.
 const BROKER_GROUP_NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Passes a notification to a client. The response is whether the recipient was found.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Notify {
+    recipient: Recipient,
+    notification: Notification,
+    /// Whether the receiver also tries the other nodes of its broker group.
+    tries_peers: bool,
+    /// The log index that the receiver must have applied before it authorizes a recipient.
+    applied_index: Option<u64>,
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for Notify {
+    const NAME: &'static str = "notify";
+    const RECEIVER: Receiver = Receiver::AnyNode;
+    type Response = bool;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    fn payload_bytes(&self) -> usize {
+        const OTHER_FIELDS_BYTES: usize = 4 << 10;
+        match &self.notification {
+            Notification::CheckTransaction { message, .. }
+            | Notification::Reply { reply: message, .. } => {
+                message.bytes().len() + OTHER_FIELDS_BYTES
+            }
+            _ => 0,
+        }
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        if let Some(index) = self.applied_index {
+            let applied = node.raft.wait_for_index(index).await;
+            applied.map_err(|error| RequestError::Unavailable(error.to_string()))?;
+        }
+        if self.tries_peers {
+            return Ok(node.notify(&self.recipient, &self.notification).await);
+        }
+        Ok(node.notify_local(&self.recipient, &self.notification))
+    }
+}
+
+/// Sends an admin query to a client of the receiving node, and returns the client's response.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct QueryClient {
+    recipient: Recipient,
+    query: ClientQuery,
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for QueryClient {
+    const NAME: &'static str = "query-client";
+    const RECEIVER: Receiver = Receiver::AnyNode;
+    type Response = Option<ClientQueryResponse>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        Ok(node.clients.query(&self.recipient, self.query.clone()).await)
+    }
+}
+
+/// Notifies the consumers of the receiving node that their consumer groups have changed.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NotifyMembers {
+    groups: BTreeSet<String>,
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for NotifyMembers {
+    const NAME: &'static str = "notify-members";
+    const RECEIVER: Receiver = Receiver::AnyNode;
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        node.clients.notify_members(&self.groups);
+        Ok(())
+    }
+}
 
 impl Node {
     /// Sends a notification to its recipient and returns whether one was found. Tries each peer in
@@ -50,7 +141,25 @@ impl Node {
         recipient: &Recipient,
         notification: &Notification,
     ) -> bool {
-        self.notify_through_peers(peers, recipient, notification, NOTIFY_TIMEOUT).await.is_some()
+        // A transaction check contains a message, so the peer must know the current policies.
+        let is_restricted = self.config.require_auth
+            && matches!(notification, Notification::CheckTransaction { .. });
+        let applied = self.raft.applied().position.filter(|_| is_restricted);
+        let request = Notify {
+            recipient: recipient.clone(),
+            notification: notification.clone(),
+            tries_peers: false,
+            applied_index: applied.map(|position| position.index),
+        };
+        for MemberInfo { node_id, peer_address, .. } in peers {
+            let peer = Destination::member(self, &peer_address);
+            match self.call_peer(peer, &request, NOTIFY_TIMEOUT).await {
+                Ok(true) => return true,
+                Ok(false) => (),
+                Err(status) => tracing::debug!(%status, node_id, "failed to forward notification"),
+            }
+        }
+        false
     }
 
     /// Returns whether another broker group has passed the notification to its recipient.
@@ -59,18 +168,17 @@ impl Node {
         recipient: &Recipient,
         notification: &Notification,
     ) -> bool {
-        let Some(encoded) = encode(recipient, notification) else { return false };
-        let forwarded = wire::ForwardedNotification {
-            notice: encoded.into(),
-            whole_group: true,
-            applied_index: 0,
+        let request = Notify {
+            recipient: recipient.clone(),
+            notification: notification.clone(),
+            tries_peers: true,
+            applied_index: None,
         };
         for group in self.cached_broker_groups().await.unwrap_or_default().iter() {
-            let Some(leader) = self.peers.leader_channel(group) else { continue };
-            let request = request_with_timeout(BROKER_GROUP_NOTIFY_TIMEOUT, forwarded.clone());
-            match Peer::new(leader).notify(request).await {
-                Ok(response) if response.get_ref().told => return true,
-                Ok(_) => (),
+            let leader = Destination::leader_of(group);
+            match self.call_peer(leader, &request, BROKER_GROUP_NOTIFY_TIMEOUT).await {
+                Ok(true) => return true,
+                Ok(false) => (),
                 Err(status) => {
                     let broker_group = &group.name;
                     tracing::debug!(%status, broker_group, "failed to forward notification");
@@ -78,36 +186,6 @@ impl Node {
             }
         }
         false
-    }
-
-    /// Offers a notification to one peer after another, and returns the response of the first peer
-    /// that the recipient is connected to.
-    async fn notify_through_peers(
-        &self,
-        peers: Vec<MemberInfo>,
-        recipient: &Recipient,
-        notification: &Notification,
-        timeout: Duration,
-    ) -> Option<wire::NotifyResponse> {
-        let encoded = encode(recipient, notification)?;
-        // A transaction check contains a message, so the peer must know the current policies.
-        let is_restricted = self.config.require_auth
-            && matches!(notification, Notification::CheckTransaction { .. });
-        let applied = self.raft.applied().position.filter(|_| is_restricted);
-        let notification = wire::ForwardedNotification {
-            notice: encoded.into(),
-            whole_group: false,
-            applied_index: applied.map_or(0, |position| position.index),
-        };
-        for MemberInfo { node_id, peer_address, .. } in peers {
-            let Some(mut peer) = self.peers.peer(&peer_address) else { continue };
-            match peer.notify(request_with_timeout(timeout, notification.clone())).await {
-                Ok(response) if response.get_ref().told => return Some(response.into_inner()),
-                Ok(_) => (),
-                Err(status) => tracing::debug!(%status, node_id, "failed to forward notification"),
-            }
-        }
-        None
     }
 
     /// Queues a notification for a recipient on this node. Returns `false` if no recipient is
@@ -132,28 +210,29 @@ impl Node {
         if let Some(response) = self.clients.query(recipient, query.clone()).await {
             return Some(response);
         }
-        let notification = Notification::Question { number: 0, question: query.clone() };
-        let response = self
-            .notify_through_peers(
-                self.peer_members(),
-                recipient,
-                &notification,
-                CLIENT_QUERY_TIMEOUT,
-            )
-            .await?;
-        rmp_serde::from_slice(&response.answer).ok()
+        let request = QueryClient { recipient: recipient.clone(), query: query.clone() };
+        for MemberInfo { node_id, peer_address, .. } in self.peer_members() {
+            let peer = Destination::member(self, &peer_address);
+            match self.call_peer(peer, &request, CLIENT_QUERY_TIMEOUT).await {
+                Ok(Some(response)) => return Some(response),
+                Ok(None) => (),
+                Err(status) => {
+                    tracing::debug!(%status, node_id, "failed to forward a client query")
+                }
+            }
+        }
+        None
     }
 
     /// Notifies the members of `groups`, on all nodes, that their group has changed.
     pub async fn notify_members(&self, groups: BTreeSet<String>) {
         self.clients.notify_members(&groups);
-        let changed = wire::ChangedGroups { groups: groups.into_iter().collect() };
-        let requests = self.peer_clients().map(|(node_id, mut peer)| {
-            let changed = request_with_timeout(NOTIFY_TIMEOUT, changed.clone());
-            async move {
-                if let Err(status) = peer.notify_members(changed).await {
-                    tracing::debug!(%status, node_id, "failed to forward a consumer group change");
-                }
+        let request = &NotifyMembers { groups };
+        let requests = self.peer_members().into_iter().map(|member| async move {
+            let peer = Destination::member(self, &member.peer_address);
+            if let Err(status) = self.call_peer(peer, request, NOTIFY_TIMEOUT).await {
+                let node_id = member.node_id;
+                tracing::debug!(%status, node_id, "failed to forward a consumer group change");
             }
         });
         futures::future::join_all(requests).await;
@@ -163,26 +242,6 @@ impl Node {
     fn peer_members(&self) -> Vec<MemberInfo> {
         peers_by_reachability(self.config.node_id, self.raft.members())
     }
-
-    /// Returns clients for the other nodes of the broker group, reachable nodes first.
-    fn peer_clients(&self) -> impl Iterator<Item = (u64, Peer)> {
-        let peers = self.peer_members().into_iter();
-        peers.filter_map(|peer| Some((peer.node_id, self.peers.peer(&peer.peer_address)?)))
-    }
-}
-
-/// Encodes a notification for a peer. The buffer is sized in advance, because growing it for the
-/// fields after a large message would double it.
-fn encode(recipient: &Recipient, notification: &Notification) -> Option<Vec<u8>> {
-    const OTHER_FIELDS_BYTES: usize = 4 << 10;
-    let message_bytes = match notification {
-        Notification::CheckTransaction { message, .. }
-        | Notification::Reply { reply: message, .. } => message.bytes().len(),
-        _ => 0,
-    };
-    let mut encoded = Vec::with_capacity(message_bytes + OTHER_FIELDS_BYTES);
-    rmp_serde::encode::write_named(&mut encoded, &(recipient, notification)).ok()?;
-    Some(encoded)
 }
 
 /// Returns all members except `node_id`. Unreachable nodes come last, so that they do not delay
@@ -196,6 +255,7 @@ fn peers_by_reachability(node_id: u64, mut members: Vec<MemberInfo>) -> Vec<Memb
 #[cfg(test)]
 mod tests {
     use crate::log::Record;
+    use raftmq_proto::raftmq as wire;
     use tokio::sync::mpsc;
 
     use super::*;

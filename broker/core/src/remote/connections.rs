@@ -7,16 +7,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use raftmq_proto::ClientKey;
 use raftmq_proto::remoting::codes;
-use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_raft_store::{MemberInfo, is_refused};
 use serde::{Deserialize, Serialize};
 
-use super::Node;
+use super::Destination;
 use crate::clients::connections::{ConnectionId, QueueKey};
 use crate::clients::listing::{ClientFilter, ClientPage};
 use crate::clients::notification::ClientQuery;
-use crate::peers::request_with_timeout;
+use crate::node::Node;
+use crate::request::{BrokerRequest, HandleError, Receiver, RequestContext, Resources};
 
 /// The timeout of a query. It leaves time to complete a lock request, for which clients wait 1 s.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,6 +43,21 @@ pub(crate) enum ConnectionQuery {
     Clients(ClientFilter),
 }
 
+#[tonic::async_trait]
+impl BrokerRequest for ConnectionQuery {
+    const NAME: &'static str = "query-connections";
+    const RECEIVER: Receiver = Receiver::AnyNode;
+    type Response = ConnectionReport;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        Ok(node.report_connections(self).await)
+    }
+}
+
 /// The response to a [`ConnectionQuery`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ConnectionReport {
@@ -62,7 +78,7 @@ pub(crate) struct SharedClientId {
 
 impl Node {
     /// Executes a query about this node's connections.
-    pub(crate) async fn report_connections(&self, query: &ConnectionQuery) -> ConnectionReport {
+    async fn report_connections(&self, query: &ConnectionQuery) -> ConnectionReport {
         match query {
             ConnectionQuery::IsOpen(id) => ConnectionReport::Found(self.connections.is_open(*id)),
             ConnectionQuery::ConsumerStart { connection, client_id, group } => {
@@ -165,11 +181,9 @@ impl Node {
         }
         let asks_for_activity =
             matches!(query, ConnectionQuery::IsActive { .. } | ConnectionQuery::IsOpen(_));
-        let query = wire::ConnectionQuery { query: rmp_serde::to_vec_named(query).ok()?.into() };
-        let mut peer = self.peers.peer(&member.peer_address)?;
-        let response = Box::pin(peer.query_connections(request_with_timeout(timeout, query)));
-        match tokio::time::timeout(timeout, response).await.ok()? {
-            Ok(response) => rmp_serde::from_slice(&response.get_ref().report).ok(),
+        match self.call_peer(Destination::member(self, &member.peer_address), query, timeout).await
+        {
+            Ok(report) => Some(report),
             // A node whose port is closed is not running, so it has no clients.
             Err(status) if asks_for_activity && is_refused(&status) => {
                 Some(ConnectionReport::Found(false))

@@ -1,0 +1,270 @@
+//! Sends a [`BrokerRequest`] to another node of this broker group or of another one.
+//!
+//! This is the only mechanism for requests between nodes, apart from Raft and from admin requests,
+//! which nodes forward unchanged. A request is encoded as MessagePack and travels on a pooled
+//! framed connection. `service::forward` is the receiving side, and `service::registry` lists the
+//! request types that it accepts.
+//!
+//! The generic functions only encode and decode, so that the rest is compiled once.
+
+pub(crate) mod connections;
+pub(crate) mod notify;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use raftmq_proto::framed::Purpose;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::forwarded_request::Action;
+use raftmq_raft_store::ProposeError;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use tokio::time::timeout_at;
+use tonic::{Code, Status};
+
+use crate::admission::memory::response_budget_exceeded;
+use crate::node::Node;
+use crate::peers::PEER_MESSAGE_BYTES_MAX;
+use crate::peers::request_stream::{PeerRequestStream, STREAMED_BYTES_MAX};
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError};
+
+/// The encoded size in bytes that is enough for the names and numbers of a typical request.
+const SMALL_FIELDS_BYTES: usize = 256;
+
+/// The node to which a request is sent. The receiver rejects the connection unless it belongs to
+/// the broker group, because an address may have been reassigned.
+#[derive(Clone, Copy, Debug)]
+pub struct Destination<'a> {
+    /// The `host:port` of the node's peer port.
+    pub peer_address: &'a str,
+    /// The ID of the node's broker group.
+    pub broker_group_id: u64,
+}
+
+impl<'a> Destination<'a> {
+    /// Returns the member of the broker group of `node` that has the given peer address.
+    pub fn member(node: &Node, peer_address: &'a str) -> Self {
+        Self { peer_address, broker_group_id: node.raft.broker_group_id() }
+    }
+
+    /// Returns the last known leader of another broker group.
+    pub fn leader_of(broker_group: &'a wire::BrokerGroup) -> Self {
+        let peer_address = &broker_group.leader_peer_address;
+        Self { peer_address, broker_group_id: broker_group.broker_group_id }
+    }
+}
+
+/// A protobuf message as a field of a request or response between nodes.
+#[derive(Clone, Debug, Default)]
+pub struct Protobuf<M>(pub M);
+
+impl<M: prost::Message> Serialize for Protobuf<M> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0.encode_to_vec())
+    }
+}
+
+impl<'de, M: prost::Message + Default> Deserialize<'de> for Protobuf<M> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        M::decode(Bytes::deserialize(deserializer)?).map(Self).map_err(serde::de::Error::custom)
+    }
+}
+
+/// The result of a request, as the receiving node encodes it.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Outcome<R> {
+    Response(R),
+    Rejected(RequestError),
+    /// The peer is not the leader, or the outcome is unknown.
+    NotLeader,
+}
+
+/// A request in the form in which it travels.
+pub(crate) struct EncodedRequest {
+    name: &'static str,
+    bytes: Bytes,
+    is_multiplexed: bool,
+}
+
+impl EncodedRequest {
+    pub(crate) fn new<C: BrokerRequest>(request: &C) -> Result<Self, Status> {
+        let bytes = encode(request, request.payload_bytes())?;
+        Ok(Self { name: C::NAME, bytes, is_multiplexed: request.is_multiplexed() })
+    }
+}
+
+impl Node {
+    /// Sends a request of this node to `destination` once, without retries. The receiver does not
+    /// authorize it.
+    ///
+    /// # Errors
+    /// Returns `DEADLINE_EXCEEDED` after `timeout`, and `UNAVAILABLE` if the connection fails or
+    /// the handler does. The status has an `Error::source` only if the connection failed.
+    pub fn call_peer<'a, C: BrokerRequest>(
+        &'a self,
+        destination: Destination<'a>,
+        request: &C,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<C::Response, Status>> + Send + use<'a, C> {
+        let response = call_encoded(self, destination, EncodedRequest::new(request), timeout);
+        response.map(|bytes| decode_outcome(&bytes?)?.map_err(unavailable))
+    }
+}
+
+fn unavailable(error: HandleError) -> Status {
+    Status::unavailable(match error {
+        HandleError::Rejected(error) => error.to_string(),
+        HandleError::RetryOnLeader(error) => error.to_string(),
+    })
+}
+
+fn call_encoded<'a>(
+    node: &'a Node,
+    destination: Destination<'a>,
+    request: Result<EncodedRequest, Status>,
+    timeout: Duration,
+) -> BoxFuture<'a, Result<Bytes, Status>> {
+    Box::pin(async move {
+        let request = request?;
+        let purpose = if destination.broker_group_id == node.raft.broker_group_id() {
+            Purpose::Member
+        } else {
+            Purpose::OtherBrokerGroup
+        };
+        let context = RequestContext::internal(node, timeout);
+        let stream = connection(node, destination, &request, purpose)?;
+        let response = exchange(&stream, &context, envelope(&context, request), false).await;
+        // After a partition, TCP can take minutes to resume, so the next request reconnects.
+        if response.as_ref().is_err_and(|status| status.code() == Code::DeadlineExceeded) {
+            node.peers.discard(&stream);
+        }
+        response?.map_err(|error| Status::resource_exhausted(error.to_string()))
+    })
+}
+
+/// Forwards a client's request, and returns the encoded [`Outcome`].
+///
+/// # Errors
+/// The outer error means that no valid response arrived. The inner error means that the client
+/// has no memory for the response.
+pub(crate) async fn forward(
+    node: &Node,
+    destination: Destination<'_>,
+    context: &RequestContext,
+    request: EncodedRequest,
+) -> Result<Result<Bytes, RequestError>, Status> {
+    let is_small = request.is_multiplexed && request.bytes.len() <= STREAMED_BYTES_MAX;
+    let purpose = if is_small { Purpose::ForwardSmall } else { Purpose::ForwardGeneral };
+    let stream = connection(node, destination, &request, purpose)?;
+    let mut envelope = envelope(context, request);
+    if destination.broker_group_id != node.raft.broker_group_id() {
+        // A revision is a log index of this broker group, whose leader has already checked it.
+        envelope.user_revision = 0;
+    }
+    exchange(&stream, context, envelope, is_small).await
+}
+
+/// Returns the connection for `purpose` or, if the request is large, the one for large requests.
+fn connection(
+    node: &Node,
+    destination: Destination<'_>,
+    request: &EncodedRequest,
+    purpose: Purpose,
+) -> Result<std::sync::Arc<PeerRequestStream>, Status> {
+    let purpose = match request.bytes.len() {
+        ..=STREAMED_BYTES_MAX => purpose,
+        bytes if bytes <= PEER_MESSAGE_BYTES_MAX => Purpose::ForwardLarge,
+        bytes => {
+            return Err(Status::out_of_range(format!(
+                "the request has {bytes} bytes, but at most {PEER_MESSAGE_BYTES_MAX} are forwarded"
+            )));
+        }
+    };
+    Ok(node.peers.request_stream(destination.peer_address, destination.broker_group_id, purpose))
+}
+
+/// Sends a request, and reassembles the chunks of its response.
+async fn exchange(
+    stream: &PeerRequestStream,
+    context: &RequestContext,
+    envelope: wire::ForwardedRequest,
+    has_small_response: bool,
+) -> Result<Result<Bytes, RequestError>, Status> {
+    let mut call = stream.call();
+    let first = timeout_at(context.deadline, call.send(envelope)).await;
+    let mut chunk = first.map_err(|_| deadline_exceeded())??;
+    if chunk.remaining_bytes == 0 {
+        // A small response needs no charge, and the permit may hold one for data that the caller
+        // already has, such as the messages of a pull that a follower serves itself.
+        if !has_small_response {
+            context.response_permit.resize_unless_small(chunk.part.len());
+        }
+        return Ok(Ok(chunk.part));
+    }
+    // The peer buffers the remaining chunks until this node has capacity, but no longer than the
+    // client's deadline.
+    let bytes = chunk.part.len() + chunk.remaining_bytes.min(u32::MAX.into()) as usize;
+    let reserved = context.response_permit.reserve_forwarded(bytes, chunk.part.len());
+    if !timeout_at(context.deadline, reserved).await.unwrap_or(false) {
+        return Ok(Err(response_budget_exceeded()));
+    }
+    let mut response = Vec::with_capacity(bytes.min(PEER_MESSAGE_BYTES_MAX));
+    response.extend_from_slice(&chunk.part);
+    while chunk.remaining_bytes > 0 {
+        let next = timeout_at(context.deadline, call.next_chunk()).await;
+        chunk = next.map_err(|_| deadline_exceeded())??;
+        response.extend_from_slice(&chunk.part);
+    }
+    Ok(Ok(response.into()))
+}
+
+fn envelope(context: &RequestContext, request: EncodedRequest) -> wire::ForwardedRequest {
+    wire::ForwardedRequest {
+        name: request.name.to_owned(),
+        client_key: context.client_key.to_string(),
+        language: context.language.clone(),
+        client_address: context.address.clone(),
+        timeout_ms: context.remaining().as_millis() as u64,
+        call: request.bytes,
+        user_revision: context.access.revision,
+        number: 0,
+        action: Action::Call.into(),
+        awaited_request_id: context.awaited_request_id,
+    }
+}
+
+fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("no response before the request deadline")
+}
+
+/// Decodes an [`Outcome`]. The outer error means that it is malformed, and the inner error comes
+/// from the handler.
+pub(crate) fn decode_outcome<R: DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<Result<R, HandleError>, Status> {
+    Ok(match decode(bytes)? {
+        Outcome::Response(response) => Ok(response),
+        Outcome::Rejected(error) => Err(error.into()),
+        Outcome::NotLeader => Err(HandleError::RetryOnLeader(ProposeError::NotLeader)),
+    })
+}
+
+/// Encodes `value` into a buffer that has capacity for `payload_bytes` and a few small fields.
+/// A buffer that has to grow copies its content each time.
+pub(crate) fn encode(value: &impl Serialize, payload_bytes: usize) -> Result<Bytes, Status> {
+    let mut bytes = Vec::with_capacity(payload_bytes + SMALL_FIELDS_BYTES);
+    // Encode field names, so that nodes of adjacent versions stay compatible.
+    rmp_serde::encode::write_named(&mut bytes, value)
+        .map_err(|error| Status::internal(error.to_string()))?;
+    Ok(bytes.into())
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
+    rmp_serde::from_slice(bytes).map_err(|error| {
+        Status::invalid_argument(format!(
+            "failed to decode a peer message (the peer may run a different version): {error}"
+        ))
+    })
+}

@@ -1,0 +1,171 @@
+//! The request types that a node accepts from other nodes.
+//!
+//! Each crate registers its own types, so `core` has no closed list. The registry and the service
+//! handle a request as an [`AnyRequest`], so that admission, retries and forwarding are compiled
+//! once instead of once per type.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tonic::Status;
+
+use crate::node::Node;
+use crate::remote::{self, EncodedRequest, Outcome};
+use crate::request::{
+    AutoCreation, BrokerRequest, HandleError, Receiver, RequestContext, RequestError, Resources,
+};
+
+/// Maps the name of each request type to its decoder.
+pub struct RequestRegistry {
+    types: BTreeMap<&'static str, RequestType>,
+}
+
+struct RequestType {
+    decode: fn(&[u8]) -> Result<Box<dyn AnyRequest>, Status>,
+    #[cfg(feature = "fuzzing")]
+    decode_outcome: fn(&[u8]),
+}
+
+impl RequestRegistry {
+    pub(super) fn empty() -> Self {
+        Self { types: BTreeMap::new() }
+    }
+
+    /// Makes the node accept requests of type `C` from its peers.
+    ///
+    /// # Panics
+    /// Panics if another type has the same [`BrokerRequest::NAME`].
+    pub fn register<C: BrokerRequest>(&mut self) {
+        let request_type = RequestType {
+            decode: |bytes| Ok(Box::new(remote::decode::<C>(bytes)?)),
+            #[cfg(feature = "fuzzing")]
+            decode_outcome: |bytes| drop(remote::decode_outcome::<C::Response>(bytes)),
+        };
+        let previous = self.types.insert(C::NAME, request_type);
+        assert!(previous.is_none(), "two request types have the name {:?}", C::NAME);
+    }
+
+    /// Decodes `bytes` as the request type that has the given name.
+    pub(super) fn decode(&self, name: &str, bytes: &[u8]) -> Result<Box<dyn AnyRequest>, Status> {
+        let Some(request_type) = self.types.get(name) else {
+            return Err(Status::unimplemented(format!(
+                "raftmq {} on this node does not support request {name:?}; finish the upgrade",
+                env!("CARGO_PKG_VERSION")
+            )));
+        };
+        (request_type.decode)(bytes)
+    }
+
+    /// Decodes `bytes` as every registered request and response type.
+    #[cfg(feature = "fuzzing")]
+    pub fn fuzz(&self, bytes: &[u8]) {
+        for request_type in self.types.values() {
+            drop((request_type.decode)(bytes));
+            (request_type.decode_outcome)(bytes);
+        }
+    }
+}
+
+/// The [`BrokerRequest::Response`] of an [`AnyRequest`].
+pub(super) type AnyResponse = Box<dyn Any + Send>;
+
+/// Returns the response to a request of type `C`.
+pub(super) fn downcast<C: BrokerRequest>(response: AnyResponse) -> C::Response {
+    match response.downcast() {
+        Ok(response) => *response,
+        Err(_) => unreachable!("a request has the response of another type"),
+    }
+}
+
+/// A [`BrokerRequest`] whose type is erased. That trait documents the methods of the same names.
+pub(super) trait AnyRequest: Send + Sync {
+    fn receiver(&self) -> Receiver;
+    fn auto_creation(&self) -> AutoCreation;
+    fn resources(&self) -> Resources<'_>;
+    fn target_topic(&self) -> Option<&str>;
+    fn validate(&self, node: &Node) -> Result<(), RequestError>;
+    fn decoded_bytes(&self) -> usize;
+    fn empty_response(&self) -> Option<AnyResponse>;
+    fn handle<'a>(
+        &'a self,
+        node: &'a Node,
+        context: &'a RequestContext,
+    ) -> BoxFuture<'a, Result<AnyResponse, HandleError>>;
+    fn encode(&self) -> Result<EncodedRequest, Status>;
+    fn encode_for_other_broker_group(&self) -> Result<EncodedRequest, Status>;
+    fn decode_outcome(&self, bytes: &[u8]) -> Result<Result<AnyResponse, HandleError>, Status>;
+    /// Returns the encoded outcome, and the receipt handles of the messages that it delivers.
+    fn encode_outcome(
+        &self,
+        result: Result<AnyResponse, HandleError>,
+    ) -> Result<(Bytes, Vec<String>), Status>;
+}
+
+impl<C: BrokerRequest> AnyRequest for C {
+    fn receiver(&self) -> Receiver {
+        C::RECEIVER
+    }
+
+    fn auto_creation(&self) -> AutoCreation {
+        C::AUTO_CREATE
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        BrokerRequest::resources(self)
+    }
+
+    fn target_topic(&self) -> Option<&str> {
+        BrokerRequest::target_topic(self)
+    }
+
+    fn validate(&self, node: &Node) -> Result<(), RequestError> {
+        BrokerRequest::validate(self, node)
+    }
+
+    fn decoded_bytes(&self) -> usize {
+        BrokerRequest::decoded_bytes(self)
+    }
+
+    fn empty_response(&self) -> Option<AnyResponse> {
+        BrokerRequest::empty_response(self).map(erase)
+    }
+
+    fn handle<'a>(
+        &'a self,
+        node: &'a Node,
+        context: &'a RequestContext,
+    ) -> BoxFuture<'a, Result<AnyResponse, HandleError>> {
+        BrokerRequest::handle(self, node, context).map(|result| result.map(erase)).boxed()
+    }
+
+    fn encode(&self) -> Result<EncodedRequest, Status> {
+        EncodedRequest::new(self)
+    }
+
+    fn encode_for_other_broker_group(&self) -> Result<EncodedRequest, Status> {
+        EncodedRequest::new(self.for_other_broker_group().as_ref().unwrap_or(self))
+    }
+
+    fn decode_outcome(&self, bytes: &[u8]) -> Result<Result<AnyResponse, HandleError>, Status> {
+        Ok(remote::decode_outcome::<C::Response>(bytes)?.map(erase))
+    }
+
+    fn encode_outcome(
+        &self,
+        result: Result<AnyResponse, HandleError>,
+    ) -> Result<(Bytes, Vec<String>), Status> {
+        let (receipt_handles, outcome) = match result.map(downcast::<C>) {
+            Ok(response) => (self.receipt_handles(&response), Outcome::Response(response)),
+            Err(HandleError::Rejected(error)) => (Vec::new(), Outcome::Rejected(error)),
+            Err(HandleError::RetryOnLeader(_)) => (Vec::new(), Outcome::NotLeader),
+        };
+        Ok((remote::encode(&outcome, 0)?, receipt_handles))
+    }
+}
+
+fn erase<R: Any + Send>(response: R) -> AnyResponse {
+    Box::new(response)
+}

@@ -1,0 +1,101 @@
+//! Fetches the topics that consumer groups consume in other broker groups, for
+//! `node::remote_consumers`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use raftmq_proto::ids::GroupTopic;
+use raftmq_proto::raftmq as wire;
+use raftmq_state::State;
+use raftmq_state::metadata::Kind;
+use tokio::time::Instant;
+
+use super::metadata_sync::ListMetadata;
+use crate::node::Node;
+use crate::node::broker_groups::OtherBrokerGroup;
+use crate::remote::{Destination, Protobuf};
+
+/// The timeout of one page of metadata, and the maximum time for which a caller waits for a refresh.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after a refresh, as a multiple of its duration. It limits the load in a large cluster.
+const PAUSE_FACTOR: u32 = 4;
+/// The maximum number of broker groups that are queried concurrently.
+const CONCURRENT_QUERIES_MAX: usize = 16;
+/// The maximum number of pairs of consumer group and topic to keep.
+const PAIRS_MAX: usize = 100_000;
+
+impl Node {
+    /// Asks the other broker groups which topics the consumer groups consume, unless this node has
+    /// just done so. Returns after at most 2 s; a slower refresh continues in the background.
+    pub async fn refresh_remote_consumers(&self) {
+        if self.config.name_servers.is_empty() {
+            return;
+        }
+        let lock = self.cluster_view.remote_consumers.next_refresh_at.clone();
+        let refresh = Box::pin(async {
+            let mut next_refresh_at = lock.lock_owned().await;
+            let node = self.clone();
+            let started_at = Instant::now();
+            if next_refresh_at.is_some_and(|at| started_at < at) {
+                return;
+            }
+            let task = raftmq_env::task::spawn(async move {
+                tokio::select! {
+                    () = node.fetch_remote_consumers() => (),
+                    () = node.stop.cancelled() => (),
+                }
+                *next_refresh_at = Some(Instant::now() + started_at.elapsed() * PAUSE_FACTOR);
+            });
+            let _stopped = task.await;
+        });
+        let _late = tokio::time::timeout(TIMEOUT, refresh).await;
+    }
+
+    async fn fetch_remote_consumers(&self) {
+        let others = self.all_other_broker_groups().await;
+        let queries: Vec<_> = others.iter().map(|other| self.list_consumers(other)).collect();
+        let mut results = futures::stream::iter(queries).buffer_unordered(CONCURRENT_QUERIES_MAX);
+        let cache = &self.cluster_view.remote_consumers.pairs;
+        let previous = cache.lock().clone();
+        let mut pairs = BTreeSet::new();
+        while let Some(result) = results.next().await {
+            // What a missing broker group reported earlier still holds.
+            let found = result.as_ref().unwrap_or(&previous);
+            pairs.extend(found.iter().take(PAIRS_MAX - pairs.len()));
+        }
+        *cache.lock() = Arc::new(pairs);
+    }
+
+    /// Returns the pairs that have started in `other` but not here, or `None` if it is missing.
+    async fn list_consumers(&self, other: &OtherBrokerGroup) -> Option<BTreeSet<GroupTopic>> {
+        self.connect_to(other).await.ok()?;
+        let leader = Destination::leader_of(&other.route);
+        // Topics are the last kind in the listing.
+        let mut request =
+            wire::ListMetadataRequest { after_kind: Kind::Topic.into(), ..Default::default() };
+        let mut pairs = BTreeSet::new();
+        loop {
+            let list = ListMetadata(Protobuf(request.clone()));
+            let Protobuf(page) = self.call_peer(leader, &list, TIMEOUT).await.ok()?;
+            pairs.extend(self.state.flat_map_in_steps(&page.definitions, unstarted_pairs));
+            match page.definitions.last() {
+                Some(last) if !page.is_last && pairs.len() < PAIRS_MAX => {
+                    request.after_name.clone_from(&last.name);
+                }
+                _ => return Some(pairs),
+            }
+        }
+    }
+}
+
+/// Returns the consumers of another broker group's topic that have not started in `state`.
+fn unstarted_pairs(state: &State, remote: &wire::MetadataEntry) -> Vec<GroupTopic> {
+    let uid = remote.topic.as_ref().map(|topic| topic.uid);
+    let topic = state.topic(&remote.name).filter(|topic| Some(topic.record.uid) == uid);
+    let Some(topic) = topic else { return Vec::new() };
+    let groups = remote.consumers.iter().filter_map(|name| state.group(name));
+    let pairs = groups.map(|group| GroupTopic::new(group.id(), topic.id()));
+    pairs.filter(|ids| state.consumer_states.get(ids).is_none()).collect()
+}

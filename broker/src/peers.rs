@@ -1,0 +1,18 @@
+//! Combines the request types and services of all crates for the peer port.
+
+use raftmq_core::node::Node;
+use raftmq_core::service;
+use raftmq_core::service::RequestRegistry;
+use raftmq_raft_store::PeerRoutes;
+
+/// Returns the request types that a node accepts from other nodes.
+pub(crate) fn requests() -> RequestRegistry {
+    let mut registry = service::core_requests();
+    raftmq_console::register_requests(&mut registry);
+    registry
+}
+
+/// Returns the services of the peer port, in addition to Raft.
+pub(crate) fn peer_routes(node: &Node) -> PeerRoutes {
+    raftmq_admin::service::serve_peers(node, service::peer_routes(node, requests()))
+}
