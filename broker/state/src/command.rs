@@ -7,7 +7,7 @@
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | version, 2 |
+//! | 0 | 1 | version, 3 |
 //! | 1 | 3 | zero |
 //! | 4 | 4 | number of commands |
 //! | 8 | 8 | leader's timestamp, Unix time in milliseconds |
@@ -49,7 +49,7 @@ use prost::Message;
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).

@@ -11,7 +11,7 @@ use crate::exit::{Exit, Failure};
 use crate::output;
 
 /// The manifest format version. Increment it for any change that older versions cannot read.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 /// Placeholder for the checksum while it is computed.
 const NO_MD5: &str = "00000000000000000000000000000000";
 
@@ -149,8 +149,8 @@ impl Manifest {
             serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
         if format != FORMAT {
             let text = format!(
-                "backup {name} has format {format}, but raftmq {} reads format {FORMAT}: use the \
-                 version that created the backup",
+                "backup {name} has format {format}, but this build of raftmq {} supports only \
+                 format {FORMAT}: use the version that created the backup",
                 env!("CARGO_PKG_VERSION")
             );
             return Err(Failure::failed(text).hint(hint()));

@@ -1,8 +1,10 @@
 //! Compatibility with released versions. This version must serve the data directory, the tiered
-//! storage and the backup that the binary of each release has written.
+//! storage and the backup that the binary of each release has written. The exception is version
+//! 0.1.0, whose data it must reject without changing it.
 //!
 //! `broker/state/tests/apply/released.rs` covers every command kind and its effect on the state.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -65,9 +67,8 @@ fn includes(actual: &Value, expected: &Value) -> bool {
 
 /// Extracts each archive, lets `prepare` change the files, and checks what a node then serves.
 fn check_archives(prepare: impl Fn(&Path)) {
-    let files = std::fs::read_dir(archive_dir()).unwrap();
+    let files = std::fs::read_dir(archive_dir()).into_iter().flatten();
     let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    assert!(!archives.is_empty(), "no release archives found; see docs/internals/releasing.md");
     for archive in archives {
         let mut cluster = stopped_node();
         let root = cluster.dir.path().to_owned();
@@ -111,6 +112,63 @@ fn released_backup_is_restored() {
         let restored = restore.arg("--data-dir=data").current_dir(root).output().unwrap();
         assert!(restored.status.success(), "{restored:?}");
     });
+}
+
+/// Extracts the data directory, the tiered storage and the backup that version 0.1.0 wrote.
+fn extract_unsupported_archive(root: &Path) {
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/unsupported/0.1.0.tar.gz");
+    tar("--extract", &archive, root, &[]);
+}
+
+/// Returns the contents of all files below `directory`. A subdirectory has no contents.
+fn read_tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut tree = BTreeMap::new();
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            tree.extend(read_tree(&path));
+            tree.insert(path, Vec::new());
+        } else {
+            let contents = std::fs::read(&path).unwrap();
+            tree.insert(path, contents);
+        }
+    }
+    tree
+}
+
+#[test]
+fn data_directory_of_version_0_1_0_is_rejected_and_left_unchanged() {
+    let mut cluster = stopped_node();
+    let root = cluster.dir.path().to_owned();
+    extract_unsupported_archive(&root);
+    let stored = || ["data", "tier"].map(|directory| read_tree(&root.join(directory)));
+    let before = stored();
+    cluster.run(0);
+    let code = cluster.nodes[0].wait_for_exit();
+    let log = cluster.nodes[0].log();
+    assert!(code.is_some_and(|code| code != 0), "{code:?}: {log}");
+    for part in
+        ["log/meta has format version 2", "only format version 3", "Run the version that wrote it"]
+    {
+        assert!(log.contains(part), "{part} is not in {log}");
+    }
+    assert!(stored() == before, "the rejected data must not change");
+}
+
+#[test]
+fn backup_of_version_0_1_0_is_rejected_and_left_unchanged() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    extract_unsupported_archive(root);
+    let before = read_tree(root);
+    let mut restore = command(&["backup", "restore", "backups", "--data-dir=restored"]);
+    let restored = restore.current_dir(root).output().unwrap();
+    assert!(!restored.status.success(), "{restored:?}");
+    let error = String::from_utf8_lossy(&restored.stderr);
+    for part in ["has format 1", "only format 2", "use the version that created the backup"] {
+        assert!(error.contains(part), "{part} is not in {error}");
+    }
+    assert!(read_tree(root) == before, "a rejected restore must not change or create files");
 }
 
 /// The broker is the binary in `RAFTMQ_BIN` if that is set. With the binary of a release, the

@@ -62,9 +62,9 @@ pub const BODY_BYTES_MAX: usize = 64 << 20;
 /// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 const SEGMENT_MAGIC: [u8; 7] = *b"RMQSEG\0";
-const SEGMENT_VERSION: u8 = 1;
+pub(super) const SEGMENT_VERSION: u8 = 1;
 const FRAME_MAGIC: [u8; 2] = *b"RM";
-const FRAME_VERSION: u8 = 1;
+pub(super) const FRAME_VERSION: u8 = 1;
 // Frame flags.
 const SEALS: u8 = 1;
 const RECOVERY_END: u8 = 2;

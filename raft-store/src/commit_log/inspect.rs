@@ -189,7 +189,11 @@ fn check_header(path: &Path, expected: Option<SegmentHeader>) -> io::Result<Opti
     let path = path.to_owned();
     match (recovery::read_header(&File::open(&path)?), expected) {
         (Ok(Err(HeaderError::UnsupportedVersion(version))), _) => {
-            Err(to_io_error(OpenError::UnsupportedVersion { path, version }))
+            Err(to_io_error(OpenError::UnsupportedVersion {
+                path,
+                version,
+                supported: format::SEGMENT_VERSION,
+            }))
         }
         (Ok(Ok(header)), Some(expected)) if !header.has_same_owner(&expected) => {
             Ok(Some(Corruption::of_path(path, FrameError::Foreign.to_string())))
@@ -223,7 +227,11 @@ fn segment_frames(
             Ok(None) => return Ok((end, None)),
             Err(NextFrameError::Frame(FrameError::UnsupportedVersion(version))) => {
                 let path = path.to_owned();
-                return Err(to_io_error(OpenError::UnsupportedVersion { path, version }));
+                return Err(to_io_error(OpenError::UnsupportedVersion {
+                    path,
+                    version,
+                    supported: format::FRAME_VERSION,
+                }));
             }
             // Look for later intact frames even after an I/O error: this may be their last copy.
             Err(error) => {

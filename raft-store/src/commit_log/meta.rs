@@ -10,7 +10,7 @@
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 7 | magic `RMQMETA` |
-//! | 7 | 1 | format version, 2 |
+//! | 7 | 1 | format version, 3 |
 //! | 8 | 1 | flags: 1 has vote, 2 vote committed, 4 has `purged`, 8 is member, 16 has segments, 32 has peers |
 //! | 16 | 8 | term of the vote |
 //! | 24 | 8 | node id of the vote |
@@ -33,8 +33,9 @@ use crate::files::with_path;
 use raftmq_env::fs::{self, File};
 
 const MAGIC: [u8; 7] = *b"RMQMETA";
-/// Increment this whenever the layout changes.
-const VERSION: u8 = 2;
+/// Increment this whenever the layout changes, or the log or the state store changes incompatibly.
+/// A node checks it before it changes anything in the data directory.
+const VERSION: u8 = 3;
 const BYTES: usize = 104;
 const CHECKSUM_AT: usize = BYTES - 4;
 pub(super) const FILE_NAME: &str = "meta";
@@ -129,7 +130,7 @@ impl Meta {
         match (<&[u8; BYTES]>::try_from(&bytes[..]), bytes.get(MAGIC.len())) {
             (Ok(bytes), Some(&VERSION)) if is_intact => Ok(Some(Self::decode(bytes))),
             (_, Some(&version)) if is_intact => {
-                Err(OpenError::UnsupportedVersion { path, version })
+                Err(OpenError::UnsupportedVersion { path, version, supported: VERSION })
             }
             _ => {
                 let reason = "the vote and the node identity are unreadable".to_owned();

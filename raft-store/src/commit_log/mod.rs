@@ -186,11 +186,12 @@ pub enum OpenError {
     Lost(DataLoss),
     /// A file has an unsupported format version.
     #[error(
-        "{} has format version {version}, which raftmq {VERSION} cannot read; nothing was \
-         changed. Run the version that wrote it",
+        "{} has format version {version}, but this build of raftmq {VERSION} supports only format \
+         version {supported}; nothing was changed. Run the version that wrote it, or start with an \
+         empty data_dir",
         path.display()
     )]
-    UnsupportedVersion { path: PathBuf, version: u8 },
+    UnsupportedVersion { path: PathBuf, version: u8, supported: u8 },
     /// A segment belongs to another node or broker group.
     #[error(
         "{} belongs to another broker group or node (written by node {node_id}); nothing was \

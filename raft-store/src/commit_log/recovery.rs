@@ -151,7 +151,11 @@ fn open_active(
     match extent.scan(&file, length) {
         Ok(()) => (),
         Err(NextFrameError::Frame(FrameError::UnsupportedVersion(version))) => {
-            return Err(OpenError::UnsupportedVersion { path, version });
+            return Err(OpenError::UnsupportedVersion {
+                path,
+                version,
+                supported: format::FRAME_VERSION,
+            });
         }
         // The segment was closed, but its successor was not created. Trust a footer only where the
         // frames end, because a message body can imitate one.
@@ -295,7 +299,7 @@ fn check_header(file: &File, path: &Path, expected: SegmentHeader) -> Result<(),
         Ok(header) if header.has_same_owner(&expected) => Ok(()),
         Ok(header) => Err(OpenError::Foreign { path, node_id: header.node_id }),
         Err(HeaderError::UnsupportedVersion(version)) => {
-            Err(OpenError::UnsupportedVersion { path, version })
+            Err(OpenError::UnsupportedVersion { path, version, supported: format::SEGMENT_VERSION })
         }
         // The file name gives the first index, and each frame stores its own index.
         Err(HeaderError::Corrupt) => {

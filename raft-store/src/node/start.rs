@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::{StartError, install};
 use crate::commit_log::{
-    CommitLog, FlushMode, Identity, LogConfig, LogPosition, OpenError, VoteRecord, format,
+    CommitLog, FlushMode, Identity, LogConfig, LogPosition, OpenError, VoteRecord, format, inspect,
 };
 use crate::config::RaftConfig;
 use crate::group_id::group_hash;
@@ -76,6 +76,13 @@ pub(super) async fn open(config: &RaftConfig) -> Result<Opened, StartError> {
 async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     let directory = &config.directory;
     fs::create_dir_all(directory).map_err(|error| files::with_path(directory, error))?;
+    // The steps below change the directory, so reject an unsupported format first. Other errors
+    // recur when the log is opened.
+    if let Err(error @ OpenError::UnsupportedVersion { .. }) =
+        inspect::identity(&directory.join("log"))
+    {
+        return Err(error.into());
+    }
     let lock =
         files::lock_directory(directory)?.ok_or_else(|| StartError::InUse(directory.clone()))?;
     if !offline::finish_recovery(directory)? {
