@@ -101,7 +101,7 @@ pub enum Exit {
 }
 
 /// The user-facing error of a failed command.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Failure {
     exit: Exit,
     message: String,
@@ -207,6 +207,8 @@ impl fmt::Display for Failure {
         }
     }
 }
+
+impl std::error::Error for Failure {}
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {

@@ -21,6 +21,7 @@ use raftmq_proto::raftmq::setting::Source;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::{Level, Metadata};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
+use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -183,8 +184,8 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
     let _already_set = FILTER_STATE.set(FilterState { filter: handle, initial });
 }
 
-fn parse_filter(text: &str) -> Result<EnvFilter, String> {
-    EnvFilter::try_new(format!("{OPENRAFT_DIRECTIVE},{text}")).map_err(|error| error.to_string())
+fn parse_filter(text: &str) -> Result<EnvFilter, ParseError> {
+    EnvFilter::try_new(format!("{OPENRAFT_DIRECTIVE},{text}"))
 }
 
 /// Enables the audit log, overriding any `audit` directive in `filter`. Servers write the audit log
@@ -206,8 +207,24 @@ pub fn level() -> Option<Setting> {
     Some(Setting { key, value, source, after_restart, ..Setting::default() })
 }
 
+/// The reason why the log level was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum LevelError {
+    #[error(
+        "invalid log level {0:?}: expected error, warn, info, debug or trace, optionally \
+         followed by per-target levels, such as info,raftmq_raft_store=debug"
+    )]
+    Invalid(String),
+    #[error(transparent)]
+    Directive(#[from] ParseError),
+    #[error("logging is not initialized")]
+    NotInitialized,
+    #[error(transparent)]
+    Reload(#[from] reload::Error),
+}
+
 /// Like [`set_level`], for the configured value that a restart would apply again.
-pub fn set_initial_level(text: &str, source: Source) -> Result<(), String> {
+pub fn set_initial_level(text: &str, source: Source) -> Result<(), LevelError> {
     set_level(text)?;
     if let Some((state, level)) = FILTER_STATE.get().zip(level()) {
         *state.initial.lock() = (level.value, source);
@@ -217,7 +234,7 @@ pub fn set_initial_level(text: &str, source: Source) -> Result<(), String> {
 
 /// Replaces the log filter. `text` has exactly one default level and any number of `target=level`
 /// directives, separated by commas.
-pub fn set_level(text: &str) -> Result<(), String> {
+pub fn set_level(text: &str) -> Result<(), LevelError> {
     let is_level = |text: &str| text.parse::<Level>().is_ok();
     let is_target_directive =
         |text: &str| text.split_once('=').is_some_and(|(_, level)| is_level(level));
@@ -226,14 +243,11 @@ pub fn set_level(text: &str) -> Result<(), String> {
         text.split(',').partition(|text| is_level(text));
     // A directive with a field filter in brackets would override the level of the audit log.
     if levels.len() != 1 || !directives.into_iter().all(is_target_directive) || text.contains('[') {
-        return Err(format!(
-            "invalid log level {text:?}: expected error, warn, info, debug or trace, optionally \
-             followed by per-target levels, such as info,raftmq_raft_store=debug"
-        ));
+        return Err(LevelError::Invalid(text.to_owned()));
     }
     let filter = parse_filter(text)?;
-    let state = FILTER_STATE.get().ok_or("logging is not initialized")?;
-    state.filter.reload(with_audit(filter)).map_err(|error| error.to_string())
+    let state = FILTER_STATE.get().ok_or(LevelError::NotInitialized)?;
+    Ok(state.filter.reload(with_audit(filter))?)
 }
 
 /// Installs a panic hook that aborts the process on a panic in any task, because a restart is safer

@@ -8,13 +8,17 @@ use jiff::tz::TimeZone;
 use raftmq_proto::raftmq::Start;
 use raftmq_proto::raftmq::start::Kind;
 
+use crate::exit::Failure;
 use crate::{logging, output};
 
 /// Parses an integer with a unit: `500ms`, `10s`, `5m`, `2h` or `3d`. Only 0 needs no unit. The
 /// result is at most `i64::MAX` milliseconds, so that adding it to a timestamp cannot overflow.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let invalid =
-        || format!("invalid duration {text:?}: expected a value such as 500ms, 10s, 5m, 2h or 3d");
+pub fn duration(text: &str) -> Result<Duration, Failure> {
+    let invalid = || {
+        Failure::usage(format!(
+            "invalid duration {text:?}: expected a value such as 500ms, 10s, 5m, 2h or 3d"
+        ))
+    };
     let digits = text.trim_end_matches(|character: char| !character.is_ascii_digit());
     let unit_ms = match &text[digits.len()..] {
         "" if digits == "0" => 1,
@@ -32,18 +36,20 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a size with a unit, such as `64MiB`, `1.5GB` or Kubernetes' `10Gi`, into bytes. Only 0
 /// needs no unit. `64M` is rejected, because programs disagree on whether it is a power of two.
-pub fn size(text: &str) -> Result<u64, String> {
+pub fn size(text: &str) -> Result<u64, Failure> {
     let has_unit = text == "0" || text.ends_with(['B', 'i']);
     let size = text.parse::<bytesize::ByteSize>().ok().filter(|_| has_unit);
     size.map(|size| size.0).filter(|bytes| i64::try_from(*bytes).is_ok()).ok_or_else(|| {
-        format!("invalid size {text:?}: expected a value with a unit, such as 64MiB, 10GB or 512B")
+        Failure::usage(format!(
+            "invalid size {text:?}: expected a value with a unit, such as 64MiB, 10GB or 512B"
+        ))
     })
 }
 
 /// Parses a non-zero duration. An interval of 0 would turn a polling loop into a busy loop.
-pub fn interval(text: &str) -> Result<Duration, String> {
+pub fn interval(text: &str) -> Result<Duration, Failure> {
     match duration(text)? {
-        Duration::ZERO => Err("the interval must be greater than 0".to_owned()),
+        Duration::ZERO => Err(Failure::usage("the interval must be greater than 0")),
         interval => Ok(interval),
     }
 }
@@ -56,17 +62,20 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// Parses a time that is not in the future, and shows it on standard error as it was understood. A
 /// duration counts back from now.
-pub fn past_time(text: &str) -> Result<SystemTime, String> {
+pub fn past_time(text: &str) -> Result<SystemTime, Failure> {
     let now = SystemTime::now();
     let time = time(text, &local_zone()?, |ago| now.checked_sub(ago))?;
     if time > now + CLOCK_SKEW_MAX {
-        return Err(format!("{} is in the future; check the time zone", output::time(time)));
+        return Err(Failure::usage(format!(
+            "{} is in the future; check the time zone",
+            output::time(time)
+        )));
     }
     Ok(show(text, time, now))
 }
 
 /// Like [`past_time`], but accepts any time, and a duration counts forward from now.
-pub fn future_time(text: &str) -> Result<SystemTime, String> {
+pub fn future_time(text: &str) -> Result<SystemTime, Failure> {
     let now = SystemTime::now();
     Ok(show(text, time(text, &local_zone()?, |ahead| now.checked_add(ahead))?, now))
 }
@@ -81,9 +90,11 @@ fn show(text: &str, time: SystemTime, now: SystemTime) -> SystemTime {
 }
 
 /// Returns the time zone of this machine. It is UTC if none is configured, as in most containers.
-fn local_zone() -> Result<TimeZone, String> {
+fn local_zone() -> Result<TimeZone, Failure> {
     TimeZone::try_system().or_else(|_| match std::env::var("TZ") {
-        Ok(name) if !name.is_empty() => Err(format!("TZ names the unknown time zone {name:?}")),
+        Ok(name) if !name.is_empty() => {
+            Err(Failure::usage(format!("TZ names the unknown time zone {name:?}")))
+        }
         _ => Ok(TimeZone::UTC),
     })
 }
@@ -95,8 +106,8 @@ fn time(
     text: &str,
     zone: &TimeZone,
     relative: impl Fn(Duration) -> Option<SystemTime>,
-) -> Result<SystemTime, String> {
-    let invalid = || format!("invalid time {text:?}: expected {TIME_FORMS}");
+) -> Result<SystemTime, Failure> {
+    let invalid = || Failure::usage(format!("invalid time {text:?}: expected {TIME_FORMS}"));
     let time = if let Some(duration) = duration(text).ok().filter(|_| text != "0") {
         relative(duration).and_then(|time| Timestamp::try_from(time).ok())
     } else if let Ok(number) = text.parse::<i64>() {
@@ -109,7 +120,9 @@ fn time(
         let local = local.filter(|_| !text.contains('['));
         let local = zone.to_ambiguous_timestamp(local.ok_or_else(invalid)?);
         Some(local.unambiguous().map_err(|_| {
-            format!("the clocks change at {text:?} in this time zone; add an offset such as +01:00")
+            Failure::usage(format!(
+                "the clocks change at {text:?} in this time zone; add an offset such as +01:00"
+            ))
         })?)
     };
     time.and_then(|time| SystemTime::try_from(time).ok()).ok_or_else(invalid)
@@ -124,7 +137,7 @@ fn mqadmin_time(text: &str) -> Option<DateTime> {
 
 /// Parses a queue position: `earliest`, `latest`, or a time in the past, which selects the first message
 /// stored at or after that time.
-pub fn position(text: &str) -> Result<Start, String> {
+pub fn position(text: &str) -> Result<Start, Failure> {
     let (kind, timestamp_ms) = match text {
         "earliest" => (Kind::Earliest, 0),
         "latest" => (Kind::Latest, 0),
@@ -132,19 +145,19 @@ pub fn position(text: &str) -> Result<Start, String> {
             (Kind::Timestamp, unix_time_ms(past_time(text)?)?)
         }
         _ => {
-            return Err(format!(
+            return Err(Failure::usage(format!(
                 "invalid position {text:?}: expected earliest, latest, {TIME_FORMS}"
-            ));
+            )));
         }
     };
     Ok(Start { kind: kind.into(), timestamp_ms })
 }
 
 /// Converts `time` to Unix time in milliseconds. Fails unless the result is positive.
-pub fn unix_time_ms(time: SystemTime) -> Result<u64, String> {
+pub fn unix_time_ms(time: SystemTime) -> Result<u64, Failure> {
     match time.duration_since(SystemTime::UNIX_EPOCH).map(|since| since.as_millis()) {
-        Ok(ms @ 1..) => u64::try_from(ms).map_err(|error| error.to_string()),
-        Ok(0) | Err(_) => Err("the time must be after 1970-01-01T00:00:00Z".to_owned()),
+        Ok(ms @ 1..) => u64::try_from(ms).map_err(Failure::usage),
+        Ok(0) | Err(_) => Err(Failure::usage("the time must be after 1970-01-01T00:00:00Z")),
     }
 }
 
@@ -154,18 +167,20 @@ pub fn now_ms() -> u64 {
 }
 
 /// Parses a positive per-second rate such as `100/s`.
-pub fn rate(text: &str) -> Result<u32, String> {
+pub fn rate(text: &str) -> Result<u32, Failure> {
     match text.strip_suffix("/s").map(str::parse) {
         Some(Ok(rate @ 1..)) => Ok(rate),
-        _ => Err(format!("invalid rate {text:?}: expected a positive rate such as 100/s")),
+        _ => Err(Failure::usage(format!(
+            "invalid rate {text:?}: expected a positive rate such as 100/s"
+        ))),
     }
 }
 
 /// Parses `key=value`, splitting at the first `=`.
-pub fn property(text: &str) -> Result<(String, String), String> {
+pub fn property(text: &str) -> Result<(String, String), Failure> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("invalid property {text:?}: expected key=value")),
+        _ => Err(Failure::usage(format!("invalid property {text:?}: expected key=value"))),
     }
 }
 
@@ -223,7 +238,7 @@ mod tests {
 
     #[test]
     fn only_a_delivery_time_may_be_in_the_future() {
-        assert!(past_time("2999-01-01").unwrap_err().contains("is in the future"));
+        assert!(past_time("2999-01-01").unwrap_err().message().contains("is in the future"));
         assert!(past_time("1h").unwrap() < SystemTime::now());
         assert!(future_time("1h").unwrap() > SystemTime::now());
     }
@@ -238,7 +253,10 @@ mod tests {
             Ok((Kind::Timestamp, 1_609_459_200_000))
         );
         assert!(
-            parse_position("middle").unwrap_err().contains("expected earliest, latest, a local")
+            parse_position("middle")
+                .unwrap_err()
+                .message()
+                .contains("expected earliest, latest, a local")
         );
         assert!(parse_position("1960-01-01T00:00:00Z").is_err());
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use raftmq_proto::raftmq::ListBrokerGroupsRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{DiscoveredNode, MissingBrokerGroup, PortKind};
-use raftmq_proto::route::{BROKER_GROUP_HEADER, missing_broker_groups};
+use raftmq_proto::route::{BROKER_GROUP_HEADER, is_unknown_broker_group, missing_broker_groups};
 use raftmq_proto::signature::Credentials;
 use raftmq_transport::is_loopback;
 use tonic::metadata::AsciiMetadataValue;
@@ -19,15 +19,13 @@ use tracing::warn;
 
 use super::RpcError;
 use super::connection::{RESPONSE_BYTES_MAX, broker_channel};
-use super::discovery::{PROBE_TIMEOUT, discover, identify, wrong_port};
+use super::discovery::{PROBE_TIMEOUT, ProbeError, discover, identify};
 use super::error::{find_source, root_cause};
 use super::security::is_tls_mismatch;
 
 /// The default request timeout. It exceeds the duration of an election, so that a request succeeds
 /// during one.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The beginning of the message with which a broker rejects an unknown selected broker group.
-const NO_SUCH_BROKER_GROUP: &str = "the cluster has no broker group ";
 /// The cause that is reported for a server that responds with `Unimplemented`.
 const UNIMPLEMENTED_CAUSE: &str = concat!(
     "the server does not implement this RPC: either this is not an admin port, or the server is \
@@ -331,21 +329,22 @@ impl Admin {
         address: &str,
         channel: Channel,
         expected: Option<&DiscoveredNode>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ProbeError> {
         let response =
             Box::pin(identify(address, channel, PROBE_TIMEOUT.min(self.timeout))).await?;
         if !matches!(response.port(), PortKind::Admin | PortKind::Unspecified) {
-            return Err(wrong_port(&response));
+            return Err(ProbeError::WrongPort(Box::new(response)));
         }
         let identity = |node: &DiscoveredNode| {
             (node.broker_group.clone(), node.node_id, node.client_address.clone())
         };
         match (response.nodes.first(), expected) {
-            (Some(found), Some(expected)) if identity(found) != identity(expected) => Err(format!(
-                "another node responds at the admin address of node {} of broker group {}; correct \
-                 its admin_listen or admin_advertise",
-                expected.node_id, expected.broker_group
-            )),
+            (Some(found), Some(expected)) if identity(found) != identity(expected) => {
+                Err(ProbeError::OtherNode {
+                    node_id: expected.node_id,
+                    broker_group: expected.broker_group.clone(),
+                })
+            }
             (found, _) => Ok(found.is_none_or(|node| node.is_serving)),
         }
     }
@@ -407,6 +406,8 @@ impl Admin {
         let broker_group = self.broker_group.as_deref().map(broker_group_header).transpose()?;
         let mut causes = Vec::new();
         let mut has_responded = false;
+        // The number of nodes that do not know the selected broker group.
+        let mut unknown_count = 0;
         let mut targets = VecDeque::from(self.targets().await?);
         let mut first_pass = targets.len();
         // One node is enough to tell that the selected broker group does not exist, unless another
@@ -425,7 +426,8 @@ impl Admin {
                     continue;
                 }
                 Ok(_) => self.unresponsive.lock().remove(&address),
-                Err(mut cause) => {
+                Err(error) => {
+                    let mut cause = error.to_string();
                     if expected.is_some_and(|node| is_local_only(&node)) {
                         cause += "; this node accepts admin commands only from its own host (admin_listen)";
                     }
@@ -467,14 +469,15 @@ impl Admin {
                     has_responded = true;
                     causes.push((address, message));
                 }
-                Code::NotFound if asks_all && message.starts_with(NO_SUCH_BROKER_GROUP) => {
-                    if targets.is_empty() && causes.iter().all(|(_, cause)| *cause == message) {
+                Code::NotFound if asks_all && is_unknown_broker_group(&status) => {
+                    if targets.is_empty() && causes.len() == unknown_count {
                         return Err(AdminError::Rejected {
                             address,
                             code: Code::NotFound,
                             message,
                         });
                     }
+                    unknown_count += 1;
                     has_responded = true;
                     causes.push((address, message));
                 }

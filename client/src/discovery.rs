@@ -21,22 +21,42 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which slower servers are awaited once a server has listed nodes.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// The reason why an address does not lead to the server that is wanted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProbeError {
+    /// The server did not respond within this time.
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+    /// The connection failed with this cause.
+    #[error("{0}")]
+    Connect(String),
+    /// The port is of another kind, as this response shows.
+    #[error("{}", wrong_port(.0))]
+    WrongPort(Box<DiscoverResponse>),
+    /// The admin address of this node leads to another node.
+    #[error(
+        "another node responds at the admin address of node {node_id} of broker group \
+         {broker_group}; correct its admin_listen or admin_advertise"
+    )]
+    OtherNode { node_id: u64, broker_group: String },
+}
+
 /// Asks the server at `address` what it is. A server that rejects the request counts as running,
 /// and yields an empty response. The error is the reason why no server responded.
 pub(crate) async fn identify(
     address: &str,
     channel: Channel,
     timeout: Duration,
-) -> Result<DiscoverResponse, String> {
+) -> Result<DiscoverResponse, ProbeError> {
     let mut client = DiscoveryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let status = match tokio::time::timeout(timeout, client.discover(DiscoverRequest {})).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => status,
-        Err(_) => return Err(format!("no response within {timeout:?}")),
+        Err(_) => return Err(ProbeError::Timeout(timeout)),
     };
     // A status from the server has no source, unlike a local transport error.
     let Some(cause) = status.source().map(root_cause) else { return Ok(Default::default()) };
-    Err(connection_problem(address, &cause).await.unwrap_or(cause))
+    Err(ProbeError::Connect(connection_problem(address, &cause).await.unwrap_or(cause)))
 }
 
 /// Explains why a port of the given kind is not the port that was wanted.
@@ -82,8 +102,8 @@ pub(crate) async fn discover(addresses: &[String]) -> Result<Vec<DiscoveredNode>
         let Some((address, result)) = next else { break };
         let mut response = match result {
             Ok(response) => response,
-            Err(cause) => {
-                causes.push((address, cause));
+            Err(error) => {
+                causes.push((address, error.to_string()));
                 continue;
             }
         };

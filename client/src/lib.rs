@@ -114,7 +114,7 @@ pub use message_id::{MessageId, ParseMessageIdError};
 pub use producer::{FailedAttempt, Producer, ProducerOptions, SendError, SendReceipt};
 pub use pull::{PullOptions, Pulled};
 pub use route::{Broker, Queue, Route};
-pub use security::{Security, credentials, is_tls_mismatch};
+pub use security::{Security, UnpairedVariable, credentials, is_tls_mismatch};
 
 use std::time::Duration;
 

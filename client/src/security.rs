@@ -22,6 +22,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The content type of a TLS alert record (RFC 8446, section 5.1).
 const TLS_ALERT: u8 = 0x15;
 
+/// One of two environment variables that are valid only together is set alone.
+#[derive(Debug, thiserror::Error)]
+#[error("{set} is set, but {unset} is not; set both or neither")]
+pub struct UnpairedVariable {
+    set: &'static str,
+    unset: &'static str,
+}
+
 /// How this process authenticates servers and itself.
 #[derive(Clone, Default)]
 pub struct Security {
@@ -44,7 +52,7 @@ impl Security {
     ///
     /// # Errors
     /// Fails if only one of the two keys is set, or only one of the certificate and its key.
-    pub fn from_env() -> Result<Self, String> {
+    pub fn from_env() -> Result<Self, UnpairedVariable> {
         let file = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
         Ok(Self {
             credentials: credentials_from_env()?,
@@ -81,16 +89,16 @@ pub fn credentials() -> Option<Credentials> {
 fn both<T>(
     names: [&'static str; 2],
     read: impl Fn(&'static str) -> Option<T>,
-) -> Result<Option<(T, T)>, String> {
+) -> Result<Option<(T, T)>, UnpairedVariable> {
     let [set, unset] = match names.map(read) {
         [Some(_), None] => names,
         [None, Some(_)] => [names[1], names[0]],
         [first, second] => return Ok(first.zip(second)),
     };
-    Err(format!("{set} is set, but {unset} is not; set both or neither"))
+    Err(UnpairedVariable { set, unset })
 }
 
-fn credentials_from_env() -> Result<Option<Credentials>, String> {
+fn credentials_from_env() -> Result<Option<Credentials>, UnpairedVariable> {
     let keys = both(["RAFTMQ_ACCESS_KEY", "RAFTMQ_SECRET_KEY"], |name| env::var(name).ok())?;
     let keys = keys.map(|(access_key, secret_key)| Credentials { access_key, secret_key });
     Ok(keys.or_else(bootstrap_user))

@@ -16,7 +16,8 @@ mod shape;
 
 pub use shape::Shape;
 
-use tonic::metadata::MetadataMap;
+use tonic::Status;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::ids::QueueId;
 use crate::names;
@@ -54,6 +55,21 @@ pub const UNSHARED_HEADER: &str = "raftmq-unshared";
 pub const UNSHARED_REASON: &str = "broker groups that do not authenticate each other share no \
     users, and with require_auth no topics or consumer groups; repeat the request for each one with \
     --broker-group (`broker_group` in the HTTP API), or set tls_ca without allow_plaintext=all";
+
+/// The trailer that distinguishes an unknown selected broker group from other `NOT_FOUND` errors.
+const UNKNOWN_BROKER_GROUP_TRAILER: &str = "raftmq-unknown-broker-group";
+
+/// Returns the status for an admin request that selects a broker group that the cluster lacks.
+pub fn unknown_broker_group(message: String) -> Status {
+    let mut status = Status::not_found(message);
+    status.metadata_mut().insert(UNKNOWN_BROKER_GROUP_TRAILER, MetadataValue::from_static("true"));
+    status
+}
+
+/// Returns whether `status` was created by [`unknown_broker_group`].
+pub fn is_unknown_broker_group(status: &Status) -> bool {
+    status.metadata().contains_key(UNKNOWN_BROKER_GROUP_TRAILER)
+}
 
 /// Returns the broker groups that the headers of an admin response report as missing.
 pub fn missing_broker_groups(headers: &MetadataMap) -> Vec<MissingBrokerGroup> {

@@ -46,6 +46,34 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(15 * 60);
 /// The largest offset of a time zone east of UTC.
 const ZONE_OFFSET_MAX: Duration = Duration::from_secs(14 * 3600);
 
+/// The reason why the date of a gRPC signature is rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DateError {
+    /// The header does not contain a date.
+    #[error("{} must be a date such as 20260131T235959Z", DATE_TIME)]
+    Malformed,
+    /// The date is too far from the time of the broker.
+    #[error(
+        "the signature's date {date} is {distance_s} s in the {direction}, but at most {limit_s} s \
+         are allowed; check the clocks of the client and the broker, or signature_age_max"
+    )]
+    OutOfRange {
+        /// The date as the client wrote it.
+        date: String,
+        /// The difference to the time of the broker, in seconds.
+        distance_s: u64,
+        /// The word `past` or `future`.
+        direction: &'static str,
+        /// The largest accepted difference, in seconds.
+        limit_s: u64,
+    },
+}
+
+/// The error of parsing [`Credentials`]. It omits the text, which may contain a secret key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid credentials: expected ACCESS_KEY:SECRET_KEY")]
+pub struct ParseCredentialsError;
+
 /// The access key, signature and signed content of a request. The signature has not been verified
 /// yet.
 pub struct SignedRequest<'a> {
@@ -108,11 +136,11 @@ impl<'a> SignedRequest<'a> {
     /// states its offset, and must be within 15 minutes. An `age_max` of zero accepts any date.
     ///
     /// # Errors
-    /// Returns a message for the client if the date is invalid or outside these limits.
-    pub fn check_date(&self, now_ms: u64, age_max: Duration) -> Result<(), String> {
+    /// Fails if the date is invalid or outside these limits.
+    pub fn check_date(&self, now_ms: u64, age_max: Duration) -> Result<(), DateError> {
         let Some(text) = self.date else { return Ok(()) };
         let Some(SignedDate { seconds, has_zone }) = parse_date(text) else {
-            return Err(format!("{DATE_TIME} must be a date such as 20260131T235959Z"));
+            return Err(DateError::Malformed);
         };
         let now = (now_ms / 1000) as i64;
         let (limit, direction) = match (seconds <= now, has_zone) {
@@ -121,15 +149,12 @@ impl<'a> SignedRequest<'a> {
             (false, true) => (CLOCK_SKEW_MAX, "future"),
             (false, false) => (ZONE_OFFSET_MAX + CLOCK_SKEW_MAX, "future"),
         };
-        let distance = seconds.abs_diff(now);
-        let limit = limit.as_secs();
-        if age_max.is_zero() || distance <= limit {
+        let distance_s = seconds.abs_diff(now);
+        let limit_s = limit.as_secs();
+        if age_max.is_zero() || distance_s <= limit_s {
             return Ok(());
         }
-        Err(format!(
-            "the signature's date {text} is {distance} s in the {direction}, but at most {limit} s \
-             are allowed; check the clocks of the client and the broker, or signature_age_max"
-        ))
+        Err(DateError::OutOfRange { date: text.to_owned(), distance_s, direction, limit_s })
     }
 
     /// Returns whether the signature was made with `secret_key`. The comparison takes constant
@@ -228,11 +253,10 @@ impl Credentials {
 
 /// Parses `ACCESS_KEY:SECRET_KEY`.
 impl FromStr for Credentials {
-    type Err = &'static str;
+    type Err = ParseCredentialsError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (access_key, secret_key) =
-            text.split_once(':').ok_or("invalid credentials: expected ACCESS_KEY:SECRET_KEY")?;
+        let (access_key, secret_key) = text.split_once(':').ok_or(ParseCredentialsError)?;
         Ok(Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() })
     }
 }

@@ -4,6 +4,7 @@
 //! fields and defaults of [`Config`]. The `raftmq` binary expands it into flags, environment
 //! variables and keys of the configuration file (`cli/src/config.rs`), and validates the values.
 
+use std::error::Error;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -307,9 +308,10 @@ pub trait Settings: fmt::Debug + Send + Sync {
     /// Overrides one setting until the node restarts. Reads the configuration file.
     ///
     /// # Errors
-    /// Returns a message that describes the changeable settings and their valid values if `key` or
+    /// Returns an error that describes the changeable settings and their valid values if `key` or
     /// `value` is not accepted.
-    fn change(&self, key: &str, value: &str) -> Result<wire::Setting, String>;
+    fn change(&self, key: &str, value: &str)
+    -> Result<wire::Setting, Box<dyn Error + Send + Sync>>;
 }
 
 /// An initial member of a broker group.

@@ -246,40 +246,65 @@ fn parse_network(text: &str) -> Option<(IpAddr, u32)> {
     (bits <= width).then_some((address, bits))
 }
 
+/// The reason why a policy is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PolicyError {
+    /// The list of actions is empty.
+    #[error("a policy must have at least one action")]
+    NoActions,
+    /// This action is unknown.
+    #[error("invalid action {0:?}: expected All, Pub, Sub, Create, Update, Delete, Get or List")]
+    Action(String),
+    /// This resource pattern is malformed.
+    #[error(
+        "invalid resource {0:?}: expected Topic:NAME, Group:NAME, Cluster:NAME or *; \
+         end NAME with * to match a prefix"
+    )]
+    Resource(String),
+    /// The resource is a retry or dead-letter topic.
+    #[error(
+        "retry and dead-letter topics are authorized through their consumer group; \
+         use Group:{group} instead of {resource}"
+    )]
+    GroupTopic {
+        /// The consumer group to which the topic belongs.
+        group: String,
+        /// The resource pattern of the policy.
+        resource: String,
+    },
+    /// This source address is malformed.
+    #[error(
+        "invalid source address {0:?}: expected an IP address or a CIDR block, \
+         such as 10.1.2.3 or 10.0.0.0/8"
+    )]
+    SourceAddress(String),
+}
+
 /// Validates a policy and normalizes its resource type and actions to RocketMQ's spelling.
 ///
 /// # Errors
-/// Returns a message for the user if the policy has no actions, has an invalid action, resource or
-/// network, or names a retry or dead-letter topic.
-pub fn validate_policy(policy: wire::Policy) -> Result<wire::Policy, String> {
+/// Fails if the policy has no actions, has an invalid action, resource or network, or names a
+/// retry or dead-letter topic.
+pub fn validate_policy(policy: wire::Policy) -> Result<wire::Policy, PolicyError> {
     let action = |text: String| {
         let mut names = Action::VARIANTS.iter().map(|action| action.name()).chain([ALL_ACTIONS]);
         let known = names.find(|name| name.eq_ignore_ascii_case(&text));
-        let known = known.ok_or_else(|| {
-            format!(
-                "invalid action {text:?}: expected All, Pub, Sub, Create, Update, Delete, Get \
-                 or List"
-            )
-        });
-        known.map(str::to_owned)
+        known.map(str::to_owned).ok_or(PolicyError::Action(text))
     };
     if policy.actions.is_empty() {
-        return Err("a policy must have at least one action".to_owned());
+        return Err(PolicyError::NoActions);
     }
     let resource = validate_resource(&policy.resource)?;
     let prefixes = ["Topic:%RETRY%", "Topic:%DLQ%"];
     if let Some(group) = prefixes.iter().find_map(|prefix| resource.strip_prefix(prefix)) {
-        return Err(format!(
-            "retry and dead-letter topics are authorized through their consumer group; \
-             use Group:{group} instead of {resource}"
-        ));
+        return Err(PolicyError::GroupTopic {
+            group: group.to_owned(),
+            resource: resource.clone(),
+        });
     }
     if let Some(invalid) = policy.source_ips.iter().find(|network| parse_network(network).is_none())
     {
-        return Err(format!(
-            "invalid source address {invalid:?}: expected an IP address or a CIDR block, \
-             such as 10.1.2.3 or 10.0.0.0/8"
-        ));
+        return Err(PolicyError::SourceAddress(invalid.clone()));
     }
     Ok(wire::Policy {
         resource,
@@ -289,7 +314,7 @@ pub fn validate_policy(policy: wire::Policy) -> Result<wire::Policy, String> {
 }
 
 /// Validates a resource pattern and normalizes the spelling of its type; see [`validate_policy`].
-pub fn validate_resource(text: &str) -> Result<String, String> {
+pub fn validate_resource(text: &str) -> Result<String, PolicyError> {
     let (resource_type, name) = text.split_once(':').unwrap_or((text, ""));
     let known = RESOURCE_TYPES.iter().find(|name| name.eq_ignore_ascii_case(resource_type));
     match known {
@@ -299,10 +324,7 @@ pub fn validate_resource(text: &str) -> Result<String, String> {
         {
             Ok(format!("{resource_type}:{name}"))
         }
-        _ => Err(format!(
-            "invalid resource {text:?}: expected Topic:NAME, Group:NAME, Cluster:NAME or *; \
-             end NAME with * to match a prefix"
-        )),
+        _ => Err(PolicyError::Resource(text.to_owned())),
     }
 }
 

@@ -180,8 +180,7 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             let backups =
                 manifest::list_for_restore(&store, selection.backup.as_deref(), broker_group)
                     .await?;
-            let until_ms = until.map(parse::unix_time_ms).transpose();
-            let until_ms = until_ms.map_err(Failure::usage)?.unwrap_or(u64::MAX);
+            let until_ms = until.map(parse::unix_time_ms).transpose()?.unwrap_or(u64::MAX);
             let plan = RestorePlan::new(&backups, until_ms)?;
             let mut recovery = Recovery::default();
             if let (Some(url), Some(backup)) = (tiered_storage_url, backups.last()) {

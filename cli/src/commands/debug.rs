@@ -148,21 +148,21 @@ impl Bundle {
     }
 
     /// Adds the settings and metrics of a node. The error is the reason why some are missing.
-    async fn add_node(&mut self, admin: &Admin, member: &MemberStatus) -> Result<(), String> {
+    async fn add_node(&mut self, admin: &Admin, member: &MemberStatus) -> Result<(), Failure> {
         if !member.unreachable.is_empty() {
-            return Err(member.unreachable.clone());
+            return Err(Failure::failed(&member.unreachable));
         }
         let node_id = member.node_id;
         let directory = format!("nodes/{}", file_name(&member.broker_name));
         let listed = admin.call(ListSettingsRequest { node_id }, AdminClient::list_settings).await;
-        let settings = listed.map_err(|error| error.to_string())?.settings;
+        let settings = listed.map_err(Failure::failed)?.settings;
         let settings = settings.iter().map(|setting| {
             let source = setting.source().as_str_name().to_lowercase();
             format!("{} = {}  # {source}", setting.key, setting.value)
         });
         self.add(&format!("{directory}/settings.txt"), &output::lines(settings));
         let metrics = admin.call(GetMetricsRequest { node_id }, AdminClient::get_metrics).await;
-        let metrics = metrics.map_err(|error| error.to_string())?;
+        let metrics = metrics.map_err(Failure::failed)?;
         self.add(&format!("{directory}/metrics.txt"), &metrics.text);
         Ok(())
     }

@@ -325,11 +325,11 @@ fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn address_list(list: &str) -> Result<String, String> {
+fn address_list(list: &str) -> Result<String, Failure> {
     let addresses = raftmq_client::addresses(list);
     let is_valid = |address: &String| !address.contains('/') && route::endpoints(address).is_some();
     if addresses.is_empty() || !addresses.iter().all(is_valid) {
-        return Err("expected host:port, or several separated by commas".to_owned());
+        return Err(Failure::usage("expected host:port, or several separated by commas"));
     }
     Ok(addresses.join(","))
 }

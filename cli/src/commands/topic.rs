@@ -135,11 +135,11 @@ pub struct UpdateArgs {
     confirm: ConfirmArgs,
 }
 
-pub fn parse_permission(text: &str) -> Result<TopicPermission, String> {
+pub fn parse_permission(text: &str) -> Result<TopicPermission, Failure> {
     use TopicPermission::{NoAccess, ReadOnly, ReadWrite, WriteOnly};
     let mut all = [ReadWrite, ReadOnly, WriteOnly, NoAccess].into_iter();
     all.find(|permission| permission.name() == text)
-        .ok_or_else(|| "expected read-write, read-only, write-only or none".to_owned())
+        .ok_or_else(|| Failure::usage("expected read-write, read-only, write-only or none"))
 }
 
 /// The topic type, which determines the messages that a topic accepts.

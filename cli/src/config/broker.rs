@@ -104,8 +104,7 @@ pub fn to_file(config: &Config) -> Result<String, Failure> {
 
 fn bootstrap_user(text: &SecretString) -> Result<Credentials, Failure> {
     let invalid = |problem: String| Failure::usage(format!("invalid bootstrap_user: {problem}"));
-    let user: Credentials =
-        text.read()?.parse().map_err(|reason: &str| invalid(reason.to_owned()))?;
+    let user = text.read()?.parse::<Credentials>().map_err(|error| invalid(error.to_string()))?;
     names::validate_user(&user.access_key).map_err(|error| invalid(error.to_string()))?;
     if (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&user.secret_key.len()) {
         Ok(user)

@@ -8,6 +8,7 @@
 //! which could quote its contents.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,6 +23,7 @@ use serde_json::Value;
 
 use super::units::RateSetting;
 use super::{BrokerSettings, ConfigArgs, Fields, fields, format_value};
+use crate::exit::Failure;
 use crate::logging;
 
 /// The ids of the arguments whose values come from environment variables. Flatten it before the
@@ -126,18 +128,18 @@ impl RuntimeSettings {
     }
 
     /// Returns the values that a restart would load, or the reason why it would fail.
-    fn after_restart(&self) -> Result<Fields, String> {
+    fn after_restart(&self) -> Result<Fields, Failure> {
         let file = self.config_args.config.as_ref().map(|file| file.display().to_string());
         let settings = self.overrides.clone().with_file(&self.config_args).map_err(|_| {
             let file = file.unwrap_or_default();
             let quoted_file = names::shell_quote(&file);
-            format!(
+            Failure::usage(format!(
                 "{file} is invalid; for details, run `raftmq broker --config {quoted_file} \
                  --print-config` on that machine"
-            )
+            ))
         });
-        let config = settings?.into_config().map_err(|failure| failure.to_string())?;
-        config.tls.check(raftmq_transport::Role::Broker).map_err(|error| error.to_string())?;
+        let config = settings?.into_config()?;
+        config.tls.check(raftmq_transport::Role::Broker)?;
         Ok(fields(&BrokerSettings::from_config(&config)))
     }
 }
@@ -159,7 +161,7 @@ impl Settings for RuntimeSettings {
     fn list(&self) -> ListSettingsResponse {
         let (after, restart_problem) = match self.after_restart() {
             Ok(after) => (after, String::new()),
-            Err(problem) => (Fields::new(), problem),
+            Err(problem) => (Fields::new(), problem.to_string()),
         };
         let current = |initial: &Setting| {
             let mut setting = self.current(initial);
@@ -173,7 +175,7 @@ impl Settings for RuntimeSettings {
         ListSettingsResponse { settings, restart_problem }
     }
 
-    fn change(&self, key: &str, value: &str) -> Result<Setting, String> {
+    fn change(&self, key: &str, value: &str) -> Result<Setting, Box<dyn Error + Send + Sync>> {
         match key {
             logging::LOG_LEVEL => logging::set_level(value)?,
             TRANSFER_RATE => {
@@ -185,7 +187,8 @@ impl Settings for RuntimeSettings {
                      `raftmq config show` lists the others, which require a configuration change \
                      and a restart",
                     logging::LOG_LEVEL
-                ));
+                )
+                .into());
             }
         }
         let changed = self.list().settings.into_iter().find(|setting| setting.key == key);

@@ -13,6 +13,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::SettingValue;
+use crate::exit::Failure;
 use crate::parse;
 
 /// Declares a setting that wraps `$field`, and that is written as text in flags and in the file.
@@ -23,9 +24,9 @@ macro_rules! setting_with_unit {
         pub struct $name(pub $field);
 
         impl FromStr for $name {
-            type Err = String;
+            type Err = Failure;
 
-            fn from_str(text: &str) -> Result<Self, String> {
+            fn from_str(text: &str) -> Result<Self, Failure> {
                 $parse(text).map(Self)
             }
         }

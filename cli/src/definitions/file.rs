@@ -100,7 +100,7 @@ impl Definitions {
         let mut file: Self =
             toml::from_str(text).map_err(|error| syntax_failure(&error, text, source))?;
         let mut errors = Vec::new();
-        let mut check = |kind: &str, name: &str, result: Result<(), String>| {
+        let mut check = |kind: &str, name: &str, result: Result<(), Failure>| {
             errors.extend(result.err().map(|error| format!("  {kind} {name}: {error}")));
         };
         for (name, topic) in &file.topics {
@@ -110,7 +110,7 @@ impl Definitions {
             check("consumer group", name, group.validate(name));
         }
         for (name, user) in &mut file.users {
-            check("user", name, names::validate_user(name).map_err(|error| error.to_string()));
+            check("user", name, names::validate_user(name).map_err(Failure::usage));
             check("user", name, user.normalize_policies());
             check("user", name, user.read_secret(directory));
         }
@@ -169,9 +169,11 @@ fn syntax_failure(error: &toml::de::Error, text: &str, source: &str) -> Failure 
 }
 
 /// Rejects counts of 0, for which the admin API would select a default that the file does not show.
-fn check_positive<const N: usize>(counts: [(&str, u32); N]) -> Result<(), String> {
+fn check_positive<const N: usize>(counts: [(&str, u32); N]) -> Result<(), Failure> {
     let zero = counts.into_iter().find(|(_, count)| *count == 0);
-    zero.map_or(Ok(()), |(key, _)| Err(format!("{key} is 0; it must be at least 1")))
+    zero.map_or(Ok(()), |(key, _)| {
+        Err(Failure::usage(format!("{key} is 0; it must be at least 1")))
+    })
 }
 
 impl Default for TopicDefinition {
@@ -207,10 +209,10 @@ impl From<Topic> for TopicDefinition {
 }
 
 impl TopicDefinition {
-    fn validate(&self, name: &str) -> Result<(), String> {
-        names::validate_new_topic(name).map_err(|error| error.to_string())?;
+    fn validate(&self, name: &str) -> Result<(), Failure> {
+        names::validate_new_topic(name).map_err(Failure::usage)?;
         if names::is_system_topic(name) {
-            return Err("the broker manages this topic; remove it from the file".to_owned());
+            return Err(Failure::usage("the broker manages this topic; remove it from the file"));
         }
         check_positive([("queues", self.queues), ("max_lite_topics", self.max_lite_topics)])
     }
@@ -269,10 +271,10 @@ impl From<ConsumerGroup> for GroupDefinition {
 }
 
 impl GroupDefinition {
-    fn validate(&self, name: &str) -> Result<(), String> {
-        names::validate_new_consumer_group(name).map_err(|error| error.to_string())?;
+    fn validate(&self, name: &str) -> Result<(), Failure> {
+        names::validate_new_consumer_group(name).map_err(Failure::usage)?;
         if name == names::TOOLS_GROUP {
-            return Err("the broker manages this group; remove it from the file".to_owned());
+            return Err(Failure::usage("the broker manages this group; remove it from the file"));
         }
         check_positive([
             ("max_attempts", self.max_attempts),
@@ -311,44 +313,54 @@ impl From<User> for UserDefinition {
 
 impl UserDefinition {
     /// Validates the policies, and brings them into the form in which a broker stores them.
-    fn normalize_policies(&mut self) -> Result<(), String> {
+    fn normalize_policies(&mut self) -> Result<(), Failure> {
         if self.policies.len() > POLICIES_MAX {
             let count = self.policies.len();
-            return Err(format!("{count} policies exceed the maximum {POLICIES_MAX}"));
+            return Err(Failure::usage(format!(
+                "{count} policies exceed the maximum {POLICIES_MAX}"
+            )));
         }
         for policy in &mut self.policies {
-            *policy = validate_policy(policy.to_wire())?.into();
+            *policy = validate_policy(policy.to_wire()).map_err(Failure::usage)?.into();
         }
         self.policies.sort();
         let repeated = self.policies.windows(2).find(|pair| {
             (&pair[0].resource, pair[0].decision) == (&pair[1].resource, pair[1].decision)
         });
         repeated.map_or(Ok(()), |pair| {
-            Err(format!("two policies have the same decision for {}; merge them", pair[0].resource))
+            Err(Failure::usage(format!(
+                "two policies have the same decision for {}; merge them",
+                pair[0].resource
+            )))
         })
     }
 
-    fn read_secret(&mut self, directory: &Path) -> Result<(), String> {
+    fn read_secret(&mut self, directory: &Path) -> Result<(), Failure> {
         let key = match (&self.secret_key_file, &self.secret_key_env) {
             (None, None) => return Ok(()),
             (Some(_), Some(_)) => {
-                return Err("set either secret_key_file or secret_key_env, not both".to_owned());
+                return Err(Failure::usage(
+                    "set either secret_key_file or secret_key_env, not both",
+                ));
             }
             (Some(path), None) => {
                 let path = directory.join(path);
                 let text = fs::read_to_string(&path);
-                text.map_err(|error| format!("failed to read {}: {error}", path.display()))?
+                text.map_err(|error| {
+                    Failure::usage(format!("failed to read {}: {error}", path.display()))
+                })?
             }
-            (None, Some(name)) => env::var(name)
-                .map_err(|_| format!("the variable {name} is not set, or is not valid UTF-8"))?,
+            (None, Some(name)) => env::var(name).map_err(|_| {
+                Failure::usage(format!("the variable {name} is not set, or is not valid UTF-8"))
+            })?,
         };
         let key = key.trim_end().to_owned();
         if !(SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&key.len()) {
-            return Err(format!(
+            return Err(Failure::usage(format!(
                 "the secret key has {} bytes; it must have {SECRET_KEY_BYTES_MIN} to \
                  {SECRET_KEY_BYTES_MAX}",
                 key.len()
-            ));
+            )));
         }
         self.secret = Some(Secret { key });
         Ok(())

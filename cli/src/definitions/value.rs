@@ -12,11 +12,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::commands::group::parse_backoff_update;
 use crate::commands::topic::{TopicType, parse_permission};
 use crate::config::units::deserialize_text;
+use crate::exit::Failure;
 use crate::parse;
 
 /// A value with a text form.
 pub trait Spelling: Sized {
-    fn parse(text: &str) -> Result<Self, String>;
+    fn parse(text: &str) -> Result<Self, Failure>;
     fn format(&self) -> String;
 }
 
@@ -42,7 +43,7 @@ impl<'de, T: Spelling> Deserialize<'de> for Text<T> {
 pub struct Millis(pub u64);
 
 impl Spelling for Millis {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, Failure> {
         parse::duration(text).map(|duration| Self(duration.as_millis() as u64))
     }
 
@@ -55,8 +56,9 @@ impl Spelling for Millis {
 }
 
 impl Spelling for TopicPermission {
-    fn parse(text: &str) -> Result<Self, String> {
-        parse_permission(text).map_err(|error| format!("invalid permission {text:?}: {error}"))
+    fn parse(text: &str) -> Result<Self, Failure> {
+        parse_permission(text)
+            .map_err(|error| Failure::usage(format!("invalid permission {text:?}: {error}")))
     }
 
     fn format(&self) -> String {
@@ -65,7 +67,7 @@ impl Spelling for TopicPermission {
 }
 
 impl Spelling for Backoff {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, Failure> {
         parse_backoff_update(text)
     }
 
@@ -85,7 +87,7 @@ impl Spelling for Backoff {
 
 impl Spelling for Start {
     /// Rejects local and relative times, which would mean another time in each run.
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, Failure> {
         let (kind, timestamp_ms) = match (text, text.parse::<Timestamp>()) {
             ("earliest", _) => (Kind::Earliest, 0),
             ("latest", _) => (Kind::Latest, 0),
@@ -93,10 +95,10 @@ impl Spelling for Start {
                 (Kind::Timestamp, time.as_millisecond().unsigned_abs())
             }
             _ => {
-                return Err(format!(
+                return Err(Failure::usage(format!(
                     "invalid start {text:?}: expected earliest, latest, or a time with a zone such as \
                      2026-01-31T10:00:00Z"
-                ));
+                )));
             }
         };
         Ok(Start { kind: kind.into(), timestamp_ms })
@@ -130,13 +132,13 @@ impl From<TopicType> for Types {
 }
 
 impl Spelling for Types {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, Failure> {
         let mut types = Self { message_types: Vec::new(), compacted: false };
         for part in text.split(',') {
             let kind = TopicType::from_str(part.trim(), true).map_err(|_| {
                 let all = TopicType::value_variants().iter().map(|kind| Self::from(*kind).format());
                 let all = all.collect::<Vec<_>>().join(", ");
-                format!("invalid topic type {part:?}: expected one of {all}")
+                Failure::usage(format!("invalid topic type {part:?}: expected one of {all}"))
             })?;
             types.message_types.extend(kind.message_types());
             types.compacted |= kind == TopicType::Compacted;

@@ -471,7 +471,7 @@ fn advertised(topology: &Topology) -> BTreeSet<ProbeTarget> {
 /// Checks whether a server responds at an advertised address.
 async fn probe_address((broker, address, is_remoting): ProbeTarget) -> AdvertisedAddress {
     let response = if is_remoting {
-        Box::pin(probe_remoting(&address)).await
+        Box::pin(probe_remoting(&address)).await.map_err(|error| error.to_string())
     } else {
         probe::round_trip(&address).await.map(drop).map_err(cause)
     };
@@ -480,14 +480,14 @@ async fn probe_address((broker, address, is_remoting): ProbeTarget) -> Advertise
 
 /// Sends a remoting request. Connecting is not enough, because the kernel accepts connections even
 /// for a hung process.
-async fn probe_remoting(address: &str) -> Result<(), String> {
+async fn probe_remoting(address: &str) -> std::io::Result<()> {
     let server = remoting::Cluster::new(address.to_owned());
     // Every user is allowed to query the route of `TBW102`.
     match tokio::time::timeout(PROBE_TIMEOUT, server.queues("TBW102")).await {
-        Ok(Err(remoting::RemotingError::Transport { source, .. })) => Err(source.to_string()),
+        Ok(Err(remoting::RemotingError::Transport { source, .. })) => Err(source),
         // An error response also proves that the server is alive.
         Ok(_) => Ok(()),
-        Err(_) => Err(format!("no response within {PROBE_TIMEOUT:?}")),
+        Err(_) => Err(std::io::Error::other(format!("no response within {PROBE_TIMEOUT:?}"))),
     }
 }
 

@@ -189,7 +189,9 @@ pub(crate) async fn change_setting(
         let settings = node.config.settings.as_ref();
         let settings =
             settings.ok_or_else(|| Status::failed_precondition("settings are read-only"))?;
-        settings.change(&request.key, &request.value).map_err(Status::invalid_argument)
+        settings
+            .change(&request.key, &request.value)
+            .map_err(|error| Status::invalid_argument(error.to_string()))
     })
     .await
 }

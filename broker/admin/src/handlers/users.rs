@@ -72,7 +72,8 @@ pub async fn update_policies(
 ) -> Result<wire::User, Status> {
     let mut user = find_user(node, &request.user)?;
     for resource in &request.removed {
-        let resource = validate_resource(resource).map_err(Status::invalid_argument)?;
+        let resource = validate_resource(resource)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let count = user.policies.len();
         user.policies.retain(|policy| policy.resource != resource);
         // A missing policy is an error only if the request adds no policies.
@@ -82,7 +83,8 @@ pub async fn update_policies(
         }
     }
     for policy in request.added {
-        let new = validate_policy(policy).map_err(Status::invalid_argument)?;
+        let new =
+            validate_policy(policy).map_err(|error| Status::invalid_argument(error.to_string()))?;
         user.policies
             .retain(|existing| (&existing.resource, existing.deny) != (&new.resource, new.deny));
         user.policies.push(new);

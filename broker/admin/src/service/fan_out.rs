@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
+use raftmq_proto::route::unknown_broker_group;
 use raftmq_proto::{names, raftmq as wire};
 use tonic::{Code, Status};
 
@@ -73,15 +74,14 @@ impl<'a> BrokerGroups<'a> {
         Self { node, method, includes_local, others, similar_name, absent_name }
     }
 
-    /// Fails with `NOT_FOUND` if the cluster does not have the selected broker group. The admin
-    /// client recognizes the beginning of the message.
+    /// Fails with `NOT_FOUND` if the cluster does not have the selected broker group.
     pub fn check_exists(&self) -> Result<(), Status> {
         let Some(name) = &self.absent_name else { return Ok(()) };
         let remedy = match &self.similar_name {
             Some(similar) => format!("did you mean {similar}?"),
             None => "list all broker groups with `raftmq cluster status`".to_owned(),
         };
-        Err(Status::not_found(format!("the cluster has no broker group {name}; {remedy}")))
+        Err(unknown_broker_group(format!("the cluster has no broker group {name}; {remedy}")))
     }
 
     /// Returns whether the request covers no broker group other than that of this node.

@@ -114,7 +114,9 @@ impl Node {
                 None => verify.await?,
             };
         let age_max = self.config.signature_age_max;
-        signed.check_date(clock::now_ms(), age_max).map_err(RequestError::SignatureDate)?;
+        signed
+            .check_date(clock::now_ms(), age_max)
+            .map_err(|error| RequestError::SignatureDate(error.to_string()))?;
         if let Some(connection) = unverified {
             connection.record_user(user_id);
         }

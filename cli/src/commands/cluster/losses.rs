@@ -23,13 +23,15 @@ pub struct AcceptLossArgs {
     confirm: ConfirmArgs,
 }
 
-fn parse_range(text: &str) -> Result<IndexRange, String> {
+fn parse_range(text: &str) -> Result<IndexRange, Failure> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse::<u64>(), last.parse::<u64>()) {
         (Ok(first_index), Ok(last)) if first_index <= last => {
             Ok(IndexRange { first_index, next_index: last.saturating_add(1) })
         }
-        _ => Err("expected a log index or an ascending range, such as 412 or 500-730".to_owned()),
+        _ => Err(Failure::usage(
+            "expected a log index or an ascending range, such as 412 or 500-730",
+        )),
     }
 }
 

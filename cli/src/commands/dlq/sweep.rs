@@ -64,9 +64,10 @@ pub struct SweepArgs {
 }
 
 /// Parses `OFFSET` or `BROKER_GROUP:OFFSET`.
-fn parse_offset(text: &str) -> Result<(String, u64), String> {
+fn parse_offset(text: &str) -> Result<(String, u64), Failure> {
     let (broker_group, offset) = text.rsplit_once(':').unwrap_or(("", text));
-    let offset = offset.parse().map_err(|_| "expected OFFSET or BROKER_GROUP:OFFSET")?;
+    let offset =
+        offset.parse().map_err(|_| Failure::usage("expected OFFSET or BROKER_GROUP:OFFSET"))?;
     Ok((broker_group.to_owned(), offset))
 }
 

@@ -115,13 +115,13 @@ impl BackoffView {
 }
 
 /// Parses the `--backoff` value of `group update`, which also accepts `default`.
-pub fn parse_backoff_update(text: &str) -> Result<Backoff, String> {
+pub fn parse_backoff_update(text: &str) -> Result<Backoff, Failure> {
     if text == "default" { Ok(Backoff::default()) } else { parse_backoff(text) }
 }
 
 /// Parses a list such as `1s,5s,30s`, or `exponential:` followed by overrides of
 /// `initial=1s,max=2h,multiplier=2`.
-fn parse_backoff(text: &str) -> Result<Backoff, String> {
+fn parse_backoff(text: &str) -> Result<Backoff, Failure> {
     let ms = |text: &str| parse::duration(text).map(|duration| duration.as_millis() as u64);
     let Some(parts) = text.strip_prefix("exponential") else {
         let delays_ms = text.split(',').map(ms).collect::<Result<_, _>>()?;
@@ -134,15 +134,15 @@ fn parse_backoff(text: &str) -> Result<Backoff, String> {
             Some(("initial", value)) => backoff.initial_ms = ms(value)?,
             Some(("max", value)) => backoff.max_ms = ms(value)?,
             Some(("multiplier", value)) => {
-                backoff.multiplier = value
-                    .parse()
-                    .map_err(|_| format!("invalid multiplier {value:?}: expected a number"))?;
+                backoff.multiplier = value.parse().map_err(|_| {
+                    Failure::usage(format!("invalid multiplier {value:?}: expected a number"))
+                })?;
             }
             _ => {
-                return Err(format!(
+                return Err(Failure::usage(format!(
                     "invalid backoff parameter {part:?}: expected a value such as \
                      exponential:initial=5s,max=2h,multiplier=2"
-                ));
+                )));
             }
         }
     }

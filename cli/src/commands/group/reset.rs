@@ -41,14 +41,16 @@ pub struct ResetArgs {
 }
 
 /// Parses `offset:N`, `group:NAME` or a start position (`earliest`, `latest` or a timestamp).
-fn parse_target(text: &str) -> Result<To, String> {
+fn parse_target(text: &str) -> Result<To, Failure> {
     if let Some(group) = text.strip_prefix("group:") {
         return Ok(To::SourceGroup(group.to_owned()));
     }
     let Some(offset) = text.strip_prefix("offset:") else {
         return parse::position(text).map(To::Position);
     };
-    let invalid = |_| format!("invalid offset {offset:?}: expected a value such as offset:100");
+    let invalid = |_| {
+        Failure::usage(format!("invalid offset {offset:?}: expected a value such as offset:100"))
+    };
     offset.parse().map(To::Offset).map_err(invalid)
 }
 
@@ -179,7 +181,7 @@ mod tests {
         assert_eq!(parse_target("offset:7"), Ok(To::Offset(7)));
         assert_eq!(parse_target("group:g"), Ok(To::SourceGroup("g".to_owned())));
         assert_eq!(parse_target("latest"), parse::position("latest").map(To::Position));
-        assert!(parse_target("offset:-1").unwrap_err().contains("offset:100"));
+        assert!(parse_target("offset:-1").unwrap_err().message().contains("offset:100"));
         assert!(parse_target("7").is_err());
     }
 

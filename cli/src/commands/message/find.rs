@@ -118,7 +118,7 @@ pub struct FindArgs {
     admin: AdminArgs,
 }
 
-fn parse_time_ms(text: &str) -> Result<u64, String> {
+fn parse_time_ms(text: &str) -> Result<u64, Failure> {
     parse::unix_time_ms(parse::past_time(text)?)
 }
 
