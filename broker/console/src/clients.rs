@@ -2,7 +2,6 @@
 
 use raftmq_admin::handlers::validate_limit;
 use raftmq_admin::service::fan_out::{Parts, combine};
-use raftmq_core::clients::ClientKind;
 use raftmq_core::clients::listing::{ClientFilter, ClientPage, ClientSummary, NAMES_MAX};
 use raftmq_proto::raftmq::list_clients_request::Role;
 use raftmq_proto::{ClientKey, raftmq as wire};
@@ -46,8 +45,8 @@ fn to_wire(node: &str, mut client: ClientSummary) -> wire::ConnectedClient {
     wire::ConnectedClient {
         client_id: ClientKey::id_of(&client.key).to_owned(),
         user: ClientKey::user_of(&client.key).unwrap_or_default().to_owned(),
-        protocol: if client.kind == ClientKind::Classic { "remoting" } else { "grpc" }.to_owned(),
-        client_type: client.kind.name().to_owned(),
+        protocol: client.protocol,
+        client_type: client.client_type,
         language: client.language,
         version: client.version,
         is_producer: client.is_producer,

@@ -16,6 +16,9 @@ use crate::log::Record;
 use crate::node::Node;
 use crate::request::compression;
 
+/// The compression codecs that a message of the gRPC API can have.
+pub const CODECS: &[wire::Encoding] = &[wire::Encoding::Gzip];
+
 /// The property names that RocketMQ reserves for system use (`MessageConst.STRING_HASH_SET`).
 /// Producers must not set them.
 pub const RESERVED_PROPERTIES: &[&str] = &[

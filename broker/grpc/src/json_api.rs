@@ -7,10 +7,10 @@ use prost_types::Timestamp;
 use raftmq_proto::{ClientKey, raftmq as wire, v2};
 
 use crate::MessagingService;
+use crate::client_kind::ClientKind;
 use crate::receive::{convert, parse_receive};
 use crate::telemetry::profile;
 use raftmq_core::api_types::resource;
-use raftmq_core::clients::ClientKind;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;

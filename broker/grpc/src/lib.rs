@@ -27,6 +27,7 @@
 
 pub mod admin;
 mod admission;
+mod client_kind;
 mod codes;
 pub mod json_api;
 mod message;

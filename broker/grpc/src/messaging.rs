@@ -15,13 +15,13 @@ use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::client_kind::ClientKind;
 use crate::receive::qualified_name;
 use crate::{codes, message, receive, subscribe_lite, telemetry};
 use raftmq_core::admission::memory::{
     MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, request_budget_exceeded,
 };
 use raftmq_core::api_types::parse_enum;
-use raftmq_core::clients::ClientKind;
 use raftmq_core::consume;
 use raftmq_core::consume::{
     Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
@@ -29,7 +29,7 @@ use raftmq_core::consume::{
 };
 use raftmq_core::log::Record;
 use raftmq_core::node::{Node, route_topic};
-use raftmq_core::produce::{EndTransaction, Recall, SendMessages, Stored};
+use raftmq_core::produce::{EndTransaction, Recall, SendMessages, SendOptions, Stored};
 use raftmq_core::request::{
     AuthContext, BrokerRequest, InvalidMessage, RequestContext, RequestError, RequestName,
     Resources, compression,
@@ -186,7 +186,13 @@ impl MessagingService {
             node.clients.record_published_topics(&caller.client_key, [topic.clone()]);
         }
         compression::measure(node, caller, &topic, &mut messages).await?;
-        let send = SendMessages::new(topic, messages, None);
+        let options = SendOptions {
+            checks_message_type: true,
+            charges_rate_limit: true,
+            checks_labels: true,
+            requires_same_topic: true,
+        };
+        let send = SendMessages { options, ..SendMessages::new(topic, messages, None) };
         let stored = self.service.call(caller, &send).await?;
         let entry = |(message, stored): (&Record, Stored)| v2::SendResultEntry {
             status: Some(codes::ok()),
@@ -260,14 +266,14 @@ impl MessagingService {
         if !group.is_empty() {
             self.service.node.authorize(&caller.access, Resources::group(&group))?;
         }
-        let kind = telemetry::client_kind(request.client_type());
+        let kind = ClientKind::from_wire(request.client_type());
         // Some clients do not resend their settings after a node restart. The heartbeat contains
         // enough to register them as alive.
         let registered = self.service.node.clients.profile(&caller.client_key);
         let reported = || kind.map(|kind| telemetry::profile(&caller, kind, &group));
         let profile = registered.or_else(reported);
         let mut profile = profile.ok_or_else(|| unknown_client(&caller))?;
-        let is_producer = profile.kind == ClientKind::Producer;
+        let is_producer = profile.options.is_producer;
         if !is_producer && !group.is_empty() && profile.groups.is_empty() {
             // The client was evicted from its group, and is now authorized again.
             profile.groups.entry(group.clone()).or_default();
@@ -890,6 +896,7 @@ mod tests {
                 .await
                 .unwrap();
             assert_eq!(receive.one_per_message_group, expected, "{language}");
+            assert_eq!(receive.message_bytes_max.is_some(), language == "DOTNET", "{language}");
         }
         raft.shutdown().await;
     }

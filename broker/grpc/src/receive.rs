@@ -16,7 +16,7 @@ use raftmq_core::api_types;
 use raftmq_core::api_types::parse_filter;
 use raftmq_core::consume::{Delivered, Pull, Pulled, RESPONSE_MARGIN, Receive};
 use raftmq_core::node::Node;
-use raftmq_core::request::compression::{Conversion, Protocol};
+use raftmq_core::request::compression::Conversion;
 use raftmq_core::request::{RequestContext, RequestError};
 use raftmq_state::RENEWAL_MS;
 use raftmq_state::command::message_group_hash;
@@ -33,6 +33,11 @@ const POLLING_MAX: Duration = Duration::from_secs(20);
 /// A receive is rejected if its deadline leaves less than this for long polling, and its requested
 /// polling time clearly exceeds the deadline.
 const POLLING_MIN: Duration = Duration::from_secs(5);
+/// The client languages that accept at most 4 MiB per message, the default of gRPC libraries.
+const LIMITED_LANGUAGES: [&str; 4] = ["DOTNET", "HTTP", "NODE_JS", "RUST"];
+/// The maximum uncompressed record size for clients with the 4 MiB limit. A response adds at least
+/// 100 bytes to the record.
+const LIMITED_MESSAGE_BYTES_MAX: usize = (4 << 20) - 100;
 
 pub(super) async fn parse_receive(
     node: &Node,
@@ -64,6 +69,9 @@ pub(super) async fn parse_receive(
         // The Go and C# push consumers continue with the next message of a response after they fail
         // to process one, which would break the order within a message group.
         one_per_message_group: request.auto_renew && matches!(&*caller.language, "GO" | "DOTNET"),
+        message_bytes_max: LIMITED_LANGUAGES
+            .contains(&caller.language.as_str())
+            .then_some(LIMITED_MESSAGE_BYTES_MAX),
     })
 }
 
@@ -160,7 +168,7 @@ pub(super) async fn convert(
     invisible: Duration,
 ) -> Result<Vec<v2::Message>, RequestError> {
     let records = messages.iter().map(|delivered| &delivered.placed.message);
-    let conversion = Conversion::new(Protocol::Grpc, records);
+    let conversion = Conversion::new(api_types::CODECS, records);
     let convert = move || {
         let convert = |delivered| message::delivered(delivered, &topic, invisible);
         messages.into_iter().map(convert).collect()
@@ -175,7 +183,8 @@ pub(super) async fn convert_pulled(
     Pulled { messages, next_offset, .. }: Pulled,
     topic: v2::Resource,
 ) -> Result<(Vec<v2::Message>, QueueOffset), RequestError> {
-    let conversion = Conversion::new(Protocol::Grpc, messages.iter().map(|queued| &queued.message));
+    let conversion =
+        Conversion::new(api_types::CODECS, messages.iter().map(|queued| &queued.message));
     let convert = move || messages.into_iter().map(|one| api_types::queued(one, &topic)).collect();
     Ok((conversion.reserve_and_run(node, &caller.response_permit, convert).await?, next_offset))
 }

@@ -20,13 +20,14 @@ use tokio::time::Instant;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Status, Streaming};
 
+use crate::client_kind::ClientKind;
 use crate::codes;
 use crate::receive::qualified_name;
 use raftmq_core::admission::memory::{RequestPermit, ResponsePermit};
 use raftmq_core::api_types;
 use raftmq_core::clients::notification::Notification;
-use raftmq_core::clients::{ClientKind, Member, Profile, QueuedNotification};
-use raftmq_core::request::compression::{Conversion, Protocol};
+use raftmq_core::clients::{Member, Profile, QueuedNotification};
+use raftmq_core::request::compression::Conversion;
 use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 use raftmq_state as state;
@@ -158,7 +159,7 @@ impl Session {
                 if !self.service.node.is_authorized(&self.caller.access, topic) {
                     return None;
                 }
-                let conversion = Conversion::new(Protocol::Grpc, [&*message]);
+                let conversion = Conversion::new(api_types::CODECS, [&*message]);
                 let convert = move || api_types::to_client(*message);
                 let mut message = conversion.run(&self.service.node, permit, convert).await.ok()?;
                 if let Some(topic) = &mut message.topic {
@@ -228,7 +229,7 @@ impl Session {
     /// controls.
     async fn settings(&mut self, mut settings: v2::Settings) -> Result<v2::Settings, RequestError> {
         // Older clients in some languages do not report their client type.
-        let kind = client_kind(settings.client_type());
+        let kind = ClientKind::from_wire(settings.client_type());
         let mut topics = Vec::new();
         let (kind, group) = match &mut settings.pub_sub {
             Some(PubSub::Publishing(publishing)) => {
@@ -362,7 +363,9 @@ fn duration(ms: i64) -> prost_types::Duration {
 pub(super) fn profile(caller: &RequestContext, kind: ClientKind, group: &str) -> Profile {
     let groups = Some(group).filter(|group| !group.is_empty());
     Profile {
-        kind,
+        protocol: "grpc".to_owned(),
+        client_type: kind.name().to_owned(),
+        options: kind.options(),
         language: caller.language.clone(),
         address: caller.address.clone(),
         version: 0,
@@ -372,19 +375,6 @@ pub(super) fn profile(caller: &RequestContext, kind: ClientKind, group: &str) ->
         user: None,
         key_hash: 0,
     }
-}
-
-/// Converts the client type. Returns `None` if it is unspecified.
-pub(super) fn client_kind(client_type: v2::ClientType) -> Option<ClientKind> {
-    Some(match client_type {
-        v2::ClientType::Unspecified => return None,
-        v2::ClientType::Producer => ClientKind::Producer,
-        v2::ClientType::PushConsumer => ClientKind::PushConsumer,
-        v2::ClientType::SimpleConsumer => ClientKind::SimpleConsumer,
-        v2::ClientType::PullConsumer => ClientKind::PullConsumer,
-        v2::ClientType::LitePushConsumer => ClientKind::LitePushConsumer,
-        v2::ClientType::LiteSimpleConsumer => ClientKind::LiteSimpleConsumer,
-    })
 }
 
 #[cfg(test)]

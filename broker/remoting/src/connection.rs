@@ -816,7 +816,7 @@ mod tests {
     use super::*;
     use raftmq_core::admission::memory::MemoryBudget;
     use raftmq_core::clients::notification::Notification;
-    use raftmq_core::clients::{ClientKind, test_profile};
+    use raftmq_core::clients::{TestClient, test_profile};
     use raftmq_core::node::Node;
     use raftmq_core::node::test_util::{single_node_fixture, single_node_fixture_with};
 
@@ -1055,7 +1055,7 @@ mod tests {
         let (notifications, _notification_rx) = mpsc::channel(1);
         for number in 0..100 {
             let id = format!("{number:0100}");
-            node.clients.register(&id, test_profile(ClientKind::Classic, &["g"]), None).unwrap();
+            node.clients.register(&id, test_profile(TestClient::Remoting, &["g"]), None).unwrap();
             node.clients.stream_opened(&id, notifications.clone());
         }
         let session = session(&node);

@@ -36,7 +36,7 @@ use raftmq_core::consume::{
     QueuedMessage, SendBack,
 };
 use raftmq_core::log::Record;
-use raftmq_core::request::compression::{self, Conversion, Protocol};
+use raftmq_core::request::compression::{self, Conversion};
 use raftmq_core::request::{RequestContext, RequestError, Resources, Restriction};
 use raftmq_core::service::members::GetGroupFilter;
 use raftmq_filter::Filter;
@@ -323,7 +323,7 @@ pub(super) async fn transcode<T: Send + 'static>(
     record: fn(&mut T) -> &mut Record,
 ) -> Result<Vec<T>, RequestError> {
     let records = items.iter_mut().map(|item| &*record(item));
-    let conversion = Conversion::new(Protocol::Remoting, records);
+    let conversion = Conversion::new(message::CODECS, records);
     let convert = move || {
         items.iter_mut().map(record).for_each(compression::transcode_gzip);
         items

@@ -24,11 +24,11 @@ use crate::session::Session;
 use crate::{admin, codes, message};
 use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::clients::notification::{ClientQuery, Notification};
-use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile, TopicFilter};
+use raftmq_core::clients::{ClientOptions, ConsumeFrom, Member, Profile, TopicFilter};
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message::PRODUCER_GROUP;
-use raftmq_core::request::compression::{self, Conversion, Protocol};
+use raftmq_core::request::compression::{self, Conversion};
 use raftmq_core::request::{RequestContext, RequestError, Resources, has_control_chars};
 use raftmq_core::service::members::ListMembers;
 
@@ -269,16 +269,37 @@ fn profile(
     producer_groups: BTreeSet<String>,
 ) -> Profile {
     Profile {
-        kind: ClientKind::Classic,
+        protocol: "remoting".to_owned(),
+        client_type: "REMOTING".to_owned(),
+        options: ClientOptions {
+            rebalances: true,
+            needs_connection: true,
+            may_share_id: true,
+            is_addressable: true,
+            ..ClientOptions::default()
+        },
         language: language(request).to_owned(),
         address: request.session.peer_address.to_string(),
         version: request.version,
-        release: String::new(),
+        release: release(&request.language, request.version),
         groups,
         producer_groups,
         user: None,
         key_hash: 0,
     }
+}
+
+/// Returns the version of the client library, or an empty string if it is unknown. Only the Java
+/// client sends its own version; the others send a constant.
+fn release(language: &str, version: i32) -> String {
+    /// The `MQVersion` ordinal of RocketMQ 4.0.0-SNAPSHOT. From there on, each version has one ordinal
+    /// for its snapshot and one for its release, and the minor and patch numbers count to 9.
+    const VERSION_4_ORDINAL: i32 = 212;
+    if language != "JAVA" || version < VERSION_4_ORDINAL {
+        return String::new();
+    }
+    let number = (version - VERSION_4_ORDINAL) / 2;
+    format!("{}.{}.{}", 4 + number / 100, number / 10 % 10, number % 10)
 }
 
 /// Returns a copy of the request's context with the client ID and language that the request itself
@@ -437,7 +458,7 @@ pub(super) async fn notification(
             if !session.authorize_check(&message.topic) {
                 return None;
             }
-            let conversion = Conversion::new(Protocol::Remoting, [&*message]);
+            let conversion = Conversion::new(message::CODECS, [&*message]);
             let convert = move || {
                 compression::transcode_gzip(&mut message);
                 *message
@@ -587,5 +608,11 @@ mod tests {
             let heartbeat = serde_json::from_value(heartbeat).unwrap();
             assert_eq!(validate(&heartbeat).is_ok(), is_safe, "{client_id:?} {group:?}");
         }
+    }
+
+    #[test]
+    fn only_java_clients_report_their_release() {
+        assert_eq!(super::release("JAVA", 409), "4.9.8");
+        assert_eq!(super::release("GO", 409), "");
     }
 }

@@ -23,6 +23,8 @@ use raftmq_core::produce::message;
 use raftmq_core::produce::message::{PRODUCER_GROUP, SHARDING_KEY, message_type};
 use raftmq_state::command::content_hash;
 
+/// The compression codecs that remoting clients support.
+pub(super) const CODECS: &[Encoding] = &[Encoding::Zlib, Encoding::Lz4, Encoding::Zstd];
 /// The system flag for a compressed body (`MessageSysFlag.COMPRESSED_FLAG`).
 const COMPRESSED: i32 = 1;
 /// The bit position of the compression type in the system flag.

@@ -139,6 +139,7 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
         renew: false,
         attempt_hash: 0,
         one_per_message_group: true,
+        message_bytes_max: None,
     };
     let clients = &request.node().clients;
     let client_id = &request.caller.client_key;

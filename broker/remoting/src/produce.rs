@@ -27,7 +27,7 @@ use crate::{codes, members, message};
 use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exceeded};
 use raftmq_core::clients::notification::{Notification, Recipient};
 use raftmq_core::log::{Record, clock};
-use raftmq_core::produce::{EndTransaction, Recall, SendMessages, Stored};
+use raftmq_core::produce::{EndTransaction, Recall, SendMessages, SendOptions, Stored};
 use raftmq_core::request::{
     AuthContext, InvalidMessage, RequestContext, RequestError, Resources, compression,
 };
@@ -45,6 +45,15 @@ const BATCH_MESSAGES_MAX: usize = 1 << 18;
 /// The maximum number of messages in a batch that is accepted even if responses that the client has
 /// not read yet exceed its memory budget.
 const SMALL_BATCH_MAX: usize = 128;
+
+/// Remoting clients are unaware of topic types, and their sends wait at a rate limit before they are
+/// stored. A message for a retry topic names its original topic.
+const SEND_OPTIONS: SendOptions = SendOptions {
+    checks_message_type: false,
+    charges_rate_limit: false,
+    checks_labels: false,
+    requires_same_topic: false,
+};
 
 /// A view of a send request's header: `SendMessageRequestHeader`, or `SendMessageRequestHeaderV2`
 /// with its one-letter field names.
@@ -159,7 +168,10 @@ pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let queue_id = Some(queue.queue_id());
     let mut sends = iter::from_fn(|| {
         let messages = next_chunk(&mut messages);
-        (!messages.is_empty()).then(|| SendMessages::new(topic.clone(), messages, queue_id))
+        (!messages.is_empty()).then(|| SendMessages {
+            options: SEND_OPTIONS,
+            ..SendMessages::new(topic.clone(), messages, queue_id)
+        })
     });
     let mut first = sends.next().ok_or(RequestError::from(InvalidMessage::NoMessage))?;
     validate(request.session, request.caller, &mut first).await?;
@@ -244,7 +256,7 @@ pub(super) async fn send_merged(
     let topic = SendHeader::new(requests.first()?).field("topic", "b").to_owned();
     let queue_ids: Vec<_> = queues.iter().map(|queue| queue.queue_id()).collect();
     let queue_id = queue_ids.first().copied();
-    let mut send = SendMessages { topic, messages, queue_id, queue_ids };
+    let mut send = SendMessages { topic, messages, queue_id, queue_ids, options: SEND_OPTIONS };
     validate(session, caller, &mut send).await.ok()?;
     match session.service.call(caller, &send).await {
         Ok(stored) => {

@@ -29,7 +29,7 @@ use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::history::QueuePosition;
 use raftmq_core::log::{Record, clock};
 use raftmq_core::node::Node;
-use raftmq_core::request::compression::{Conversion, Protocol};
+use raftmq_core::request::compression::Conversion;
 use raftmq_state as state;
 use raftmq_state::command::key_hash;
 use raftmq_state::key_index::DedupEntry;
@@ -97,7 +97,7 @@ pub async fn find(
     };
     let (found, is_truncated, scan) = run_blocking(node, search).await?;
     let records = found.iter().flat_map(|found| &found.message).map(|queued| &queued.message);
-    let conversion = Conversion::new(Protocol::Grpc, records);
+    let conversion = Conversion::new(api_types::CODECS, records);
     let topic = request.topic;
     let convert = move || found.into_iter().map(|found| found.into_wire(&topic)).collect();
     let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;

@@ -13,7 +13,6 @@ use super::{
     group_not_found, impact, invalid_argument, log_time_ms, or_not_found, propose_metadata_change,
     run_blocking, validate_limit,
 };
-use raftmq_core::clients::ClientKind;
 use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
 use raftmq_state as state;
@@ -230,15 +229,15 @@ pub async fn describe(
     });
     let (progress, has_remote_backlog) = progress.await?;
     let clients = node.clients.clients_in_group(name);
-    let is_remoting = clients.iter().any(|(_, client)| client.profile.kind == ClientKind::Classic);
-    let shared = if is_remoting { node.shared_client_ids(Some(name)).await } else { Vec::new() };
+    let may_share = clients.iter().any(|(_, client)| client.profile.options.may_share_id);
+    let shared = if may_share { node.shared_client_ids(Some(name)).await } else { Vec::new() };
     let shared: BTreeMap<_, _> =
         shared.into_iter().map(|id| (id.client_id, id.addresses)).collect();
     let clients = node.state.flat_map_in_steps(&clients, |state, (client_id, client)| {
         Some(wire::GroupClient {
             client_id: ClientKey::id_of(client_id).to_owned(),
             language: client.profile.language.clone(),
-            client_type: client.profile.kind.name().to_owned(),
+            client_type: client.profile.client_type.clone(),
             last_seen_ms_ago: client.last_seen.elapsed().as_millis() as u64,
             alive: client.is_alive(),
             kept_count: state.consumer_states.owned_count(group_id, client_id) as u64,

@@ -15,7 +15,7 @@ use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::api_types;
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::node::Node;
-use raftmq_core::request::compression::{Conversion, Protocol};
+use raftmq_core::request::compression::Conversion;
 use raftmq_state as state;
 use raftmq_state::{IndexEntry, Queue};
 
@@ -40,7 +40,8 @@ pub async fn peek(
         read(node, topic_id, &queues, &request)
     };
     let messages = run_blocking(node, read).await?;
-    let conversion = Conversion::new(Protocol::Grpc, messages.iter().map(|queued| &queued.message));
+    let conversion =
+        Conversion::new(api_types::CODECS, messages.iter().map(|queued| &queued.message));
     let convert = move || messages.into_iter().map(|one| api_types::queued(one, &topic)).collect();
     let messages = conversion.run(node, &permit, convert).await.map_err(unavailable)?;
     Ok(wire::PeekMessagesResponse { messages, ..Default::default() })

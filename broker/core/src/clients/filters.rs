@@ -68,7 +68,7 @@ impl ClientIndex {
         group: &'a str,
         topic: &'a str,
     ) -> impl Iterator<Item = &'a TopicFilter> {
-        let members = self.remoting_members(group);
+        let members = self.subscribing_members(group);
         members.filter_map(move |(_, client)| client.profile.groups.get(group)?.filters.get(topic))
     }
 
@@ -203,14 +203,14 @@ impl ClientRegistry {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ClientKind, test_profile};
+    use super::super::{TestClient, test_profile};
     use super::*;
 
     fn join(clients: &ClientRegistry, id: &str, expression: &str, version: i64, mode: Member) {
         let expression = expression.to_owned();
         let since_ms = version as u64;
         let filter = TopicFilter { is_sql: false, expression, version, since_ms };
-        let mut profile = test_profile(ClientKind::Classic, &[]);
+        let mut profile = test_profile(TestClient::Remoting, &[]);
         let member = Member { filters: [("t".to_owned(), filter)].into(), ..mode };
         profile.groups.insert("g".to_owned(), member);
         clients.register(id, profile, Some(2)).unwrap();

@@ -8,8 +8,8 @@ use super::{ClientRegistry, ConsumeFrom, Member, Profile};
 impl ClientRegistry {
     fn member_ids(&self, group: &str) -> Vec<String> {
         let index = self.index.lock();
-        let grpc = index.members_in(&index.grpc_by_group, group);
-        grpc.chain(index.remoting_members(group)).map(|(id, _)| id.clone()).collect()
+        let others = index.members_in(&index.others_by_group, group);
+        others.chain(index.subscribing_members(group)).map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns the clients of a consumer group with their IDs.
@@ -61,7 +61,7 @@ impl ClientRegistry {
         // the same subscriptions, so checking one is enough.
         groups.retain(|group| {
             let index = self.index.lock();
-            let member = index.remoting_members(group).next();
+            let member = index.subscribing_members(group).next();
             let member = member.and_then(|(_, client)| client.profile.groups.get(group));
             member.is_some_and(|member| member.filters.contains_key(topic))
         });
@@ -161,13 +161,13 @@ mod tests {
     use std::sync::Arc;
 
     use super::super::profile::test_profile;
-    use super::super::{ClientKind, TopicFilter};
+    use super::super::{TestClient, TopicFilter};
     use super::*;
 
     #[test]
     fn remoting_client_is_a_member_while_connected_to_any_node() {
         let clients = ClientRegistry::new(Arc::default());
-        let remoting_profile = || test_profile(ClientKind::Classic, &["g"]);
+        let remoting_profile = || test_profile(TestClient::Remoting, &["g"]);
         let members = || clients.rebalancing_members("g").len();
         for node_id in [2, 3] {
             clients.register("c", remoting_profile(), Some(node_id)).unwrap();
@@ -187,7 +187,7 @@ mod tests {
     fn reelected_leader_drops_clients_that_have_left() {
         let clients = ClientRegistry::new(Arc::default());
         let register =
-            |id| clients.register(id, test_profile(ClientKind::Classic, &["g"]), Some(2)).unwrap();
+            |id| clients.register(id, test_profile(TestClient::Remoting, &["g"]), Some(2)).unwrap();
         register("gone");
         register("stays");
         clients.begin_client_lists(7);
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn earliest_member_determines_the_mode_of_a_mixed_group() {
-        let kinds = [ClientKind::PushConsumer, ClientKind::Classic];
+        let kinds = [TestClient::PushConsumer, TestClient::Remoting];
         for (first, second) in [(0, 1), (1, 0)] {
             let clients = ClientRegistry::new(Arc::default());
             for (since_ms, kind) in [(1, kinds[first]), (2, kinds[second])] {
@@ -221,7 +221,7 @@ mod tests {
         let clients = ClientRegistry::new(Arc::default());
         let [own, other] = ["g", "other"].map(|group| clients.filter_signal(group).subscribe());
         for id in ["a", "b"] {
-            let mut profile = test_profile(ClientKind::Classic, &["g"]);
+            let mut profile = test_profile(TestClient::Remoting, &["g"]);
             let filters = &mut profile.groups.get_mut("g").unwrap().filters;
             filters.insert("t".to_owned(), TopicFilter::default());
             clients.register(id, profile, Some(2)).unwrap();
@@ -238,7 +238,7 @@ mod tests {
     fn groups_of_a_topic_include_those_that_only_pop() {
         let clients = ClientRegistry::new(Arc::default());
         for (group, receives) in [("pops", true), ("pulls", false)] {
-            let mut profile = test_profile(ClientKind::Classic, &[group]);
+            let mut profile = test_profile(TestClient::Remoting, &[group]);
             let member = profile.groups.get_mut(group).unwrap();
             member.receives = receives;
             member.filters.insert("t".to_owned(), TopicFilter::default());
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn remoting_pop_member_is_excluded_from_rebalancing() {
         let clients = ClientRegistry::new(Arc::default());
-        let mut pop_profile = test_profile(ClientKind::Classic, &["g"]);
+        let mut pop_profile = test_profile(TestClient::Remoting, &["g"]);
         clients.register("c", pop_profile.clone(), Some(2)).unwrap();
         let modes = || (clients.uses_client_rebalance("g"), clients.uses_pop("g"));
         assert_eq!(modes(), (true, false));
@@ -260,7 +260,7 @@ mod tests {
         assert_eq!(modes(), (false, true));
         // `receives` marks a pop consumer. A heartbeat through another node lacks this flag and
         // must not clear it.
-        clients.register("c", test_profile(ClientKind::Classic, &["g"]), Some(3)).unwrap();
+        clients.register("c", test_profile(TestClient::Remoting, &["g"]), Some(3)).unwrap();
         assert_eq!((modes(), clients.rebalancing_members("g").len()), ((false, true), 0));
     }
 }

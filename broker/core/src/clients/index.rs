@@ -19,7 +19,7 @@ use raftmq_transport::BytesByOwner;
 use tokio::sync::mpsc;
 
 use super::notify::QueuedNotification;
-use super::profile::{ClientKind, ConnectionLabels, Member, Profile, TopicFilter};
+use super::profile::{ClientOptions, ConnectionLabels, Member, Profile, TopicFilter};
 use super::sources::{HEARTBEAT_TTL, HeartbeatSource, HeartbeatSources};
 
 /// The maximum number of registered clients. An entry takes a few hundred bytes.
@@ -92,15 +92,16 @@ impl Client {
     pub(crate) fn is_alive(&self) -> bool {
         let is_recent = |reported_at: &Instant| reported_at.elapsed() < HEARTBEAT_TTL;
         self.is_connected()
-            || match self.profile.kind {
-                ClientKind::Classic => self.peer_reports.values().any(is_recent),
-                _ => self.last_seen.elapsed() < LIVENESS_TIMEOUT,
+            || if self.profile.options.needs_connection {
+                self.peer_reports.values().any(is_recent)
+            } else {
+                self.last_seen.elapsed() < LIVENESS_TIMEOUT
             }
     }
 
     /// Returns whether the client is alive and consumes from `group` with pop.
     pub(super) fn uses_pop(&self, group: &str) -> bool {
-        (self.profile.kind.uses_pop() || self.has_pop_flag(group)) && self.is_alive()
+        (self.profile.options.always_pops || self.has_pop_flag(group)) && self.is_alive()
     }
 
     pub(super) fn has_pop_flag(&self, group: &str) -> bool {
@@ -124,8 +125,8 @@ pub(super) struct ClientIndex {
     pub(super) rebalancing_by_group: IdIndex,
     /// The remoting members of each consumer group that use pop.
     pub(super) pop_by_group: IdIndex,
-    /// The gRPC members of each consumer group.
-    pub(super) grpc_by_group: IdIndex,
+    /// The members of each consumer group that never use client-side rebalancing.
+    pub(super) others_by_group: IdIndex,
     /// The clients of each user.
     pub(super) by_user: IdIndex,
     /// The remoting clients that have a user, by the ID that they report.
@@ -195,7 +196,7 @@ impl ClientIndex {
             profile_bytes: BytesByOwner::default(),
             rebalancing_by_group: IdIndex::default(),
             pop_by_group: IdIndex::default(),
-            grpc_by_group: IdIndex::default(),
+            others_by_group: IdIndex::default(),
             by_user: IdIndex::default(),
             by_reported_id: IdIndex::default(),
             by_reporting_node: IdIndex::default(),
@@ -258,13 +259,13 @@ impl ClientIndex {
         self.profile_bytes.update(&tenant(profile), 0, bytes);
         if let Some(user) = &profile.user {
             self.by_user.insert(user.clone(), id);
-            if profile.kind == ClientKind::Classic {
+            if profile.options.is_addressable {
                 self.by_reported_id.insert(ClientKey::id_of(id).to_owned(), id);
             }
         }
         for (group, member) in &profile.groups {
             self.filters.remove(group);
-            self.group_index(profile.kind, member).insert(group.clone(), id);
+            self.group_index(profile.options, member).insert(group.clone(), id);
         }
         for group in &profile.producer_groups {
             self.by_producer_group.insert(group.clone(), id);
@@ -288,7 +289,7 @@ impl ClientIndex {
         }
         for (group, member) in &profile.groups {
             self.filters.remove(group);
-            self.group_index(profile.kind, member).remove(group, id);
+            self.group_index(profile.options, member).remove(group, id);
         }
         profile.producer_groups.iter().for_each(|group| self.by_producer_group.remove(group, id));
         for connection in profile.connection_labels() {
@@ -311,11 +312,11 @@ impl ClientIndex {
         rest.take(BATCH_SIZE).map(|(connection, count)| (connection.clone(), *count)).collect()
     }
 
-    fn group_index(&mut self, kind: ClientKind, member: &Member) -> &mut IdIndex {
-        match kind {
-            ClientKind::Classic if member.receives => &mut self.pop_by_group,
-            ClientKind::Classic => &mut self.rebalancing_by_group,
-            _ => &mut self.grpc_by_group,
+    fn group_index(&mut self, options: ClientOptions, member: &Member) -> &mut IdIndex {
+        match (options.rebalances, member.receives) {
+            (true, true) => &mut self.pop_by_group,
+            (true, false) => &mut self.rebalancing_by_group,
+            (false, _) => &mut self.others_by_group,
         }
     }
 
@@ -337,8 +338,8 @@ impl ClientIndex {
     /// Returns whether the group consumes with pop. If the group also has live members that use
     /// client-side rebalancing, the mode of the earliest member wins.
     pub(super) fn uses_pop(&self, group: &str) -> bool {
-        let grpc = self.members_in(&self.grpc_by_group, group);
-        let candidates = grpc.chain(self.members_in(&self.pop_by_group, group));
+        let others = self.members_in(&self.others_by_group, group);
+        let candidates = others.chain(self.members_in(&self.pop_by_group, group));
         let pop_members = candidates.filter(|(_, client)| client.uses_pop(group));
         // Look for a pop member that joined before every rebalancing member. In the common case, in
         // which one of the two modes has no members, this ends immediately.
@@ -359,7 +360,11 @@ impl ClientIndex {
         members.filter(|(_, client)| client.is_alive())
     }
 
-    pub(super) fn remoting_members(&self, group: &str) -> impl Iterator<Item = (&String, &Client)> {
+    /// Returns the members of `group` that report their subscriptions.
+    pub(super) fn subscribing_members(
+        &self,
+        group: &str,
+    ) -> impl Iterator<Item = (&String, &Client)> {
         self.members_in(&self.rebalancing_by_group, group)
             .chain(self.members_in(&self.pop_by_group, group))
     }

@@ -7,15 +7,12 @@ use raftmq_proto::names::RETRY_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::index::Client;
-use super::{ClientKind, ClientRegistry, Profile};
+use super::{ClientRegistry, Profile};
 
 /// The maximum number of names in each list of a [`ClientSummary`].
 pub const NAMES_MAX: usize = 20;
 /// The producer group that every Java remoting client reports, even if it only consumes.
 const INTERNAL_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
-/// The `MQVersion` ordinal of RocketMQ 4.0.0-SNAPSHOT. From there on, each version has one ordinal
-/// for its snapshot and one for its release, and the minor and patch numbers count to 9.
-const VERSION_4_ORDINAL: i32 = 212;
 
 /// Selects a page of clients.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -61,8 +58,10 @@ pub struct ClientPage {
 pub struct ClientSummary {
     /// The encoded `ClientKey`.
     pub key: String,
-    /// The client's protocol and role.
-    pub kind: ClientKind,
+    /// The name of the client's protocol.
+    pub protocol: String,
+    /// The name of the client's type.
+    pub client_type: String,
     /// The programming language of the client library.
     pub language: String,
     /// The version of the client library, or empty if it is unknown.
@@ -86,7 +85,7 @@ pub fn sort_key(key: &str) -> (&str, &str) {
 }
 
 impl ClientRegistry {
-    /// Returns a page of the connected clients. gRPC consumers register no subscriptions, so
+    /// Returns a page of the connected clients. Some consumers report no subscriptions, so
     /// `topics_of` returns the topics of a consumer group for them.
     pub(crate) fn list(
         &self,
@@ -106,11 +105,11 @@ impl ClientRegistry {
         for key in keys {
             // Lock per client, because every request contends for the lock. `topics_of` takes the
             // state lock, so it runs without this one.
-            let grpc_group = self.index.lock().by_id.peek(&key).and_then(|client| {
-                let is_grpc = client.profile.kind != ClientKind::Classic;
-                client.profile.groups.keys().next().filter(|_| is_grpc).cloned()
+            let group = self.index.lock().by_id.peek(&key).and_then(|client| {
+                let reports_topics = client.profile.options.rebalances;
+                client.profile.groups.keys().next().filter(|_| !reports_topics).cloned()
             });
-            let group_topics = grpc_group.map_or(&no_topics, |group| {
+            let group_topics = group.map_or(&no_topics, |group| {
                 &*topics_by_group.entry(group).or_insert_with_key(|group| {
                     let mut first = topics_of(group);
                     let is_match = first.iter().any(|topic| filter.is_in(topic));
@@ -149,7 +148,7 @@ fn names<'a>(
 }
 
 fn is_producer(profile: &Profile) -> bool {
-    profile.kind == ClientKind::Producer
+    profile.options.is_producer
         || profile.producer_groups.iter().any(|name| name != INTERNAL_PRODUCER_GROUP)
 }
 
@@ -167,9 +166,10 @@ fn summarize(key: &str, client: &Client, group_topics: &[String]) -> ClientSumma
     let profile = &client.profile;
     ClientSummary {
         key: key.to_owned(),
-        kind: profile.kind,
+        protocol: profile.protocol.clone(),
+        client_type: profile.client_type.clone(),
         language: profile.language.clone(),
-        version: version(profile),
+        version: format!("{:.64}", profile.release),
         is_producer: is_producer(profile),
         names: names(client, group_topics).map(|names| {
             let mut first = BTreeSet::new();
@@ -187,17 +187,6 @@ fn summarize(key: &str, client: &Client, group_topics: &[String]) -> ClientSumma
     }
 }
 
-/// Returns the version of the client library. Among remoting clients, only the Java client sends its
-/// own version; the others send a constant.
-fn version(profile: &Profile) -> String {
-    let is_java = profile.kind == ClientKind::Classic && profile.language == "JAVA";
-    if is_java && profile.version >= VERSION_4_ORDINAL {
-        let number = (profile.version - VERSION_4_ORDINAL) / 2;
-        return format!("{}.{}.{}", 4 + number / 100, number / 10 % 10, number % 10);
-    }
-    format!("{:.64}", profile.release)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -205,23 +194,24 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::clients::test_profile;
+    use crate::clients::{TestClient, test_profile};
 
     #[test]
     fn connected_clients_are_filtered_and_paged() {
         let clients = ClientRegistry::new(Arc::default());
         let (stream, _receiver) = mpsc::channel(1);
-        let mut remoting = Profile { version: 409, ..test_profile(ClientKind::Classic, &["h"]) };
+        let release = "4.9.8".to_owned();
+        let mut remoting = Profile { release, ..test_profile(TestClient::Remoting, &["h"]) };
         remoting.producer_groups.insert(INTERNAL_PRODUCER_GROUP.to_owned());
         for (key, profile) in [
-            (ClientKey::new(Some("zoe"), "a"), test_profile(ClientKind::Producer, &[])),
-            (ClientKey::new(Some("amy"), "b"), test_profile(ClientKind::PushConsumer, &["g"])),
+            (ClientKey::new(Some("zoe"), "a"), test_profile(TestClient::Producer, &[])),
+            (ClientKey::new(Some("amy"), "b"), test_profile(TestClient::PushConsumer, &["g"])),
             (ClientKey::new(Some("bob"), "b"), remoting),
         ] {
             clients.register(&key, profile, None).unwrap();
             clients.stream_opened(&key, stream.clone());
         }
-        clients.register("elsewhere", test_profile(ClientKind::Producer, &[]), Some(2)).unwrap();
+        clients.register("elsewhere", test_profile(TestClient::Producer, &[]), Some(2)).unwrap();
         let list = |filter| clients.list(&filter, |_| vec!["Orders".to_owned()]);
         let users = |filter| {
             let page: ClientPage = list(filter);
@@ -239,7 +229,7 @@ mod tests {
 
         for (address, via_node) in [("10.0.0.1:5", None), ("10.0.0.1:6", Some(2))] {
             let address = address.to_owned();
-            let profile = Profile { address, ..test_profile(ClientKind::Producer, &[]) };
+            let profile = Profile { address, ..test_profile(TestClient::Producer, &[]) };
             clients.register(&ClientKey::new(Some("zoe"), "a"), profile, via_node).unwrap();
         }
         assert_eq!(list(all()).clients[0].address, "10.0.0.1:5");

@@ -39,9 +39,9 @@ pub(crate) use self::notify::CLIENT_QUERY_TIMEOUT;
 pub use self::notify::QueuedNotification;
 use self::profile::ConnectionLabels;
 pub(crate) use self::profile::key_hash;
+pub use self::profile::{ClientOptions, ConsumeFrom, LiteSupport, Member, Profile, TopicFilter};
 #[cfg(any(test, feature = "test-util"))]
-pub use self::profile::test_profile;
-pub use self::profile::{ClientKind, ConsumeFrom, Member, Profile, TopicFilter};
+pub use self::profile::{TestClient, test_profile};
 use self::sources::{HeartbeatSource, HeartbeatSources};
 use crate::admission::memory::MemoryBudget;
 use crate::error::{Limit, RequestError};
@@ -225,7 +225,7 @@ impl ClientRegistry {
         let changed =
             old.keys().chain(new.keys()).filter(|group| old.get(*group) != new.get(*group));
         let changed: BTreeSet<String> = changed.cloned().collect();
-        if client.profile.kind == ClientKind::Classic {
+        if client.profile.options.rebalances {
             changed.iter().for_each(|group| self.filter_signal(group).send_replace(()));
         }
         client.last_seen = Instant::now();
@@ -263,9 +263,9 @@ impl ClientRegistry {
         self.index.lock().by_id.peek(id).is_some_and(Client::is_connected)
     }
 
-    /// Returns the kind of a registered client.
-    pub fn kind(&self, id: &str) -> Option<ClientKind> {
-        self.index.lock().by_id.peek(id).map(|client| client.profile.kind)
+    /// Returns the options of a registered client.
+    pub fn options(&self, id: &str) -> Option<ClientOptions> {
+        self.index.lock().by_id.peek(id).map(|client| client.profile.options)
     }
 
     /// Returns a copy of the profile of a registered client.
@@ -443,13 +443,14 @@ impl ClientRegistry {
         clock::now_ms().saturating_sub(self.uptime().as_millis() as u64)
     }
 
-    /// Returns the IDs of the remoting clients that are connected to this node.
-    pub(crate) fn local_remoting_clients(&self) -> Vec<String> {
+    /// Returns the IDs of the clients that are alive only because they are connected to this node.
+    pub(crate) fn connection_bound_clients(&self) -> Vec<String> {
         let index = self.index.lock();
-        let remoting = index.by_id.iter().filter(|(_, client)| {
-            client.is_connected() && client.profile.kind == ClientKind::Classic
-        });
-        remoting.map(|(id, _)| id.clone()).collect()
+        let bound = index
+            .by_id
+            .iter()
+            .filter(|(_, client)| client.is_connected() && client.profile.options.needs_connection);
+        bound.map(|(id, _)| id.clone()).collect()
     }
 
     /// Evicts idle clients and returns the consumer groups that lost a member.
@@ -509,7 +510,7 @@ mod tests {
         let clients = ClientRegistry::new(Arc::default());
         for address in ["10.0.0.1:5", "10.0.0.2:5"] {
             let address = address.to_owned();
-            let profile = Profile { address, ..test_profile(ClientKind::PushConsumer, &["g"]) };
+            let profile = Profile { address, ..test_profile(TestClient::PushConsumer, &["g"]) };
             clients.register("c", profile, None).unwrap();
         }
         let is_owner = |address: &str| clients.is_owned_by("c", address);
@@ -529,7 +530,7 @@ mod tests {
     #[test]
     fn reelected_leader_grants_stale_clients_a_grace_period() {
         let clients = ClientRegistry::new(Arc::default());
-        clients.register("c", test_profile(ClientKind::PushConsumer, &["g"]), Some(2)).unwrap();
+        clients.register("c", test_profile(TestClient::PushConsumer, &["g"]), Some(2)).unwrap();
         let long_ago = Instant::now().checked_sub(NEW_LEADER_GRACE).unwrap();
         clients.index.lock().by_id.get_mut("c").unwrap().last_seen = long_ago;
         clients.client_lists.send_modify(|progress| progress.since = long_ago);
@@ -541,7 +542,7 @@ mod tests {
     #[test]
     fn clients_do_not_expire_during_a_process_stall() {
         let clients = ClientRegistry::new(Arc::default());
-        clients.register("c", test_profile(ClientKind::PushConsumer, &["g"]), None).unwrap();
+        clients.register("c", test_profile(TestClient::PushConsumer, &["g"]), None).unwrap();
         let pause = Duration::from_secs(40);
         let before = Instant::now().checked_sub(pause).unwrap();
         clients.index.lock().by_id.get_mut("c").unwrap().last_seen = before;
@@ -554,7 +555,7 @@ mod tests {
     #[test]
     fn clients_of_other_nodes_do_not_expire_during_a_process_stall() {
         let clients = ClientRegistry::new(Arc::default());
-        clients.register("c", test_profile(ClientKind::Classic, &["g"]), Some(2)).unwrap();
+        clients.register("c", test_profile(TestClient::Remoting, &["g"]), Some(2)).unwrap();
         let pause = sources::HEARTBEAT_TTL;
         let before = Instant::now().checked_sub(pause).unwrap();
         clients.index.lock().by_id.get_mut("c").unwrap().peer_reports.insert(2, before);
@@ -567,15 +568,15 @@ mod tests {
     #[test]
     fn clients_are_indexed_by_group_and_topic_until_removed() {
         let clients = ClientRegistry::new(Arc::default());
-        clients.register("p", test_profile(ClientKind::Producer, &[]), None).unwrap();
+        clients.register("p", test_profile(TestClient::Producer, &[]), None).unwrap();
         clients.record_published_topics("p", ["t".to_owned()]);
-        clients.register("c", test_profile(ClientKind::PushConsumer, &["g"]), None).unwrap();
+        clients.register("c", test_profile(TestClient::PushConsumer, &["g"]), None).unwrap();
         let ids = |group| {
             clients.clients_in_group(group).into_iter().map(|(id, _)| id).collect::<Vec<_>>()
         };
         assert_eq!(ids("g"), ["c"]);
         let changed = clients
-            .register("c", test_profile(ClientKind::PushConsumer, &["h", "i"]), None)
+            .register("c", test_profile(TestClient::PushConsumer, &["h", "i"]), None)
             .unwrap();
         assert_eq!(Vec::from_iter(changed), ["g", "h", "i"]);
         assert_eq!((ids("g").len(), ids("h").len(), ids("i").len()), (0, 1, 1));
@@ -594,14 +595,14 @@ mod tests {
         clients.remove("c");
         assert!(clients.connection_counts().is_empty());
         let index = clients.index.lock();
-        assert_eq!((index.by_topic.0.len(), index.grpc_by_group.0.len()), (0, 0));
+        assert_eq!((index.by_topic.0.len(), index.others_by_group.0.len()), (0, 0));
         assert_eq!(index.profile_bytes.bytes, 0);
     }
 
     #[test]
     fn producer_is_reachable_for_every_topic_up_to_the_limit() {
         let clients = ClientRegistry::new(Arc::default());
-        clients.register("p", test_profile(ClientKind::Producer, &[]), None).unwrap();
+        clients.register("p", test_profile(TestClient::Producer, &[]), None).unwrap();
         clients.record_published_topics("p", (0..TOPICS_MAX).map(|number| number.to_string()));
         let (stream, mut receiver) = mpsc::channel(1);
         clients.stream_opened("p", stream);
@@ -615,7 +616,7 @@ mod tests {
     fn live_clients_are_never_evicted() {
         let clients = ClientRegistry::new(Arc::default());
         let remoting_profile = |bytes: usize| {
-            let mut profile = test_profile(ClientKind::Classic, &["g"]);
+            let mut profile = test_profile(TestClient::Remoting, &["g"]);
             let filter = TopicFilter { expression: "x".repeat(bytes), ..Default::default() };
             profile.groups.get_mut("g").unwrap().filters.insert("t".to_owned(), filter);
             profile
@@ -640,7 +641,7 @@ mod tests {
         let (stream, _receiver) = mpsc::channel(1);
         let connect = |id: &str, address: &str| {
             let address = address.to_owned();
-            let mut profile = Profile { address, ..test_profile(ClientKind::Classic, &["g"]) };
+            let mut profile = Profile { address, ..test_profile(TestClient::Remoting, &["g"]) };
             profile.producer_groups.insert("x".repeat(clients.memory.limits.client_bytes * 2 / 15));
             let is_accepted = clients.register(id, profile, None).is_ok();
             clients.stream_opened(id, stream.clone());

@@ -153,7 +153,7 @@ impl ClientRegistry {
         {
             let index = self.index.lock();
             for group in groups {
-                for (id, client) in index.remoting_members(group) {
+                for (id, client) in index.subscribing_members(group) {
                     for (_, stream) in &client.streams {
                         let target = (id.clone(), client.profile.address.clone(), stream.clone());
                         targets.push((group, target));
@@ -198,7 +198,7 @@ impl ClientRegistry {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ClientKind;
+    use super::super::TestClient;
     use super::super::profile::test_profile;
     use super::*;
 
@@ -208,7 +208,7 @@ mod tests {
         let (stream, _receiver) = mpsc::channel(1);
         for id in 10..50 {
             let id = format!("p{id}");
-            clients.register(&id, test_profile(ClientKind::Producer, &[]), None).unwrap();
+            clients.register(&id, test_profile(TestClient::Producer, &[]), None).unwrap();
             clients.record_published_topics(&id, ["t".to_owned()]);
             clients.stream_opened(&id, stream.clone());
         }
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn remoting_producer_is_reachable_by_group_without_sending() {
         let clients = ClientRegistry::new(Arc::default());
-        let mut producer = test_profile(ClientKind::Classic, &[]);
+        let mut producer = test_profile(TestClient::Remoting, &[]);
         producer.producer_groups.insert("g".to_owned());
         clients.register("p", producer.clone(), None).unwrap();
         let (stream, mut receiver) = mpsc::channel(1);

@@ -7,69 +7,61 @@ use std::net::{IpAddr, SocketAddr};
 use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
 
-/// The type of a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClientKind {
-    /// A gRPC client that sends messages.
-    Producer,
-    /// A gRPC consumer whose SDK receives in the background and calls a listener.
-    PushConsumer,
-    /// A gRPC consumer whose application receives and acknowledges explicitly.
-    SimpleConsumer,
-    /// A gRPC consumer that reads queues by offset and commits its own offsets.
-    PullConsumer,
-    /// A push consumer that subscribes to lite topics.
-    LitePushConsumer,
-    /// A simple consumer that subscribes to lite topics.
-    LiteSimpleConsumer,
-    /// A remoting client, which may be a producer and a consumer at the same time.
-    Classic,
-    /// The callers of the JSON API that receive for one consumer group from one address. They are
-    /// registered only to be listed, and do not affect how other members share the queues.
-    JsonApi,
+/// The behaviour of a client that the broker must take into account. The front end of the client's
+/// protocol sets it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientOptions {
+    /// Whether the client has declared itself a producer, and consumes nothing.
+    pub is_producer: bool,
+    /// Whether the client is a push consumer in all its groups, regardless of [`Member::pushes`].
+    pub always_pushes: bool,
+    /// Whether the client consumes with pop in all its groups, regardless of [`Member::receives`].
+    pub always_pops: bool,
+    /// The client's support for consuming lite topics.
+    pub lite_support: LiteSupport,
+    /// Whether the client reports its subscriptions and, until it pops, divides the queues with the
+    /// other members of its group (client-side rebalancing).
+    pub rebalances: bool,
+    /// Whether the client is alive only while it is connected to a node. Any other client also
+    /// stays alive for a while after each request.
+    pub needs_connection: bool,
+    /// Whether several processes may use the client's ID, so that their heartbeats are merged.
+    pub may_share_id: bool,
+    /// Whether other users may address replies and admin queries to the ID that the client reports.
+    pub is_addressable: bool,
 }
 
-impl ClientKind {
-    /// Returns the name that the admin API shows.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Producer => "PRODUCER",
-            Self::PushConsumer => "PUSH_CONSUMER",
-            Self::SimpleConsumer => "SIMPLE_CONSUMER",
-            Self::PullConsumer => "PULL_CONSUMER",
-            Self::LitePushConsumer => "LITE_PUSH_CONSUMER",
-            Self::LiteSimpleConsumer => "LITE_SIMPLE_CONSUMER",
-            Self::Classic => "REMOTING",
-            Self::JsonApi => "JSON_API",
-        }
-    }
-
-    /// Returns whether the client consumes lite topics.
-    pub fn is_lite(self) -> bool {
-        matches!(self, Self::LitePushConsumer | Self::LiteSimpleConsumer)
-    }
-
-    /// Returns whether this kind of client always consumes with pop instead of pulling from queues.
-    pub(super) fn uses_pop(self) -> bool {
-        !matches!(self, Self::Producer | Self::PullConsumer | Self::Classic | Self::JsonApi)
-    }
+/// The way in which a client consumes lite topics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LiteSupport {
+    /// The client cannot consume lite topics.
+    #[default]
+    Unsupported,
+    /// A response may contain the messages of only one lite topic.
+    OnePerResponse,
+    /// A response may contain the messages of several lite topics.
+    ManyPerResponse,
 }
 
 /// The labels of the connection metrics: consumer group (empty if none), language and protocol.
-pub(crate) type ConnectionLabels = (String, String, &'static str);
+pub(crate) type ConnectionLabels = (String, String, String);
 
 /// The self-reported description of a client.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
-    /// The client's protocol and role.
-    pub kind: ClientKind,
+    /// The name of the client's protocol, such as `grpc`. It is only shown and used as a label.
+    pub protocol: String,
+    /// The name of the client's type, such as `PUSH_CONSUMER`. It is only shown.
+    pub client_type: String,
+    /// The client's behaviour.
+    pub options: ClientOptions,
     /// A recognized language name or `unknown`, because the value is used as a metric label.
     pub language: String,
     /// The `ip:port` of the client's connection.
     pub address: String,
     /// The RocketMQ version number that a remoting client sends in its request headers.
     pub version: i32,
-    /// The library version of a gRPC client.
+    /// The version of the client library, or empty if it is unknown.
     pub release: String,
     /// The client's membership in each of its consumer groups, by group name.
     pub groups: BTreeMap<String, Member>,
@@ -103,6 +95,8 @@ impl Profile {
     /// groups, which may subscribe to thousands of topics.
     pub(super) fn with_groups(&self, groups: BTreeMap<String, Member>) -> Self {
         Self {
+            protocol: self.protocol.clone(),
+            client_type: self.client_type.clone(),
             language: self.language.clone(),
             address: self.address.clone(),
             release: self.release.clone(),
@@ -121,10 +115,9 @@ impl Profile {
 
     /// Returns the sets of metric labels under which this client is counted.
     pub(super) fn connection_labels(&self) -> impl Iterator<Item = ConnectionLabels> {
-        let protocol = if self.kind == ClientKind::Classic { "remoting" } else { "grpc" };
         let no_group = self.groups.is_empty().then(String::new);
         let groups = self.groups.keys().cloned().chain(no_group);
-        groups.map(move |group| (group, self.language.clone(), protocol))
+        groups.map(move |group| (group, self.language.clone(), self.protocol.clone()))
     }
 }
 
@@ -196,11 +189,35 @@ impl TopicFilter {
     }
 }
 
+/// A typical client, for [`test_profile`].
+#[cfg(any(test, feature = "test-util"))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TestClient {
+    /// A client that only sends.
+    Producer,
+    /// A client that always pops.
+    PushConsumer,
+    /// A client with the options of the remoting protocol.
+    Remoting,
+}
+
 /// Returns a test profile that is a member of the given consumer groups.
 #[cfg(any(test, feature = "test-util"))]
-pub fn test_profile(kind: ClientKind, groups: &[&str]) -> Profile {
+pub fn test_profile(client: TestClient, groups: &[&str]) -> Profile {
+    let is_remoting = client == TestClient::Remoting;
     Profile {
-        kind,
+        protocol: if is_remoting { "remoting" } else { "grpc" }.to_owned(),
+        client_type: format!("{client:?}"),
+        options: ClientOptions {
+            is_producer: client == TestClient::Producer,
+            always_pushes: client == TestClient::PushConsumer,
+            always_pops: client == TestClient::PushConsumer,
+            lite_support: LiteSupport::Unsupported,
+            rebalances: is_remoting,
+            needs_connection: is_remoting,
+            may_share_id: is_remoting,
+            is_addressable: is_remoting,
+        },
         language: "JAVA".to_owned(),
         address: String::new(),
         version: 0,

@@ -103,7 +103,7 @@ fn producer_group_hash(name: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ClientKind, ClientRegistry, test_profile};
+    use super::super::{ClientRegistry, TestClient, test_profile};
     use super::*;
 
     #[test]
@@ -111,7 +111,7 @@ mod tests {
         let clients = ClientRegistry::new(Default::default());
         let heartbeat = |address: &str, via_node, groups: &[&str]| {
             let address = address.to_owned();
-            let profile = Profile { address, ..test_profile(ClientKind::Classic, groups) };
+            let profile = Profile { address, ..test_profile(TestClient::Remoting, groups) };
             clients.heartbeat("id", profile, via_node).unwrap();
             clients.profile("id").unwrap().groups.into_keys().collect::<Vec<_>>()
         };

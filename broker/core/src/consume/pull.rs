@@ -653,7 +653,7 @@ impl Pull {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clients::{ClientKind, ConsumeFrom, Member, test_profile};
+    use crate::clients::{ConsumeFrom, Member, TestClient, test_profile};
     use crate::consume::receive::tests::{fill, recreate_topic};
     use crate::consume::{GetOffset, flush_buffered_commits};
     use crate::node::test_util::single_node_fixture;
@@ -679,7 +679,7 @@ mod tests {
 
     /// Registers the caller as a remoting member of the group that uses client-side rebalancing.
     fn join(node: &Node, caller: &RequestContext, group: &str, start: ConsumeFrom) {
-        let mut profile = test_profile(ClientKind::Classic, &[group]);
+        let mut profile = test_profile(TestClient::Remoting, &[group]);
         let member = Member { pushes: true, start, ..Member::default() };
         profile.groups.insert(group.to_owned(), member);
         node.clients.register(&caller.client_key, profile, None).unwrap();

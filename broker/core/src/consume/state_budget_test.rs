@@ -59,6 +59,7 @@ fn receive(group: u32) -> Receive {
         renew: false,
         attempt_hash: 0,
         one_per_message_group: false,
+        message_bytes_max: None,
     }
 }
 

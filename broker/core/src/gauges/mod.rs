@@ -141,7 +141,7 @@ fn write_connections(node: &Node, page: &mut MetricsPage) {
     let mut consumers = Vec::new();
     for ((group, language, protocol), count) in node.clients.connection_counts() {
         if group.is_empty() {
-            let labels = [("language", language.as_str()), ("protocol_type", protocol)];
+            let labels = [("language", language.as_str()), ("protocol_type", protocol.as_str())];
             page.add_gauge("rocketmq_producer_connections", &labels, count as u64);
         } else {
             consumers.push(((group, language, protocol), count as u64));
@@ -154,7 +154,7 @@ fn write_connections(node: &Node, page: &mut MetricsPage) {
         let labels = [
             ("consumer_group", group.as_str()),
             ("language", language.as_str()),
-            ("protocol_type", protocol),
+            ("protocol_type", protocol.as_str()),
             ("is_system", "false"),
         ];
         page.add_gauge("rocketmq_consumer_connections", &labels, count);

@@ -21,5 +21,5 @@ pub(crate) mod transaction;
 pub use self::recall::Recall;
 pub use self::reserve::ReserveSends;
 pub(crate) use self::send::choose_queue;
-pub use self::send::{SendMessages, Stored};
+pub use self::send::{SendMessages, SendOptions, Stored};
 pub use self::transaction::EndTransaction;

@@ -42,24 +42,46 @@ static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
 
 /// A request to store messages in one topic, in order.
 ///
-/// A gRPC message is deduplicated by its message id. A remoting message has a send id instead, and
-/// is deduplicated only if it is a retry (see `produce::retries`). The messages are stored
-/// atomically unless one of them reuses a message id.
+/// A message without a send ID is deduplicated by its message ID. One with a send ID is deduplicated
+/// only if it is a retry (see `compat::send_retries`). The messages are stored atomically unless one
+/// of them reuses a message ID.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SendMessages {
     /// The topic that receives all messages of the request.
     pub topic: String,
-    /// The messages, at least one. Each message's own `topic` field equals `topic`, except that a
-    /// message that a remoting client sends to its group's retry topic names its original topic.
+    /// The messages, at least one. A message for a retry topic may name its original topic in its
+    /// own `topic` field.
     pub messages: Vec<Record>,
-    /// The queue that a remoting client chose, or `None` for a gRPC client. An id that the topic
-    /// does not have is mapped to an existing queue. If this is set, the message type is checked
-    /// only for lite and compacted topics, because remoting clients are unaware of topic types, and
-    /// the rate limit is left to [`ReserveSends`](super::ReserveSends).
+    /// The queue that the client chose, or `None` to let the broker choose. An id that the topic
+    /// does not have is mapped to an existing queue.
     pub queue_id: Option<QueueId>,
     /// The queue id of each message if several remoting requests were merged. Empty otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub queue_ids: Vec<QueueId>,
+    /// The optional checks that the front end requests.
+    #[serde(default, skip_serializing_if = "SendOptions::is_default")]
+    pub options: SendOptions,
+}
+
+/// The checks of a send that depend on the client's protocol. The default enables none of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SendOptions {
+    /// Whether the topic must accept the type of each message. Lite and compacted topics always
+    /// require that.
+    pub checks_message_type: bool,
+    /// Whether the send is charged to the topic's rate limit, and rejected if it exceeds the limit.
+    /// Otherwise the front end must have charged it.
+    pub charges_rate_limit: bool,
+    /// Whether tags and keys must be valid labels, and properties must have no control characters.
+    pub checks_labels: bool,
+    /// Whether each message must name the topic of the request.
+    pub requires_same_topic: bool,
+}
+
+impl SendOptions {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The position at which a message was stored.
@@ -119,6 +141,7 @@ impl BrokerRequest for SendMessages {
             messages: messages.collect(),
             queue_id: self.queue_id,
             queue_ids: self.queue_ids.clone(),
+            options: self.options,
         })
     }
 
@@ -131,13 +154,16 @@ impl BrokerRequest for SendMessages {
         }
         for message in &self.messages {
             check_message(message, || *now_ms, node.config.delay_max)?;
-            match (self.queue_id, message.topic == self.topic) {
-                // `Service` has validated the topic of the request.
-                (Some(_), true) => (),
-                (Some(_), false) => names::validate_topic(&message.topic)
-                    .map_err(|error| RequestError::topic_name(&error))?,
-                (None, true) => check_grpc_fields(message)?,
-                (None, false) => return Err(InvalidMessage::SeveralTopics.into()),
+            // `Service` has validated the topic of the request.
+            if message.topic != self.topic {
+                if self.options.requires_same_topic {
+                    return Err(InvalidMessage::SeveralTopics.into());
+                }
+                names::validate_topic(&message.topic)
+                    .map_err(|error| RequestError::topic_name(&error))?;
+            }
+            if self.options.checks_labels {
+                check_labels(message)?;
             }
         }
         Ok(())
@@ -182,9 +208,9 @@ impl BrokerRequest for SendMessages {
 }
 
 impl SendMessages {
-    /// Creates a send from the messages of a single client request.
+    /// Creates a send from the messages of a single client request, with the default options.
     pub fn new(topic: String, messages: Vec<Record>, queue_id: Option<QueueId>) -> Self {
-        Self { topic, messages, queue_id, queue_ids: Vec::new() }
+        Self { topic, messages, queue_id, queue_ids: Vec::new(), options: SendOptions::default() }
     }
 
     fn record_metrics(&self, node: &Node, topic_id: TopicId, sizes: &[usize], duplicates: u64) {
@@ -292,8 +318,8 @@ pub(crate) fn choose_queue(
     }
 }
 
-/// Checks that the topic accepts the messages, charges those of a gRPC client to its rate limit,
-/// and returns the topic.
+/// Checks that the topic accepts the messages, charges them to its rate limit if requested, and
+/// returns the topic.
 fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord>, RequestError> {
     let name = send.topic.as_str();
     let state = node.state.read();
@@ -302,8 +328,10 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
         return Err(Restriction::TopicNotWritable(name.to_owned()).into());
     }
     let mut types = send.messages.iter().map(|message| message.message_type());
-    let checked = send.queue_id.is_none() || topic.is_lite() || topic.record.settings().compacted();
-    if let Some(message_type) = types.find(|message_type| checked && !topic.accepts(*message_type))
+    let checks_type =
+        send.options.checks_message_type || topic.is_lite() || topic.record.settings().compacted();
+    if let Some(message_type) =
+        types.find(|message_type| checks_type && !topic.accepts(*message_type))
     {
         return Err(RequestError::MessageType {
             topic: name.to_owned(),
@@ -314,7 +342,7 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
     send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
     let topic_id = topic.id();
     let rate_max = topic.record.settings().send_rate_max();
-    if send.queue_id.is_none()
+    if send.options.charges_rate_limit
         && !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len())
     {
         let limit = Limit::SendRate { topic: name.to_owned(), max: rate_max };
@@ -367,12 +395,11 @@ fn check_message(
     check_one_kind(message)
 }
 
-/// Validates the tag, keys and properties against the rules of the gRPC API. These rules do not
-/// apply to remoting clients.
+/// Validates the tag, keys and properties for [`SendOptions::checks_labels`].
 ///
 /// # Errors
 /// Returns the first violation found.
-fn check_grpc_fields(message: &wire::Message) -> Result<(), InvalidMessage> {
+fn check_labels(message: &wire::Message) -> Result<(), InvalidMessage> {
     let mut texts = message.properties.iter().flat_map(|(key, value)| [key, value]);
     if texts.any(|text| has_control_chars(text)) {
         return Err(InvalidMessage::Property);
@@ -453,7 +480,7 @@ mod tests {
             ..Default::default()
         };
         change(&mut message);
-        check_grpc_fields(&message).and_then(|()| check_message(&message, || NOW_MS, DAY)).err()
+        check_labels(&message).and_then(|()| check_message(&message, || NOW_MS, DAY)).err()
     }
 
     #[test]

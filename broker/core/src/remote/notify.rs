@@ -259,7 +259,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::clients::{ClientKind, Profile, test_profile};
+    use crate::clients::{Profile, TestClient, test_profile};
     use crate::node::test_util::single_node_fixture_with;
     use raftmq_state::command::Command;
 
@@ -285,7 +285,7 @@ mod tests {
             let profile = Profile {
                 user: Some(user.to_owned()),
                 producer_groups: ["g".to_owned()].into(),
-                ..test_profile(ClientKind::Classic, &[])
+                ..test_profile(TestClient::Remoting, &[])
             };
             node.clients.register(user, profile, None).unwrap();
             let (stream, receiver) = mpsc::channel(4);

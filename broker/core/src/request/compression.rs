@@ -126,15 +126,6 @@ fn decoder_bytes(encoding: Encoding, bytes: usize) -> usize {
     }
 }
 
-/// A client protocol, which determines the codecs that a consumer supports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// The gRPC API and the JSON API, which support only gzip.
-    Grpc,
-    /// The remoting protocol, which supports all codecs but gzip.
-    Remoting,
-}
-
 /// The cost of converting the messages of one response for a client.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conversion {
@@ -149,8 +140,8 @@ pub struct Conversion {
 }
 
 impl Conversion {
-    /// Computes the cost of converting `records` for a client of `protocol`.
-    pub fn new<'a>(protocol: Protocol, records: impl IntoIterator<Item = &'a Record>) -> Self {
+    /// Computes the cost of converting `records` for a client that can decompress `codecs`.
+    pub fn new<'a>(codecs: &[Encoding], records: impl IntoIterator<Item = &'a Record>) -> Self {
         let mut total = Self::default();
         for record in records {
             total.record_bytes += record.bytes().len();
@@ -158,9 +149,7 @@ impl Conversion {
             total.has_expansion |= record.expansion_bytes() > 0;
             let encoding = record.body_encoding();
             let bytes = record.uncompressed_bytes as usize;
-            if !is_compressed(record)
-                || (encoding == Encoding::Gzip) == (protocol == Protocol::Grpc)
-            {
+            if !is_compressed(record) || codecs.contains(&encoding) {
                 continue;
             }
             total.extra_bytes += bytes;

@@ -331,7 +331,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::clients::{ClientKind, test_profile};
+    use crate::clients::{TestClient, test_profile};
     use crate::consume::{Ack, Pull};
     use crate::log::Record;
     use crate::node::test_util::single_node_fixture;
@@ -554,7 +554,7 @@ mod tests {
         node.wait_for_leadership().await;
         let topic = wire::CreateTopic { name: "t".into(), queue_count: 1, ..Default::default() };
         node.proposer.propose(&raftmq_state::command::Command::CreateTopic(topic)).await.unwrap();
-        node.clients.register("c", test_profile(ClientKind::Classic, &["g"]), None).unwrap();
+        node.clients.register("c", test_profile(TestClient::Remoting, &["g"]), None).unwrap();
         let (stream, mut notifications) = mpsc::channel(1);
         node.clients.stream_opened("c", stream);
         let wait = Duration::from_secs(20);

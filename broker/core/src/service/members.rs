@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Service, execute_with_retry};
-use crate::clients::{ClientKind, FilterLookup, Profile};
+use crate::clients::{FilterLookup, Profile};
 use crate::consume;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
@@ -349,7 +349,7 @@ async fn send_client_list(service: &Service) {
             service.spawn_report(&context, current);
         }
     };
-    let clients = futures::stream::iter(node.clients.local_remoting_clients());
+    let clients = futures::stream::iter(node.clients.connection_bound_clients());
     let reports = clients.map(report_client).buffer_unordered(REGISTRATION_CONCURRENCY);
     reports.collect::<()>().await;
     let arrived = node.dispatchers.confirmed_within(RECENT_DELIVERY_WINDOW);
@@ -406,7 +406,7 @@ impl BrokerRequest for RegisterClient {
             node.clients.begin_client_lists(term);
         }
         let changed = match &self.profile {
-            Some(profile) if profile.kind == ClientKind::Classic => {
+            Some(profile) if profile.options.may_share_id => {
                 node.clients.heartbeat(id, profile.clone(), via_node)?
             }
             Some(profile) => node.clients.register(id, profile.clone(), via_node)?,
@@ -571,7 +571,7 @@ mod tests {
 
     use super::*;
     use crate::clients::notification::Notification;
-    use crate::clients::{ClientKind, test_profile};
+    use crate::clients::{TestClient, test_profile};
     use crate::node::CLIENT_LIST_TIMEOUT;
     use crate::node::test_util::single_node_fixture;
 
@@ -580,7 +580,7 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         let (leaders, leadership) = watch::channel(Leadership::None);
         let node = Node { leadership, ..node };
-        let profile = test_profile(ClientKind::Classic, &["g"]);
+        let profile = test_profile(TestClient::Remoting, &["g"]);
         let changed = node.clients.register("c", profile, None).unwrap();
         let (stream, mut receiver) = mpsc::channel(1);
         node.clients.stream_opened("c", stream);
@@ -603,7 +603,7 @@ mod tests {
     async fn members_are_notified_of_a_group_change_immediately() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let profile = test_profile(ClientKind::Classic, &["g"]);
+        let profile = test_profile(TestClient::Remoting, &["g"]);
         let changed = node.clients.register("c", profile, None).unwrap();
         let (stream, mut receiver) = mpsc::channel(1);
         node.clients.stream_opened("c", stream);
@@ -632,7 +632,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn client_list_timeout_allows_a_new_leader_to_catch_up() {
         let (node, raft, _directory) = single_node_fixture().await;
-        let profile = test_profile(ClientKind::Classic, &["g"]);
+        let profile = test_profile(TestClient::Remoting, &["g"]);
         for context in [client_context(&node, "c", &profile), node_context(&node)] {
             // With a short timeout, registrations would fail while a new leader catches up. It
             // would omit these clients from their groups, and they would release their queues.
@@ -696,7 +696,7 @@ mod tests {
         let (_leaders, leadership) = watch::channel(Leadership::None);
         let service = Service::new(Node { leadership, ..node });
         let context = node_context(&service.node);
-        let profile = test_profile(ClientKind::Classic, &[]);
+        let profile = test_profile(TestClient::Remoting, &[]);
         // The first update stays in flight, because there is no leader.
         for update in [Some(profile.clone()), Some(profile), None] {
             service.spawn_report(&context, update);

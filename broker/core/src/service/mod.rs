@@ -467,6 +467,7 @@ mod tests {
             renew: false,
             attempt_hash: 0,
             one_per_message_group: false,
+            message_bytes_max: None,
         };
         let pull = Pull::for_test(7, wait);
         stop.cancel();

@@ -517,7 +517,7 @@ pub(crate) mod tests {
     use raftmq_proto::ids::{GroupId, TopicId};
 
     use super::*;
-    use crate::clients::{ClientKind, test_profile};
+    use crate::clients::{TestClient, test_profile};
     use crate::dispatch::{new_pop, take_new};
     use crate::node::test_util::single_node_fixture;
 
@@ -756,7 +756,7 @@ pub(crate) mod tests {
         assert_eq!(abandoned_after(2 * UNCONFIRMED_LIMIT_MS), [inherited, unsent]);
 
         // A remoting client without a connection stands in for an owner that has died.
-        let profile = test_profile(ClientKind::Classic, &[]);
+        let profile = test_profile(TestClient::Remoting, &[]);
         node.clients.register("lives", profile, None).unwrap();
         assert_eq!(abandoned_after(2 * RENEWAL_MS), [inherited, unsent]);
         raft.shutdown().await;

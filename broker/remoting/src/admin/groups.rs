@@ -30,7 +30,7 @@ use crate::session::Session;
 use raftmq_admin::handlers::{ATTEMPTS_MAX, run_blocking};
 use raftmq_admin::service::{RequestJson, audit_change};
 use raftmq_core::clients::notification::{ClientQuery, Recipient};
-use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile};
+use raftmq_core::clients::{ConsumeFrom, Member, Profile};
 use raftmq_core::log::clock;
 use raftmq_core::metrics::throughput::ConsumedVolume;
 use raftmq_core::node::Node;
@@ -691,13 +691,14 @@ pub(super) async fn consumers(request: &ClientRequest<'_>) -> Result<String, Rem
     let group = request.field("consumerGroup").to_owned();
     let connected = ListGroupClients { group: group.clone(), producers: false };
     let clients = request.call(&connected).await?;
-    let members =
-        clients.iter().filter_map(|(_, profile)| Some((profile.kind, profile.groups.get(&group)?)));
-    let Some((kind, member)) = members.clone().next() else {
+    let members = clients
+        .iter()
+        .filter_map(|(_, profile)| Some((profile.options, profile.groups.get(&group)?)));
+    let Some((options, member)) = members.clone().next() else {
         let text = format!("consumer group {group} has no connected members");
         return Err(RemotingError::new(codes::CONSUMER_NOT_ONLINE, text));
     };
-    let pushes = member.pushes || kind == ClientKind::PushConsumer;
+    let pushes = member.pushes || options.always_pushes;
     let subscriptions = members.flat_map(|(_, member)| subscriptions(member));
     let subscriptions: serde_json::Map<String, Value> = subscriptions.collect();
     let body = json!({

@@ -12,7 +12,6 @@ use raftmq_proto::raftmq::Encoding;
 use raftmq_raft_store::commit_log::ReadError;
 
 use super::{Delivered, PopAttempt};
-use crate::clients::ClientKind;
 use crate::consume::{QueuedMessage, map_read_error, record_delivery_metrics};
 use crate::dispatch::{FilterResults, IndexEntries};
 use crate::log::{Record, clock};
@@ -28,11 +27,6 @@ const POSTPONE_MARGIN: Duration = Duration::from_millis(165);
 /// The time above which reading the messages of one response counts as slow. A healthy disk may
 /// need up to this long.
 const SLOW_READ_THRESHOLD: Duration = Duration::from_secs(1);
-/// The client languages that accept at most 4 MiB per message, the default of gRPC libraries.
-const LIMITED_LANGUAGES: [&str; 4] = ["DOTNET", "HTTP", "NODE_JS", "RUST"];
-/// The maximum uncompressed record size for clients with the 4 MiB limit. A response adds at least
-/// 100 bytes to the record.
-const LIMITED_MESSAGE_BYTES_MAX: usize = (4 << 20) - 100;
 /// The error text for messages that the object store or a slow disk did not return in time.
 const READ_TIMEOUT_ERROR: &str = "timed out reading messages; retry the receive";
 /// The error text for messages that are readable now but were unreadable during filter evaluation.
@@ -173,18 +167,12 @@ impl PopAttempt<'_> {
     /// Returns whether this message exceeds the client's size limit, which would make the client
     /// drop the whole response.
     fn is_too_large(&self, message: &Record) -> bool {
-        // The remoting protocol has no such limit.
-        if !LIMITED_LANGUAGES.contains(&self.caller.language.as_str())
-            || self.node.clients.kind(&self.caller.client_key) == Some(ClientKind::Classic)
-        {
-            return false;
-        }
+        let Some(bytes_max) = self.receive.message_bytes_max else { return false };
         let mut bytes = message.bytes().len();
         if !matches!(message.body_encoding(), Encoding::Identity | Encoding::Gzip) {
-            // These clients support only gzip, so they get the body uncompressed.
             bytes = bytes - message.body.len() + message.uncompressed_bytes as usize;
         }
-        bytes > LIMITED_MESSAGE_BYTES_MAX
+        bytes > bytes_max
     }
 
     /// Postpones the deliveries in `postponed`. To preserve FIFO order, also removes and postpones

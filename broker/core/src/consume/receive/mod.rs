@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use self::wait::Wakeup;
 use super::{QueuedMessage, check_unrestricted, long_poll_timeout};
-use crate::clients::ClientKind;
+use crate::clients::LiteSupport;
 use crate::dispatch::{DeliveryProgress, Demand, Dispatcher, FilterResults, Selector};
 use crate::node::{Node, remote_consumers};
 use crate::request::{
@@ -77,6 +77,10 @@ pub struct Receive {
     /// continues with the next message of a response after one fails.
     #[serde(rename = "one_of_each_group")]
     pub one_per_message_group: bool,
+    /// The size in bytes of the largest record that the client accepts, if it has a limit. A body
+    /// counts as uncompressed unless its codec is gzip. A larger message is never delivered, and is
+    /// dead-lettered after its last attempt.
+    pub message_bytes_max: Option<usize>,
 }
 
 /// A message that was delivered to a consumer.
@@ -255,7 +259,7 @@ impl Receive {
         let consumer = state.consumer_states.get(&ids);
         let is_lite = topic.is_lite();
         let one_lite_topic = is_lite
-            && self.check_lite_consumer(node, caller)? != Some(ClientKind::LiteSimpleConsumer);
+            && self.check_lite_consumer(node, caller)? != Some(LiteSupport::ManyPerResponse);
         let retry_topic = state.topic(&names::retry_topic(&self.group)).filter(|_| !is_lite);
         Ok(ReceiveTarget {
             ids,
@@ -272,22 +276,22 @@ impl Receive {
     }
 
     /// Checks that the caller is a lite consumer and uses no filter, because lite consumers select
-    /// messages by lite topic name. Returns the caller's kind if it is registered.
+    /// messages by lite topic name. Returns the caller's support if it is registered.
     fn check_lite_consumer(
         &self,
         node: &Node,
         caller: &RequestContext,
-    ) -> Result<Option<ClientKind>, RequestError> {
+    ) -> Result<Option<LiteSupport>, RequestError> {
         if self.filter != Filter::All {
             let text =
                 "lite topics do not support filters; subscribe to lite topics by name instead";
             return Err(RequestError::Filter(text.to_owned()));
         }
-        match node.clients.kind(&caller.client_key) {
-            Some(kind) if !kind.is_lite() => {
+        match node.clients.options(&caller.client_key).map(|options| options.lite_support) {
+            Some(LiteSupport::Unsupported) => {
                 Err(RequestError::OnlyLiteConsumers(self.topic.clone()))
             }
-            kind => Ok(kind),
+            support => Ok(support),
         }
     }
 }
@@ -427,7 +431,6 @@ pub(super) mod tests {
     use raftmq_proto::raftmq::Encoding;
 
     use super::*;
-    use crate::clients::test_profile;
     use crate::log::Record;
     use crate::node::test_util::{
         occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
@@ -480,6 +483,7 @@ pub(super) mod tests {
             renew: false,
             attempt_hash: 0,
             one_per_message_group: false,
+            message_bytes_max: None,
         }
     }
 
@@ -525,18 +529,13 @@ pub(super) mod tests {
             message("large", plain(4 << 20)),
         ];
         fill(&node, false, messages).await;
-        for (group, language, kind, expected) in [
-            ("g", "RUST", ClientKind::SimpleConsumer, vec![0]),
-            ("java", "JAVA", ClientKind::SimpleConsumer, vec![0, 1, 2]),
-            ("classic", "RUST", ClientKind::Classic, vec![0, 1, 2]),
-        ] {
+        for (group, message_bytes_max, expected) in
+            [("g", Some((4 << 20) - 100), vec![0]), ("unlimited", None, vec![0, 1, 2])]
+        {
             let create = wire::CreateGroup { name: group.to_owned(), ..Default::default() };
             node.proposer.propose(&Command::CreateGroup(create)).await.unwrap();
-            node.clients.register(group, test_profile(kind, &[]), None).unwrap();
-            let receive = Receive { group: group.to_owned(), ..receive(32) };
-            let client_key = raftmq_proto::ClientKey::new(None, group);
-            let language = language.to_owned();
-            let caller = RequestContext { client_key, language, ..RequestContext::for_test(&node) };
+            let receive = Receive { group: group.to_owned(), message_bytes_max, ..receive(32) };
+            let caller = RequestContext::for_test(&node);
             let received = receive.handle(&node, &caller).await.unwrap();
             let offsets: Vec<_> =
                 received.iter().map(|delivered| delivered.placed.offset.get()).collect();
