@@ -31,11 +31,9 @@ use tonic::body::Body;
 use tonic::codegen::http;
 
 use crate::limits::TRANSFER_TIMEOUT;
-use crate::quota::{Quota, QuotaPermit, UserId};
-use crate::requests::Requester;
+use crate::quota::{Quota, QuotaPermit, Requester, UserId};
 use crate::response_body::hold_data_until_sent;
 use crate::role::Role;
-use crate::streams::ConnectionStreams;
 
 /// The limit for a connection's cancellation counter, which each cancelled request increments and
 /// each completed request decrements. A client that exceeds it wastes server time and is
@@ -132,6 +130,19 @@ impl ConnectionOwner {
             protected.remove(&self.id);
         }
     }
+}
+
+/// The HTTP/2 streams of one connection.
+#[derive(Default)]
+pub(crate) struct ConnectionStreams {
+    pub(crate) open: AtomicUsize,
+    /// The highest value of `open`, which is the size of the connection's table of streams.
+    pub(crate) slots: AtomicUsize,
+    /// Charges one more slot of the table to the stream budget, and returns whether it fits.
+    /// Dropping the function releases all charged slots.
+    pub(crate) charge_slot: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Whether the table exceeds the budget. Only closing the connection frees it.
+    pub(crate) is_over_budget: AtomicBool,
 }
 
 /// The state that all requests of a connection share.

@@ -31,6 +31,7 @@
 
 mod accept;
 mod authority;
+mod budgeted_service;
 mod connect;
 mod connection;
 mod connection_slots;
@@ -51,6 +52,7 @@ mod tls;
 pub use self::metrics::RejectionLogLimiter;
 pub use accept::{Incoming, Listener};
 pub use authority::{Authority, IssuedCertificate};
+pub use budgeted_service::{AdmissionError, BudgetedService};
 pub use connect::{
     broker_channel, broker_crc_channel, broker_stream, channel, crc_channel, is_loopback, stream,
 };
@@ -60,11 +62,8 @@ pub use handshake::FRAMED_FIRST_BYTE;
 pub use http::serve_http;
 pub use inspect::fetch_certificate_expiry;
 pub use limits::{ConnectionBudget, Limits, TRANSFER_TIMEOUT};
-pub use quota::{Quota, QuotaPermit, UserId};
-pub use requests::{
-    AdmissionError, BudgetedService, BytesByOwner, MemoryUsage, RequestBudget, RequestPermit,
-    Requester, Tenant,
-};
+pub use quota::{BytesByOwner, Quota, QuotaPermit, Requester, Tenant, UserId};
+pub use requests::{MemoryUsage, RequestBudget, RequestPermit};
 pub use response_body::{hold_data_until_sent, hold_until_sent};
 pub use role::{BROKER_NAME, NAME_SERVER_NAME, NODE_NAME, Role};
 pub use streams::{StreamBudget, read_ahead};

@@ -1,12 +1,13 @@
-//! Quotas, which keep a single user from exhausting a shared pool.
+//! The accounts to which resources are charged, and quotas, which keep a single user from
+//! exhausting a shared pool.
 
+use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
 use foldhash::quality::RandomState;
 use parking_lot::Mutex;
-
-use crate::requests::BytesByOwner;
 
 /// The number of items that a user may hold for each item that remains free. A single user can thus
 /// use 80 % of a pool.
@@ -21,6 +22,73 @@ impl UserId {
     pub fn new(name: &str) -> Self {
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
         Self(HASHER.hash_one(name))
+    }
+}
+
+/// The connection and the user to which memory is charged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Requester {
+    /// The client's address, or `None` for a request of the server itself.
+    pub connection: Option<SocketAddr>,
+    /// The user, or `None` if the client has not authenticated.
+    pub user: Option<UserId>,
+}
+
+/// Converts the connection of a client that has not authenticated.
+impl From<Option<SocketAddr>> for Requester {
+    fn from(connection: Option<SocketAddr>) -> Self {
+        Self { connection, user: None }
+    }
+}
+
+impl Requester {
+    /// Returns the party with which the requester shares its allowance.
+    pub fn tenant(&self) -> Tenant {
+        let address = || Tenant::Address(self.connection.map(|address| address.ip()));
+        self.user.map_or_else(address, Tenant::User)
+    }
+}
+
+/// A party that gets a fair share of a server's resources.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Tenant {
+    /// All clients of one user.
+    User(UserId),
+    /// The unauthenticated clients of one IP address, or the server itself.
+    Address(Option<IpAddr>),
+}
+
+/// Byte counts per owner, and their total.
+#[derive(Debug)]
+pub struct BytesByOwner<K> {
+    /// The total number of bytes of all owners.
+    pub bytes: usize,
+    pub(crate) per_owner: HashMap<K, usize, foldhash::fast::RandomState>,
+}
+
+impl<K> Default for BytesByOwner<K> {
+    fn default() -> Self {
+        Self { bytes: 0, per_owner: HashMap::default() }
+    }
+}
+
+impl<K: Clone + Eq + Hash> BytesByOwner<K> {
+    /// Returns the number of bytes that `owner` holds.
+    pub fn get(&self, owner: &K) -> usize {
+        self.per_owner.get(owner).copied().unwrap_or(0)
+    }
+
+    /// Records that an allocation of `owner` changed from `before` to `after` bytes.
+    pub fn update(&mut self, owner: &K, before: usize, after: usize) {
+        self.bytes = self.bytes + after - before;
+        if let Some(owner_bytes) = self.per_owner.get_mut(owner) {
+            *owner_bytes = *owner_bytes + after - before;
+            if *owner_bytes == 0 {
+                self.per_owner.remove(owner);
+            }
+        } else if after > 0 {
+            self.per_owner.insert(owner.clone(), after);
+        }
     }
 }
 

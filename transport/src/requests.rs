@@ -11,67 +11,18 @@
 //! share an IP address, so a new connection must not fail because others have used up the address's
 //! share. It reclaims their provisional memory instead, oldest first; see [`Ledger::reclaim`].
 
-use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
-use std::hash::Hash;
-use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use foldhash::fast::RandomState;
-use hyper::body::{Frame, SizeHint};
-use hyper::{Request, Response};
 use parking_lot::Mutex;
-use tokio::time::Sleep;
-use tonic::Status;
-use tonic::body::Body;
-use tonic::server::NamedService;
-use tower::Service;
 
 use crate::connection_slots::{ConnectionInfo, ConnectionOwner};
-use crate::limits::TRANSFER_TIMEOUT;
-use crate::quota::UserId;
-use crate::streams::{StreamBudget, read_ahead};
+use crate::quota::{BytesByOwner, Requester, Tenant, UserId};
 
 /// The maximum size of a request that may use the reserve.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
-
-/// Byte counts per owner, and their total.
-#[derive(Debug)]
-pub struct BytesByOwner<K> {
-    /// The total number of bytes of all owners.
-    pub bytes: usize,
-    per_owner: HashMap<K, usize, RandomState>,
-}
-
-impl<K> Default for BytesByOwner<K> {
-    fn default() -> Self {
-        Self { bytes: 0, per_owner: HashMap::default() }
-    }
-}
-
-impl<K: Clone + Eq + Hash> BytesByOwner<K> {
-    /// Returns the number of bytes that `owner` holds.
-    pub fn get(&self, owner: &K) -> usize {
-        self.per_owner.get(owner).copied().unwrap_or(0)
-    }
-
-    /// Records that an allocation of `owner` changed from `before` to `after` bytes.
-    pub fn update(&mut self, owner: &K, before: usize, after: usize) {
-        self.bytes = self.bytes + after - before;
-        if let Some(owner_bytes) = self.per_owner.get_mut(owner) {
-            *owner_bytes = *owner_bytes + after - before;
-            if *owner_bytes == 0 {
-                self.per_owner.remove(owner);
-            }
-        } else if after > 0 {
-            self.per_owner.insert(owner.clone(), after);
-        }
-    }
-}
 
 /// A server's memory budget for in-flight requests.
 #[derive(Debug)]
@@ -155,39 +106,6 @@ impl Ledger {
         }
         true
     }
-}
-
-/// The connection and the user to which memory is charged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Requester {
-    /// The client's address, or `None` for a request of the server itself.
-    pub connection: Option<SocketAddr>,
-    /// The user, or `None` if the client has not authenticated.
-    pub user: Option<UserId>,
-}
-
-/// Converts the connection of a client that has not authenticated.
-impl From<Option<SocketAddr>> for Requester {
-    fn from(connection: Option<SocketAddr>) -> Self {
-        Self { connection, user: None }
-    }
-}
-
-impl Requester {
-    /// Returns the party with which the requester shares its allowance.
-    pub fn tenant(&self) -> Tenant {
-        let address = || Tenant::Address(self.connection.map(|address| address.ip()));
-        self.user.map_or_else(address, Tenant::User)
-    }
-}
-
-/// A party that gets a fair share of a server's resources.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Tenant {
-    /// All clients of one user.
-    User(UserId),
-    /// The unauthenticated clients of one IP address, or the server itself.
-    Address(Option<IpAddr>),
 }
 
 /// The memory that requests or responses use, per connection and per tenant.
@@ -364,7 +282,7 @@ impl RequestPermit {
         sibling
     }
 
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.bytes() == 0
     }
 }
@@ -377,161 +295,10 @@ impl Drop for RequestPermit {
     }
 }
 
-/// The reason why a request was rejected while its body was being received.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AdmissionError {
-    /// The server, the connection or its tenant exceeded its memory limit.
-    TooManyBytes,
-    /// The request did not arrive within [`TRANSFER_TIMEOUT`]. Contains the error message.
-    Timeout(String),
-}
-
-/// A callback that creates the permit for a new request.
-type BeginRequest = dyn Fn(Option<&ConnectionInfo>) -> RequestPermit + Send + Sync;
-
-/// A gRPC middleware that charges each request to a memory budget from its first byte until its
-/// response is ready. It adds the [`RequestPermit`] to the request's extensions.
-#[derive(Clone)]
-pub struct BudgetedService<S> {
-    service: S,
-    begin: Arc<BeginRequest>,
-    reject: fn(AdmissionError) -> Status,
-    /// The budget for open streams, and the bytes that each stream of this service counts.
-    streams: Option<(Arc<StreamBudget>, usize)>,
-}
-
-impl<S> BudgetedService<S> {
-    /// Wraps `service`. `begin` creates the permit for each request, and `reject` converts an
-    /// [`AdmissionError`] into the server's gRPC status.
-    pub fn new(
-        service: S,
-        begin: impl Fn(Option<&ConnectionInfo>) -> RequestPermit + Send + Sync + 'static,
-        reject: fn(AdmissionError) -> Status,
-    ) -> Self {
-        Self { service, begin: Arc::new(begin), reject, streams: None }
-    }
-
-    /// Also charges `bytes` to `budget` for each stream until its response has been sent. A stream
-    /// that exceeds the budget fails with `RESOURCE_EXHAUSTED`.
-    pub fn with_stream_budget(self, budget: Arc<StreamBudget>, bytes: usize) -> Self {
-        Self { streams: Some((budget, bytes)), ..self }
-    }
-}
-
-impl<S: NamedService> NamedService for BudgetedService<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S> Service<Request<Body>> for BudgetedService<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-    S::Future: Send + 'static,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // If a node forwarded the request, substitute the original client's address first, so that
-        // limits, ACL policies and logs all see it.
-        ConnectionInfo::apply_forwarded_address(&mut request);
-        let connection = request.extensions().get::<ConnectionInfo>();
-        let stream = self.streams.as_ref().zip(connection);
-        let stream = stream.map(|((budget, bytes), connection)| {
-            budget.open(connection, request.headers(), *bytes)
-        });
-        if matches!(stream, Some(None)) {
-            // This response has no body, so a client cannot make it wait for flow control.
-            let text = "the memory budget for open calls is exhausted; retry with backoff";
-            return Box::pin(std::future::ready(Ok(Status::resource_exhausted(text).into_http())));
-        }
-        let permit = Arc::new((self.begin)(connection));
-        // Only these two RPCs have a stream as their request. Only the first may be idle.
-        let is_streaming = request.uri().path().ends_with("/Telemetry");
-        let is_read_lazily =
-            is_streaming || request.uri().path().ends_with("/ServerReflectionInfo");
-        let reject = self.reject;
-        let mut request = request.map(|body| {
-            let body = if is_read_lazily { read_ahead(body, &permit) } else { body };
-            let permit = permit.clone();
-            Body::new(BudgetedBody { body, permit, reject, is_streaming, timer: None })
-        });
-        request.extensions_mut().insert(permit.clone());
-        let response = self.service.call(request);
-        Box::pin(async move {
-            let response = response.await;
-            drop(permit);
-            match stream.flatten() {
-                Some(stream) => response.map(|response| stream.hold_until_sent(response)),
-                None => response,
-            }
-        })
-    }
-}
-
-/// A request body that charges its bytes to a permit as they arrive, and enforces the transfer
-/// timeout.
-struct BudgetedBody {
-    body: Body,
-    permit: Arc<RequestPermit>,
-    reject: fn(AdmissionError) -> Status,
-    /// Whether the body is a stream of messages, between which the client may be idle indefinitely.
-    is_streaming: bool,
-    /// The timer that runs while a message is incomplete.
-    timer: Option<Pin<Box<Sleep>>>,
-}
-
-impl hyper::body::Body for BudgetedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = Pin::new(&mut self.body).poll_frame(context);
-        match &frame {
-            Poll::Ready(Some(Ok(frame))) => {
-                if !self.permit.add(frame.data_ref().map_or(0, Bytes::len)) {
-                    return Poll::Ready(Some(Err((self.reject)(AdmissionError::TooManyBytes))));
-                }
-            }
-            Poll::Pending if self.is_streaming && self.permit.is_empty() => self.timer = None,
-            Poll::Pending => {
-                let reject = self.reject;
-                let timer = self
-                    .timer
-                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(TRANSFER_TIMEOUT)));
-                let expired = timer.as_mut().poll(context);
-                return expired.map(|()| {
-                    let limit_s = TRANSFER_TIMEOUT.as_secs();
-                    let text = format!("the request did not arrive within {limit_s} s");
-                    Some(Err(reject(AdmissionError::Timeout(text))))
-                });
-            }
-            Poll::Ready(_) => (),
-        }
-        frame
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-
-    use http_body_util::StreamBody;
+    use std::net::SocketAddr;
+    use std::task::Context;
 
     use super::*;
     use crate::connection_slots::ConnectionSlots;
@@ -631,28 +398,6 @@ mod tests {
         large.retain(|request| (0..64).all(|_| request.add(MIB / 16)));
         assert!(large.len() > 25, "{}", large.len());
         assert!(budget.begin(connection(99)).add(MIB / 16));
-    }
-
-    #[tokio::test]
-    async fn only_streaming_requests_may_be_idle_indefinitely() {
-        for is_streaming in [false, true] {
-            let idle_stream = tokio_stream::pending::<Result<Frame<Bytes>, Status>>();
-            let permit = Arc::new(RequestBudget::new(MIB, MIB, 0).begin(None));
-            let body = Body::new(StreamBody::new(idle_stream));
-            let mut budgeted = BudgetedBody {
-                body,
-                permit,
-                reject: |_| Status::cancelled(""),
-                is_streaming,
-                timer: None,
-            };
-            let is_pending = poll_fn(|context| {
-                let frame = hyper::body::Body::poll_frame(Pin::new(&mut budgeted), context);
-                Poll::Ready(frame.is_pending())
-            });
-            assert!(is_pending.await);
-            assert_eq!(budgeted.timer.is_none(), is_streaming);
-        }
     }
 
     #[test]

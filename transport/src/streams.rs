@@ -4,8 +4,7 @@
 //! could otherwise fill the memory with open streams, or with data that no handler has read yet.
 
 use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, StreamBody};
@@ -16,7 +15,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::connection_slots::ConnectionInfo;
+use crate::connection_slots::{ConnectionInfo, ConnectionStreams};
 use crate::requests::{RequestBudget, RequestPermit};
 use crate::response_body::hold_data_until_sent;
 
@@ -32,17 +31,6 @@ const FREE_SLOTS: usize = 32;
 pub struct StreamBudget {
     open: Arc<RequestBudget>,
     tables: Arc<RequestBudget>,
-}
-
-/// The streams of one connection.
-#[derive(Default)]
-pub(crate) struct ConnectionStreams {
-    open: AtomicUsize,
-    /// The highest value of `open`, which is the size of the connection's table of streams.
-    slots: AtomicUsize,
-    table: OnceLock<RequestPermit>,
-    /// Whether the table exceeds the budget. Only closing the connection frees it.
-    pub(crate) is_over_budget: AtomicBool,
 }
 
 /// The charge for one stream, which is released on drop.
@@ -70,8 +58,11 @@ impl StreamBudget {
         let streams = connection.streams();
         let open = streams.open.fetch_add(1, Ordering::Relaxed) + 1;
         if open > FREE_SLOTS && streams.slots.fetch_max(open, Ordering::Relaxed) < open {
-            let table = streams.table.get_or_init(|| self.tables.begin_on(Some(connection)));
-            if !table.add(SLOT_BYTES) {
+            let charge_slot = streams.charge_slot.get_or_init(|| {
+                let table = self.tables.begin_on(Some(connection));
+                Box::new(move || table.add(SLOT_BYTES))
+            });
+            if !charge_slot() {
                 streams.is_over_budget.store(true, Ordering::Relaxed);
             }
         }
