@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
-use raftmq_core::service::discovery;
 use raftmq_env::net;
 use raftmq_proto::raftmq::PortKind;
 use raftmq_proto::remoting::route::PORT_STEP;
@@ -188,8 +187,8 @@ impl Broker {
             remoting_connections,
             stop.clone(),
         ));
-        tasks.spawn(serve_clients(service, client, stop.clone()));
-        let admin_router = server().add_routes(grpc::admin::routes(node.clone()));
+        tasks.spawn(serve_clients(service.clone(), client, stop.clone()));
+        let admin_router = server().add_routes(grpc::admin::routes(&service));
         tasks.spawn(serve_grpc(admin_router, admin, "admin", stop));
         let address_error = |source| listen_error(&config.client_listen, source);
         let client_address = addresses.0.map_err(address_error)?;
@@ -330,23 +329,22 @@ fn server() -> Server {
 
 async fn serve_clients(service: Service, listener: Listener, stop: CancellationToken) {
     let (health, health_service) = tonic_health::server::health_reporter();
-    let node = service.node.clone();
     let health_service = health_service.max_decoding_message_size(INTROSPECTION_BYTES_MAX);
-    let discovery = discovery::server(&node, PortKind::Client);
-    let messaging = AdmissionLayer::new(MessagingService::new(service));
+    let discovery = service.discovery_server(PortKind::Client);
+    let messaging = AdmissionLayer::new(MessagingService::new(service.clone()));
     health.set_serving::<MessagingServiceServer<MessagingService>>().await;
     let mut server = server()
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(16 << 20)
         .add_service(messaging)
-        .add_service(grpc::admin::budgeted(discovery, &node, grpc::STREAM_BYTES))
-        .add_service(grpc::admin::budgeted(health_service, &node, grpc::STREAM_BYTES));
+        .add_service(grpc::admin::budgeted(discovery, &service, grpc::STREAM_BYTES))
+        .add_service(grpc::admin::budgeted(health_service, &service, grpc::STREAM_BYTES));
     if let Ok(reflection) = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(raftmq_proto::DESCRIPTORS)
         .build_v1()
     {
         let reflection = reflection.max_decoding_message_size(INTROSPECTION_BYTES_MAX);
-        let reflection = grpc::admin::budgeted(reflection, &node, REFLECTION_STREAM_BYTES);
+        let reflection = grpc::admin::budgeted(reflection, &service, REFLECTION_STREAM_BYTES);
         server = server.add_service(reflection);
     }
     serve_grpc(server, listener, "client", stop).await;

@@ -4,9 +4,11 @@
 //!   groups, and writes the audit log.
 //! - [`handlers`] executes it, with one module for each kind of resource.
 //! - [`health`] derives the problems of a broker group from the statuses of its nodes.
+//! - [`replica`] reads this node's state for a protocol that has its own admin responses.
 
 pub mod handlers;
 pub mod health;
+pub mod replica;
 #[cfg(test)]
 mod scale_test;
 pub mod service;

@@ -6,25 +6,24 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use crate::STREAM_BYTES;
-use raftmq_admin::service::{AdminGrpcServer, AdminOrigin, AdminService};
+use raftmq_admin::replica::Replica;
+use raftmq_admin::service::{AdminGrpcServer, AdminOrigin};
 use raftmq_core::admission::memory::request_budget_exceeded;
-use raftmq_core::node::Node;
-use raftmq_core::service::discovery;
+use raftmq_core::service::Service;
 
 /// Returns the routes of the admin port.
-pub fn routes(node: Node) -> Routes {
-    let server = AdminGrpcServer::new(AdminService::new(node.clone(), AdminOrigin::AdminPort));
-    let discovery = budgeted(discovery::server(&node, PortKind::Admin), &node, STREAM_BYTES);
-    Routes::new(budgeted(server, &node, STREAM_BYTES)).add_service(discovery)
+pub fn routes(service: &Service) -> Routes {
+    let server =
+        AdminGrpcServer::new(Replica::new(service).into_admin_service(AdminOrigin::AdminPort));
+    let discovery = budgeted(service.discovery_server(PortKind::Admin), service, STREAM_BYTES);
+    Routes::new(budgeted(server, service, STREAM_BYTES)).add_service(discovery)
 }
 
-/// Wraps a service that reports errors as standard gRPC statuses. As in the client API, its requests
+/// Wraps a server that reports errors as standard gRPC statuses. As in the client API, its requests
 /// count against the memory budget and must arrive within a timeout. Each open stream counts
 /// `stream_bytes`.
-pub fn budgeted<S>(service: S, node: &Node, stream_bytes: usize) -> BudgetedService<S> {
-    let requests = node.memory.requests.clone();
-    BudgetedService::new(service, move |on| requests.begin_on(on), admission_error_status)
-        .with_stream_budget(node.memory.streams.clone(), stream_bytes)
+pub fn budgeted<S>(server: S, service: &Service, stream_bytes: usize) -> BudgetedService<S> {
+    service.with_budgets(server, admission_error_status, stream_bytes)
 }
 
 fn admission_error_status(error: AdmissionError) -> Status {
@@ -43,7 +42,7 @@ mod tests {
     use axum::body::Body;
     use bytes::Bytes;
     use tokio_stream::StreamExt;
-    use tonic::codegen::{Service, http};
+    use tonic::codegen::{Service as _, http};
     use tonic::server::NamedService;
 
     use super::*;
@@ -58,7 +57,7 @@ mod tests {
         let body = Body::from_stream(chunks);
         let path = format!("/{}/CreateTopic", AdminGrpcServer::NAME);
         let request = http::Request::post(path).body(body).unwrap();
-        let mut response = routes(node.clone()).call(request);
+        let mut response = routes(&Service::new(node.clone())).call(request);
         assert!(tokio::time::timeout(Duration::from_millis(20), &mut response).await.is_err());
         assert_eq!(node.memory.request_bytes(), 6);
         drop(response);

@@ -25,8 +25,8 @@ use tonic::server::NamedService;
 use crate::codes;
 use crate::messaging::MessagingService;
 use raftmq_core::admission::memory::{RequestPermit, ResponsePermit, request_budget_exceeded};
-use raftmq_core::node::Node;
 use raftmq_core::request::{RequestError, RequestName};
+use raftmq_core::service::Service as BrokerService;
 
 /// The maximum size of a send request in bytes: 16 MiB of messages plus encoding overhead.
 const SEND_BYTES_MAX: usize = 17 << 20;
@@ -44,8 +44,8 @@ type Server = MessagingServiceServer<MessagingService>;
 /// The client API service, wrapped with authentication and per-method size limits.
 #[derive(Clone)]
 pub struct AdmissionLayer {
-    /// The node, in an `Arc` because the HTTP router clones this service for each request.
-    node: Arc<Node>,
+    /// The broker, in an `Arc` because the HTTP router clones this service for each request.
+    broker: Arc<BrokerService>,
     sends: Server,
     lite: Server,
     others: Server,
@@ -54,19 +54,15 @@ pub struct AdmissionLayer {
 impl AdmissionLayer {
     /// Wraps `service` with authentication, size limits and the node's request memory budget.
     pub fn new(service: MessagingService) -> BudgetedService<Self> {
-        let node = Arc::new(service.service.node.clone());
+        let broker = Arc::new(service.service.clone());
         let server = Server::new(service);
         let layer = Self {
-            node,
+            broker: broker.clone(),
             sends: server.clone().max_decoding_message_size(SEND_BYTES_MAX),
             lite: server.clone().max_decoding_message_size(LITE_BYTES_MAX),
             others: server.max_decoding_message_size(REQUEST_BYTES_MAX),
         };
-        let memory = &layer.node.memory;
-        let requests = memory.requests.clone();
-        let streams = memory.streams.clone();
-        BudgetedService::new(layer, move |on| requests.begin_on(on), admission_error_status)
-            .with_stream_budget(streams, STREAM_BYTES)
+        broker.with_budgets(layer, admission_error_status, STREAM_BYTES)
     }
 }
 
@@ -91,7 +87,7 @@ impl Service<http::Request<Body>> for AdmissionLayer {
             Some("SyncLiteSubscription") => self.lite.clone(),
             _ => self.others.clone(),
         };
-        let node = self.node.clone();
+        let broker = self.broker.clone();
         Box::pin(async move {
             let (mut head, mut body) = request.into_parts();
             let headers = &head.headers;
@@ -101,7 +97,7 @@ impl Service<http::Request<Body>> for AdmissionLayer {
             let signed = || SignedRequest::from_headers(headers);
             let access = {
                 let mut access =
-                    pin!(node.authenticate(RequestName::Method("gRPC call"), connection, signed));
+                    pin!(broker.authenticate(RequestName::Method("gRPC call"), connection, signed));
                 match futures::poll!(&mut access) {
                     Poll::Ready(access) => access,
                     // Authentication is throttled, and the body keeps arriving in the meantime.

@@ -60,19 +60,19 @@ pub async fn receive(
         long_polling_timeout: duration(request.wait_ms),
         ..Default::default()
     };
-    let receive = parse_receive(&service.node, &request, caller).await?;
+    let receive = parse_receive(service, &request, caller).await?;
     register_consumer(service, caller, &receive.group);
     let received = service.call(caller, &receive).await?;
     register_consumer(service, caller, &receive.group);
-    let messages = convert(&service.node, caller, received, topic, receive.invisible).await?;
+    let messages = convert(service, caller, received, topic, receive.invisible).await?;
     Ok(wire::ReceiveResponse { messages })
 }
 
 /// Lists the caller as a consumer of `group`. The JSON API has no heartbeats, so the start and the
 /// end of each receive count as one.
 fn register_consumer(service: &Service, caller: &RequestContext, group: &str) {
-    let node = &service.node;
-    if node.group_id(group).is_err() || !node.is_authorized(&caller.access, Resources::group(group))
+    if service.group_id(group).is_err()
+        || !service.is_authorized(&caller.access, Resources::group(group))
     {
         return;
     }

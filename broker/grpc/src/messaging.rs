@@ -22,17 +22,15 @@ use raftmq_core::admission::memory::{
     MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, request_budget_exceeded,
 };
 use raftmq_core::api_types::parse_enum;
-use raftmq_core::consume;
 use raftmq_core::consume::{
     Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
     Position, QueryOffset,
 };
 use raftmq_core::log::Record;
-use raftmq_core::node::{Node, route_topic};
 use raftmq_core::produce::{EndTransaction, Recall, SendMessages, SendOptions, Stored};
 use raftmq_core::request::{
     AuthContext, BrokerRequest, InvalidMessage, RequestContext, RequestError, RequestName,
-    Resources, compression,
+    Resources,
 };
 use raftmq_core::service::Service;
 
@@ -100,7 +98,6 @@ impl MessagingService {
         method: &'static str,
         request: &Request<T>,
     ) -> Result<RequestContext, RequestError> {
-        let node = &self.service.node;
         let metadata = request.metadata();
         let client_id = header(metadata, "x-mq-client-id");
         if client_id.trim().is_empty() {
@@ -111,12 +108,12 @@ impl MessagingService {
         }
         let access = request.extensions().get::<AuthContext>().cloned().unwrap_or_default();
         let client_key = ClientKey::new(access.user.as_deref(), client_id);
-        node.clients.touch(&client_key);
+        self.service.touch_client(&client_key);
         let connection = request.extensions().get::<ConnectionInfo>().map(|info| info.address);
         Ok(RequestContext {
             language: language(metadata).to_owned(),
             namespace: header(metadata, names::NAMESPACE_HEADER).to_owned(),
-            response_permit: node.memory.response_permit_on(connection, &client_key),
+            response_permit: self.service.response_permit(connection, &client_key),
             client_key,
             address: connection.map_or_else(String::new, |address| address.to_string()),
             deadline: Instant::now() + timeout(metadata),
@@ -131,7 +128,7 @@ impl MessagingService {
         &self,
         caller: &Result<RequestContext, RequestError>,
     ) -> Arc<ResponsePermit> {
-        let anonymous = |_: &RequestError| self.service.node.memory.response_permit("", "");
+        let anonymous = |_: &RequestError| self.service.response_permit(None, "");
         caller.as_ref().map_or_else(anonymous, |caller| caller.response_permit.clone())
     }
 
@@ -154,7 +151,7 @@ impl MessagingService {
             Ok(caller) => handler(caller, request.into_inner()).await,
             Err(error) => Err(error),
         };
-        record_outcome(&self.service.node, method, started, result.as_ref().err());
+        record_outcome(&self.service, method, started, result.as_ref().err());
         let response =
             result.unwrap_or_else(|error| A::default().with_status(codes::status(&error)));
         Ok(match permit.reserve_unless_small(response.encoded_len()).await {
@@ -168,11 +165,10 @@ impl MessagingService {
         caller: &RequestContext,
         request: v2::SendMessageRequest,
     ) -> Result<v2::SendMessageResponse, RequestError> {
-        let node = &self.service.node;
         let mut messages = Vec::with_capacity(request.messages.len());
         for sent in request.messages {
             let topic = qualified_name(caller, sent.topic.as_ref());
-            let store_host = &node.config.client_advertise;
+            let store_host = &self.service.config().client_advertise;
             messages.push(message::from_client(sent, topic, &caller.address, store_host)?);
         }
         let is_half = |message: &Record| {
@@ -182,10 +178,10 @@ impl MessagingService {
         // Register the producer for the topic, so that it can receive transaction checks. A check
         // contains the half message, so first verify that the producer may send to the topic.
         if messages.iter().any(is_half) {
-            node.authorize(&caller.access, Resources::topic(&topic))?;
-            node.clients.record_published_topics(&caller.client_key, [topic.clone()]);
+            self.service.authorize(&caller.access, Resources::topic(&topic))?;
+            self.service.record_published_topics(&caller.client_key, vec![topic.clone()]);
         }
-        compression::measure(node, caller, &topic, &mut messages).await?;
+        self.service.measure_compressed(caller, &topic, &mut messages).await?;
         let options = SendOptions {
             checks_message_type: true,
             charges_rate_limit: true,
@@ -241,20 +237,17 @@ impl MessagingService {
         caller: &RequestContext,
         topic: &v2::Resource,
     ) -> Result<(GroupRoute, RouteTopic), RequestError> {
-        let node = &self.service.node;
         let topic = qualified_name(caller, Some(topic));
         let resources = Resources::topic(&topic);
-        node.authorize(&caller.access, resources)?;
+        self.service.authorize(&caller.access, resources)?;
         raftmq_core::service::validate_names(resources)?;
-        if node.may_auto_create(&caller.access, resources) {
+        if self.service.may_auto_create(&caller.access, resources) {
             self.service.ensure_exists(caller, resources).await?;
         }
         self.service.try_catch_up().await;
-        let group = node.route_without_topics();
-        let state = node.state.read();
-        let found =
-            state.topic(&topic).ok_or_else(|| RequestError::TopicNotFound(topic.clone()))?;
-        Ok((group, route_topic(&found.record)))
+        let group = self.service.route_without_topics();
+        let found = self.service.topic_route(&topic);
+        Ok((group, found.ok_or(RequestError::TopicNotFound(topic))?))
     }
 
     async fn heartbeat(
@@ -264,12 +257,12 @@ impl MessagingService {
     ) -> Result<v2::HeartbeatResponse, RequestError> {
         let group = qualified_name(&caller, request.group.as_ref());
         if !group.is_empty() {
-            self.service.node.authorize(&caller.access, Resources::group(&group))?;
+            self.service.authorize(&caller.access, Resources::group(&group))?;
         }
         let kind = ClientKind::from_wire(request.client_type());
         // Some clients do not resend their settings after a node restart. The heartbeat contains
         // enough to register them as alive.
-        let registered = self.service.node.clients.profile(&caller.client_key);
+        let registered = self.service.client_profile(&caller.client_key);
         let reported = || kind.map(|kind| telemetry::profile(&caller, kind, &group));
         let profile = registered.or_else(reported);
         let mut profile = profile.ok_or_else(|| unknown_client(&caller))?;
@@ -282,7 +275,7 @@ impl MessagingService {
         // Without authentication, only a host recorded for the client may terminate it. Record this
         // one, because a heartbeat that a name server forwards comes from another host than the
         // client's settings did.
-        self.service.node.clients.record_host(&caller.client_key, &caller.address);
+        self.service.record_client_host(&caller);
         if !is_producer {
             match self.service.ensure_exists(&caller, Resources::group(&group)).await {
                 // A missing group is reported when the client receives.
@@ -361,13 +354,13 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 }
 
 fn record_outcome(
-    node: &Node,
+    service: &Service,
     method: &'static str,
     started: std::time::Instant,
     error: Option<&RequestError>,
 ) {
     let code = error.map_or("ok", |error| codes::code(error).as_str_name());
-    node.record_request("grpc", method, code, started.elapsed());
+    service.record_request("grpc", method, code, started.elapsed());
     if let Some(error) = error {
         tracing::debug!(method = method, code, reason = %error, "rejected a gRPC request");
     }
@@ -408,7 +401,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let names = [&request.topic, &request.group]
                 .map(|resource| qualified_name(&caller, resource.as_ref()));
             let subject = Resources::topic_and_group(&names[0], &names[1]);
-            self.service.node.authorize(&caller.access, subject)?;
+            self.service.authorize(&caller.access, subject)?;
             raftmq_core::service::validate_names(subject)?;
             let topic = request.topic.clone().unwrap_or_default();
             let (group, found) = self.route(&caller, &topic).await?;
@@ -416,7 +409,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             // in the latest response. Every broker must therefore list all broker groups.
             let request = v2::QueryAssignmentRequest { endpoints: None, ..request };
             let request = Request::from_parts(metadata, Default::default(), request);
-            let mut assignments = self.service.node.cluster_assignments(&request).await?;
+            let mut assignments = self.service.cluster_assignments(&request).await?;
             let mut lists_own_group = false;
             for queue in assignments.iter_mut().filter_map(|one| one.message_queue.as_mut()) {
                 queue.topic = Some(topic.clone());
@@ -470,7 +463,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let mut delivered = None;
             let received = async {
                 let mut caller = caller?;
-                let receive = receive::parse_receive(&service.node, &request, &caller).await?;
+                let receive = receive::parse_receive(&service, &request, &caller).await?;
                 if request.long_polling_timeout.is_none() {
                     caller.deadline -= receive::deadline_margin(caller.remaining(), receive.wait);
                 }
@@ -478,17 +471,17 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 delivered = Some((receive.receipt_handles(&messages), caller.deadline));
                 let queue = request.message_queue.as_ref();
                 let topic = queue.and_then(|queue| queue.topic.clone()).unwrap_or_default();
-                receive::convert(&service.node, &caller, messages, topic, receive.invisible).await
+                receive::convert(&service, &caller, messages, topic, receive.invisible).await
             };
             let received = received.await;
             drop(reservation);
-            record_outcome(&service.node, "receive_message", started, received.as_ref().err());
+            record_outcome(&service, "receive_message", started, received.as_ref().err());
             let responses = receive::receive_responses(received);
             // Once the stream is polled to its end, the connection has taken all messages. Confirm
             // that they were sent, so that the broker may keep extending their invisible time.
             let sent = std::iter::from_fn(move || {
                 let (handles, deadline) = delivered.take()?;
-                consume::confirm_response(&service.node, &handles, deadline);
+                service.confirm_response(&handles, deadline);
                 None
             });
             futures::stream::iter(responses.map(Ok).chain(sent))
@@ -574,14 +567,13 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let request = request.into_inner();
         let pulled = async {
             let caller = caller?;
-            let node = &self.service.node;
-            let pull = receive::parse_pull(node, &request, &caller).await?;
+            let pull = receive::parse_pull(&self.service, &request, &caller).await?;
             let pulled = self.service.pull(&caller, &pull).await?;
             let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
-            receive::convert_pulled(node, &caller, pulled, topic).await
+            receive::convert_pulled(&self.service, &caller, pulled, topic).await
         };
         let pulled = pulled.await;
-        record_outcome(&self.service.node, "pull_message", started, pulled.as_ref().err());
+        record_outcome(&self.service, "pull_message", started, pulled.as_ref().err());
         let responses = receive::pull_responses(pulled);
         Ok(permit.into_response(Box::pin(futures::stream::iter(responses.map(Ok)))))
     }
@@ -692,9 +684,10 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         request: Request<v2::NotifyClientTerminationRequest>,
     ) -> GrpcResult<v2::NotifyClientTerminationResponse> {
         self.handle_unary("notify_client_termination", request, async |caller, _| {
-            let clients = &self.service.node.clients;
             let id = &caller.client_key;
-            if !clients.is_owned_by(id, &caller.address) || !clients.remove(id) {
+            if !self.service.is_client_owned_by(id, &caller.address)
+                || !self.service.remove_client(id)
+            {
                 return Err(unknown_client(&caller));
             }
             self.service.call(&caller, &ClientTermination).await?;
@@ -739,6 +732,7 @@ mod tests {
     use raftmq_proto::v2::messaging_service_server::MessagingService as _;
 
     use super::*;
+    use raftmq_core::node::Node;
     use raftmq_core::node::test_util::single_node_fixture;
     use raftmq_state::command::Command;
 
@@ -892,9 +886,8 @@ mod tests {
             let receive = v2::ReceiveMessageRequest { auto_renew: true, ..Default::default() };
             let request = request(language, receive);
             let caller = service.context("receive_message", &request).unwrap();
-            let receive = receive::parse_receive(&service.service.node, request.get_ref(), &caller)
-                .await
-                .unwrap();
+            let receive =
+                receive::parse_receive(&service.service, request.get_ref(), &caller).await.unwrap();
             assert_eq!(receive.one_per_message_group, expected, "{language}");
             assert_eq!(receive.message_bytes_max.is_some(), language == "DOTNET", "{language}");
         }

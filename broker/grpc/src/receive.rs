@@ -13,11 +13,10 @@ use raftmq_proto::{names, v2};
 use crate::message::duration;
 use crate::{codes, message};
 use raftmq_core::api_types;
-use raftmq_core::api_types::parse_filter;
 use raftmq_core::consume::{Delivered, Pull, Pulled, RESPONSE_MARGIN, Receive};
-use raftmq_core::node::Node;
 use raftmq_core::request::compression::Conversion;
 use raftmq_core::request::{RequestContext, RequestError};
+use raftmq_core::service::Service;
 use raftmq_state::RENEWAL_MS;
 use raftmq_state::command::message_group_hash;
 
@@ -40,7 +39,7 @@ const LIMITED_LANGUAGES: [&str; 4] = ["DOTNET", "HTTP", "NODE_JS", "RUST"];
 const LIMITED_MESSAGE_BYTES_MAX: usize = (4 << 20) - 100;
 
 pub(super) async fn parse_receive(
-    node: &Node,
+    service: &Service,
     request: &v2::ReceiveMessageRequest,
     caller: &RequestContext,
 ) -> Result<Receive, RequestError> {
@@ -50,16 +49,15 @@ pub(super) async fn parse_receive(
     } else {
         invisible_duration(request.invisible_duration, INVISIBLE_MIN)?
     };
-    let requester = caller.response_permit.requester();
     Ok(Receive {
         topic: qualified_name(caller, topic),
         group: qualified_name(caller, request.group.as_ref()),
-        filter: parse_filter(node, requester, request.filter_expression.as_ref()).await?,
+        filter: service.parse_api_filter(caller, request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: match request.long_polling_timeout.and_then(duration) {
             Some(requested) => polling_time(requested, caller)?,
             None => {
-                let request_timeout = node.clients.request_timeout(&caller.client_key);
+                let request_timeout = service.request_timeout(&caller.client_key);
                 default_polling_time(caller.remaining(), request_timeout)
             }
         },
@@ -76,19 +74,18 @@ pub(super) async fn parse_receive(
 }
 
 pub(super) async fn parse_pull(
-    node: &Node,
+    service: &Service,
     request: &v2::PullMessageRequest,
     caller: &RequestContext,
 ) -> Result<Pull, RequestError> {
     let queue = request.message_queue.clone().unwrap_or_default();
     let wait = request.long_polling_timeout.and_then(duration);
-    let requester = caller.response_permit.requester();
     Ok(Pull {
         topic: qualified_name(caller, queue.topic.as_ref()),
         group: qualified_name(caller, request.group.as_ref()),
         queue_id: queue.id.into(),
         offset: request.offset,
-        filter: parse_filter(node, requester, request.filter_expression.as_ref()).await?,
+        filter: service.parse_api_filter(caller, request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: wait.unwrap_or_default().min(POLLING_MAX),
         commit: None,
@@ -161,7 +158,7 @@ pub(super) fn deadline_margin(remaining: Duration, wait: Duration) -> Duration {
 
 /// Converts received messages within the caller's memory budget.
 pub(super) async fn convert(
-    node: &Node,
+    service: &Service,
     caller: &RequestContext,
     messages: Vec<Delivered>,
     topic: v2::Resource,
@@ -173,12 +170,12 @@ pub(super) async fn convert(
         let convert = |delivered| message::delivered(delivered, &topic, invisible);
         messages.into_iter().map(convert).collect()
     };
-    conversion.reserve_and_run(node, &caller.response_permit, convert).await
+    service.reserve_and_convert(conversion, &caller.response_permit, convert).await
 }
 
 /// Converts pulled messages within the caller's memory budget, and returns them with the next offset.
 pub(super) async fn convert_pulled(
-    node: &Node,
+    service: &Service,
     caller: &RequestContext,
     Pulled { messages, next_offset, .. }: Pulled,
     topic: v2::Resource,
@@ -186,7 +183,10 @@ pub(super) async fn convert_pulled(
     let conversion =
         Conversion::new(api_types::CODECS, messages.iter().map(|queued| &queued.message));
     let convert = move || messages.into_iter().map(|one| api_types::queued(one, &topic)).collect();
-    Ok((conversion.reserve_and_run(node, &caller.response_permit, convert).await?, next_offset))
+    Ok((
+        service.reserve_and_convert(conversion, &caller.response_permit, convert).await?,
+        next_offset,
+    ))
 }
 
 /// Returns the response stream of a receive: the status, the messages and the delivery time.

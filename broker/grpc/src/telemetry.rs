@@ -94,10 +94,10 @@ pub(super) fn serve(
                     }
                     // The user was deleted or has a new secret key. End the stream, so that the
                     // client must authenticate again.
-                    None if session.service.node.has_stale_key(&session.caller.access) => return None,
+                    None if session.service.has_stale_key(&session.caller.access) => return None,
                     None => continue,
                 },
-                () = session.service.node.stop.cancelled() => return None,
+                () = session.service.stop().cancelled() => return None,
             };
             match session.handle(command).await {
                 Some(Ok(response)) => {
@@ -156,12 +156,12 @@ impl Session {
         let command = match notification {
             Notification::CheckTransaction { transaction_id, message, .. } => {
                 let topic = Resources::topic(&message.topic);
-                if !self.service.node.is_authorized(&self.caller.access, topic) {
+                if !self.service.is_authorized(&self.caller.access, topic) {
                     return None;
                 }
                 let conversion = Conversion::new(api_types::CODECS, [&*message]);
                 let convert = move || api_types::to_client(*message);
-                let mut message = conversion.run(&self.service.node, permit, convert).await.ok()?;
+                let mut message = self.service.convert(conversion, permit, convert).await.ok()?;
                 if let Some(topic) = &mut message.topic {
                     let namespace = &self.caller.namespace;
                     topic.name = names::without_namespace(namespace, &topic.name).to_owned();
@@ -204,8 +204,7 @@ impl Session {
             let bytes = reservation.bytes();
             reservation.clear();
             if bytes > self.buffer_reservation.as_ref().map_or(0, RequestPermit::bytes) {
-                let requester = self.caller.response_permit.requester();
-                match self.service.node.memory.reserve_decoded(requester, bytes) {
+                match self.service.reserve_decoded(&self.caller, bytes) {
                     Ok(reservation) => self.buffer_reservation = reservation,
                     Err(error) => return Some(Err(Status::resource_exhausted(error.to_string()))),
                 }
@@ -266,7 +265,7 @@ impl Session {
             settings.user_agent.as_ref().map_or_else(String::new, |agent| agent.version.clone());
         self.register(Profile { release, ..profile(&self.caller, kind, &group) }, topics)?;
         let timeout = settings.request_timeout.and_then(crate::message::duration);
-        self.service.node.clients.record_request_timeout(&self.caller.client_key, timeout);
+        self.service.record_request_timeout(&self.caller.client_key, timeout);
         Ok(settings)
     }
 
@@ -275,21 +274,19 @@ impl Session {
         let deadline = Instant::now() + SETTINGS_TIMEOUT;
         let caller = RequestContext { deadline, ..self.caller.clone() };
         self.service.ensure_exists(&caller, Resources::group(group)).await?;
-        let state = self.service.node.state.read();
-        state.group(group).cloned().ok_or_else(|| RequestError::GroupNotFound(group.to_owned()))
+        self.service.group(group)
     }
 
     fn register(&mut self, profile: Profile, topics: Vec<String>) -> Result<(), RequestError> {
         for topic in &topics {
-            self.service.node.authorize(&self.caller.access, Resources::topic(topic))?;
+            self.service.authorize(&self.caller.access, Resources::topic(topic))?;
         }
-        let clients = &self.service.node.clients;
         let client_id = &self.caller.client_key;
         self.service.register_client(&self.caller, profile)?;
         if self.stream.is_none() {
-            self.stream = clients.stream_opened(client_id, self.notifications.clone());
+            self.stream = self.service.attach_stream(client_id, self.notifications.clone());
         }
-        clients.record_published_topics(client_id, topics);
+        self.service.record_published_topics(client_id, topics);
         Ok(())
     }
 }
@@ -297,7 +294,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         if let Some(stream) = self.stream {
-            self.service.node.clients.stream_closed(&self.caller.client_key, stream);
+            self.service.detach_stream(&self.caller.client_key, stream);
         }
     }
 }

@@ -206,11 +206,8 @@ pub(super) async fn serve(
     // close, a send waits until no time is left for a retry, and a pull waits for 30 s.
     connection.reset_unless_shut_down();
     let connection_info = connection.connection_info().clone();
-    let local_address = advertised_address(
-        &service.node.config,
-        broker_index.unwrap_or(0),
-        connection.local_address(),
-    );
+    let local_address =
+        advertised_address(service.config(), broker_index.unwrap_or(0), connection.local_address());
     let (mut reader, mut writer) = tokio::io::split(connection);
     let (notifications, notification_rx) = mpsc::channel(NOTIFICATIONS_MAX);
     let (responses, response_rx) = mpsc::channel(RESPONSES_MAX);
@@ -374,7 +371,7 @@ impl Session {
         let mut idle = pin!(tokio::time::sleep(read_timeout));
         let mut coalescer = SendCoalescer::new(&self, &responses);
         loop {
-            let reservation = self.service.node.memory.requests.begin_on(Some(connection_info));
+            let reservation = self.service.request_permit(Some(connection_info));
             let mut frame = read_buffered_frame(&mut reader, |bytes| reservation.add(bytes))?;
             if frame.is_none() {
                 idle.as_mut().reset(Instant::now() + read_timeout);
@@ -402,7 +399,7 @@ impl Session {
             if !frame.is_response() && request_name(frame.code).lookup_permission().is_some() {
                 // At its connection limit, the listener evicts only connections that are not
                 // protected. With access control, authentication protects a connection.
-                if !self.service.node.config.require_auth {
+                if !self.service.config().require_auth {
                     connection_info.protect_connection();
                 }
                 read_timeout = IDLE_TIMEOUT;
@@ -443,7 +440,7 @@ impl Session {
                 continue;
             }
             let ticket = sequencer.enqueue(&frame);
-            let deadline = Instant::now() + request_timeout(&self.service.node.config, frame.code);
+            let deadline = Instant::now() + request_timeout(&self.service.config, frame.code);
             self.spawn_request(frame, ticket, (permit, reservation), deadline, &responses);
         }
     }
@@ -513,7 +510,7 @@ impl Session {
         }
         // A node that is stopping may have ignored some requests. It skips the graceful shutdown, so
         // that the connection is reset.
-        if self.service.node.stop.is_cancelled() { Ok(()) } else { writer.shutdown().await }
+        if self.service.stop().is_cancelled() { Ok(()) } else { writer.shutdown().await }
     }
 
     /// Handles a request and returns its response, or `None` if no response must be sent.
@@ -580,7 +577,7 @@ impl Session {
             Err(error) => (error.outcome, request.response_with_remark(error.code, error.remark)),
         };
         let name = codes::request_label(request.code);
-        self.service.node.record_request("remoting", name, outcome, started.elapsed());
+        self.service.record_request("remoting", name, outcome, started.elapsed());
         if frame.code != codes::SUCCESS {
             tracing::debug!(
                 code = request.code,
@@ -618,15 +615,15 @@ impl Session {
                 request.body.len()
             )));
         }
-        let node = &self.service.node;
         let name = request_name(request.code);
         let signed = || SignedRequest::from_frame(request);
-        caller.access = node.authenticate(name, self.connection_info.as_ref(), signed).await?;
+        caller.access =
+            self.service.authenticate(name, self.connection_info.as_ref(), signed).await?;
         if caller.client_key.user() != caller.access.user.as_deref() {
             *caller = caller.with_client_id(caller.client_key.id());
         }
         if is_served_without_leader(request.code) {
-            node.confirm_users(&mut caller.access).await?;
+            self.service.confirm_users(&mut caller.access).await?;
         }
         // `END_TRANSACTION` may name its topic without the namespace, so the half message's topic
         // is authorized later instead.
@@ -658,7 +655,7 @@ impl Session {
             Resources { topic: field("b"), group: field("group") },
             Resources { topic: None, group: field("groupName") },
         ];
-        subjects.into_iter().try_for_each(|subject| self.service.node.authorize(access, subject))
+        subjects.into_iter().try_for_each(|subject| self.service.authorize(access, subject))
     }
 
     /// Executes any request that stores no messages.
@@ -668,8 +665,7 @@ impl Session {
         request: &Frame,
     ) -> Result<Frame, RemotingError> {
         let parsed_bytes = if is_send(request.code) { 0 } else { parsed_json_bytes(&request.body) };
-        let requester = caller.response_permit.requester();
-        let _parsed = self.service.node.memory.reserve_decoded(requester, parsed_bytes)?;
+        let _parsed = self.service.reserve_decoded(caller, parsed_bytes)?;
         let request = &ClientRequest { session: self, caller, frame: request };
         // Without boxing, the future of every send would be as large as the largest handler's future.
         Box::pin(dispatch_other(request)).await

@@ -73,7 +73,7 @@ impl Session {
     /// Returns an error if `text` is not a broker name of this broker group and the connection uses
     /// the shared gRPC port.
     pub(super) fn resolve_broker_index(&self, text: &str) -> Result<u32, RemotingError> {
-        let requested = parse_broker_name(&self.service.node.config.broker_group, text);
+        let requested = parse_broker_name(&self.service.config().broker_group, text);
         requested.or(self.broker_index).ok_or_else(|| {
             bad_request(
                 "the request has no broker name; clients older than 5.0 need the dedicated \
@@ -107,7 +107,7 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     }
     let topic = request.field("topic");
     let group = request.field("consumerGroup");
-    let clients = &request.node().clients;
+    let service = request.service();
     let client_id = &*request.caller.client_key;
     let version = request.int_field("subVersion").unwrap_or(0);
     if flags & FLAG_SUBSCRIPTION == 0 {
@@ -115,7 +115,7 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     }
     // The filter comes from a heartbeat, unless the pull includes one or reads a retry topic.
     let local_filter = (flags & FLAG_SUBSCRIPTION == 0 && !topic.starts_with(names::RETRY_PREFIX))
-        .then(|| clients.pull_filter(client_id, group, topic, version));
+        .then(|| service.pull_filter(client_id, group, topic, version));
     let subscription = match &local_filter {
         Some(FilterLookup::Own(filter)) => Some(filter.clone()),
         Some(_) => Some(filter_from_leader(request, version).await?),
@@ -125,8 +125,7 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     let reader = (group != names::TOOLS_GROUP).then(|| request.session.readers.get(key));
     let expression_bytes =
         subscription.as_ref().map_or(0, |subscription| subscription.expression.len());
-    let requester = request.caller.response_permit.requester();
-    let _reservation = request.node().memory.reserve_decoded(requester, expression_bytes)?;
+    let _reservation = request.service().reserve_decoded(request.caller, expression_bytes)?;
     let pull = Pull {
         filter: match &subscription {
             Some(subscription) => {
@@ -166,7 +165,7 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         match &local_filter {
             Some(previous) => {
                 let subscriber = (client_id, group, topic, version);
-                clients.wait_for_filter_change(subscriber, previous.filter()).await;
+                service.wait_for_filter_change(subscriber, previous.filter()).await;
             }
             None => std::future::pending().await,
         }
@@ -205,16 +204,12 @@ pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
 /// Rejects a broadcasting consumer of a group that does not allow it. RocketMQ checks only pulls
 /// without a subscription, which come from push consumers (`PullMessageProcessor`).
 async fn check_broadcasting(request: &ClientRequest<'_>, group: &str) -> Result<(), RequestError> {
-    let node = request.node();
-    let is_disabled = node
-        .state
-        .read()
-        .group(group)
-        .is_some_and(|group| group.settings().broadcasting_disabled());
+    let service = request.service();
+    let is_disabled = service.is_broadcasting_disabled(group);
     // The first pulls of the Go client precede its heartbeat.
     if is_disabled
         && let Some(client_id) = request.session.wait_for_member(group).await
-        && node.clients.is_broadcasting(&client_id, group)
+        && service.is_broadcasting(&client_id, group)
     {
         return Err(Restriction::BroadcastingDisabled(group.to_owned()).into());
     }
@@ -243,9 +238,9 @@ async fn skips_new_queue(request: &ClientRequest<'_>, pull: &Pull) -> Result<boo
         return Ok(request.caller.is_unidentified()
             && request.session.service.is_queue_new_to_client(request.caller, pull).await?);
     };
-    let clients = &request.node().clients;
-    if !clients.is_broadcasting(&client_id, &pull.group)
-        || clients.start_position(&client_id, &pull.group) != Some(ConsumeFrom::Last)
+    let service = request.service();
+    if !service.is_broadcasting(&client_id, &pull.group)
+        || service.start_position(&client_id, &pull.group) != Some(ConsumeFrom::Last)
     {
         return Ok(false);
     }
@@ -259,7 +254,7 @@ fn moved_response(request: &ClientRequest<'_>, pulled: &Pulled) -> Frame {
     let would_forget = request.language == "JAVA"
         && request.version < JAVA_5_2_0
         && request.version != JAVA_4_9_8
-        && request.node().clients.is_broadcasting(&request.caller.client_key, group);
+        && request.service().is_broadcasting(&request.caller.client_key, group);
     let code = if would_forget {
         codes::PULL_RETRY_IMMEDIATELY
     } else {
@@ -303,8 +298,7 @@ pub(super) async fn parse_filter(
 ) -> Result<Filter, RequestError> {
     check_filter_length(expression)?;
     let filter_type = if is_sql { FilterType::Sql } else { FilterType::Tag };
-    let requester = request.caller.response_permit.requester();
-    request.node().workers.parse_filter(requester, filter_type, expression).await
+    request.service().parse_filter(request.caller, filter_type, expression).await
 }
 
 fn check_filter_length(expression: &str) -> Result<(), RequestError> {
@@ -328,7 +322,10 @@ pub(super) async fn transcode<T: Send + 'static>(
         items.iter_mut().map(record).for_each(compression::transcode_gzip);
         items
     };
-    conversion.reserve_and_run(request.node(), &request.caller.response_permit, convert).await
+    request
+        .service()
+        .reserve_and_convert(conversion, &request.caller.response_permit, convert)
+        .await
 }
 
 fn pull_response(request: &ClientRequest<'_>, pull: &Pull, pulled: Pulled) -> Frame {
@@ -374,7 +371,7 @@ pub(super) fn to_record(
         queue_id: RemotingQueue::from_queue_id(queued.queue_id).id,
         physical_offset: position.encode(),
         store_host: session.local_address,
-        cluster: &session.service.node.config.cluster,
+        cluster: &session.service.config().cluster,
     };
     message::to_client(queued, &location)
 }
@@ -406,7 +403,7 @@ pub(super) async fn send_back(request: &ClientRequest<'_>) -> Result<Frame, Remo
     };
     // Check the topic ID in the physical offset: a topic that was deleted and recreated has a new
     // ID, and different messages at the same queue offsets.
-    if !position.candidate_topics(request.node()).contains(&send_back.topic) {
+    if !position.candidate_topics(request.service()).contains(&send_back.topic) {
         return Err(RequestError::Unreadable(position.offset).into());
     }
     request.call(&send_back).await?;
@@ -448,19 +445,19 @@ fn offset_error_response(request: &Frame, error: RemotingError) -> Result<Frame,
 }
 
 async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, RemotingError> {
-    let clients = &request.node().clients;
+    let service = request.service();
     let group = request.field("consumerGroup");
     let mut get = GetOffset {
         topic: request.field("topic").to_owned(),
         group: group.to_owned(),
         queue_id: request.queue()?.queue_id().get().into(),
         may_start_at_first: request.field("setZeroIfNotFound") != "false",
-        start: clients.start_position(&request.caller.client_key, group),
+        start: service.start_position(&request.caller.client_key, group),
     };
     // This is the first request of a consumer, also for its group's retry topic, so the topic and
     // the group may not exist yet. As in RocketMQ, it creates no topic of an application.
     let resources = Resources::topic_and_group(&get.topic, group);
-    if request.node().may_auto_create(&request.caller.access, resources) {
+    if request.service().may_auto_create(&request.caller.access, resources) {
         let topic = resources.topic.filter(|topic| names::is_broker_managed_topic(topic));
         request
             .session
@@ -475,7 +472,7 @@ async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, Remoti
         && get.may_start_at_first
         && let Some(client_id) = request.session.wait_for_member(group).await
     {
-        get.start = clients.start_position(&client_id, group);
+        get.start = service.start_position(&client_id, group);
         return Ok(request.call(&get).await?);
     }
     Ok(offset)
@@ -526,7 +523,7 @@ pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, R
         offset => offset?,
     };
     // A lagging follower may lack a new topic. A pull then counts as not preceded by this query.
-    if let Ok(topic_id) = request.node().topic_id(&query.topic) {
+    if let Ok(topic_id) = request.service().topic_id(&query.topic) {
         request.session.readers.record_query(&query.topic, request.queue()?.queue_id(), topic_id);
     }
     Ok(request.response(codes::SUCCESS).with("offset", offset))
@@ -551,12 +548,12 @@ pub(super) async fn read_by_physical_offset(
 ) -> Result<Vec<u8>, RemotingError> {
     let position = decode_physical_offset(physical_offset)?;
     let topics = match request.field("topic") {
-        "" => position.candidate_topics(request.node()),
+        "" => position.candidate_topics(request.service()),
         topic => vec![topic.to_owned()],
     };
     for topic in topics.into_iter().filter(|topic| request.may_access(topic)) {
         let position = (position.queue_id, position.offset);
-        let body = encode_at(request, &topic, [position]).await?;
+        let body = encode_at(request, &topic, vec![position]).await?;
         if !body.is_empty() {
             return Ok(body);
         }
@@ -569,30 +566,14 @@ pub(super) async fn read_by_physical_offset(
 pub(super) async fn encode_at(
     request: &ClientRequest<'_>,
     topic: &str,
-    positions: impl IntoIterator<Item = (QueueId, QueueOffset)>,
+    positions: Vec<(QueueId, QueueOffset)>,
 ) -> Result<Vec<u8>, RequestError> {
-    let node = request.node();
     let permit = &request.caller.response_permit;
-    let Ok(topic_id) = node.topic_id(topic) else { return Ok(Vec::new()) };
-    let mut entries = Vec::new();
-    let mut bytes = 0;
-    for (queue_id, offset) in positions {
-        let Some(entry) = node.index_entry(topic_id, queue_id, offset).await else { continue };
-        entries.push((queue_id, offset, entry));
-        bytes += entry.decoded_bytes();
-        if bytes >= FOUND_BYTES_MAX {
-            break;
-        }
-    }
-    permit.resize(0);
-    permit.reserve(bytes).await;
-    let read = node.read_all(entries.iter().map(|(.., entry)| entry)).await;
-    let messages = entries.iter().zip(read).filter_map(|((queue_id, offset, entry), record)| {
-        Some(QueuedMessage::new(record.ok()?, *queue_id, *offset, entry))
-    });
-    let messages = messages.collect::<Vec<_>>();
+    let Ok(topic_id) = request.service().topic_id(topic) else { return Ok(Vec::new()) };
+    let (messages, bytes) =
+        request.replica().read_at(topic_id, positions, FOUND_BYTES_MAX, permit).await;
     let messages = transcode(request, messages, |queued| &mut queued.message).await?;
-    let _copy = node.memory.working_permit(bytes);
+    let _copy = request.service().working_permit(bytes);
     Ok(encode_all(request.session, topic, topic_id, &messages))
 }
 
@@ -605,7 +586,11 @@ pub(super) fn record_anonymous_read(request: &ClientRequest<'_>) {
         let group = request.field("consumerGroup");
         let topic = request.field("topic");
         let key = QueueKey::new(group, topic, queue.queue_id());
-        request.node().connections.record_anonymous_read(request.session.connection_id, key);
+        request
+            .service()
+            .node
+            .connections
+            .record_anonymous_read(request.session.connection_id, key);
     }
 }
 
@@ -632,7 +617,7 @@ struct LockBatchBody {
 pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let lock: LockBatchBody = crate::parse_json(&request.body)?;
     let resolve_queue = |queue: &MessageQueue| {
-        request.node().authorize(&request.caller.access, Resources::topic(&queue.topic))?;
+        request.service().authorize(&request.caller.access, Resources::topic(&queue.topic))?;
         let broker_index = request.session.resolve_broker_index(&queue.broker_name)?;
         Ok((queue.topic.clone(), RemotingQueue { broker_index, id: queue.queue_id }.queue_id()))
     };
@@ -640,7 +625,7 @@ pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
         group: lock.consumer_group,
         client_id: request.client_key(&lock.client_id).to_string(),
         connection: LockConnection {
-            node_id: request.node().config.node_id,
+            node_id: request.service().config().node_id,
             broker_index: request.session.broker_index,
             id: request.session.connection_id,
             request_number: request.opaque,

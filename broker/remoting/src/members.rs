@@ -200,7 +200,7 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
     for (group, member) in &groups {
         for topic in member.filters.keys() {
             request
-                .node()
+                .service()
                 .authorize(&request.caller.access, Resources::topic_and_group(topic, group))?;
         }
     }
@@ -220,7 +220,7 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
         request.session;
     let port = (address.as_str(), *broker_index);
     let client_key = request.client_key(&heartbeat.client_id);
-    request.node().connections.identify(*connection_id, port, &client_key, names.iter());
+    request.service().node.connections.identify(*connection_id, port, &client_key, names.iter());
     Ok(request.response(codes::SUCCESS))
 }
 
@@ -360,12 +360,12 @@ fn language(request: &Frame) -> &'static str {
 /// Handles `UNREGISTER_CLIENT` (`UnregisterClientRequestHeader`), which removes one producer or
 /// consumer of a client.
 pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let clients = &request.node().clients;
+    let service = request.service();
     let client_id = request.field("clientID");
     let client_key = request.client_key(client_id);
-    let is_owner = clients.is_owned_by(&client_key, &request.caller.address)
+    let is_owner = service.is_client_owned_by(&client_key, &request.caller.address)
         && !request.session.has_other_client(&client_key);
-    let registered = clients.profile(&client_key).filter(|_| is_owner);
+    let registered = service.client_profile(&client_key).filter(|_| is_owner);
     if let Some(mut profile) = registered {
         profile.groups.remove(request.field("consumerGroup"));
         profile.producer_groups.remove(request.field("producerGroup"));
@@ -383,18 +383,18 @@ pub(super) async fn register_pop_consumer(
     client_id: &str,
     group: &str,
 ) -> Result<(), RemotingError> {
-    let clients = &request.node().clients;
+    let service = request.service();
     let client_key = request.client_key(client_id);
     // The client requests an assignment for each of its topics, but one registration covers all of
     // them.
-    if clients.client_uses_pop(&client_key, group) {
+    if service.client_uses_pop(&client_key, group) {
         return Ok(());
     }
     // The client sends its heartbeat to one node after another, but may send this request to any
     // node, so the heartbeat may not have arrived here yet.
     let registered = async {
         loop {
-            match clients.profile(&client_key) {
+            match service.client_profile(&client_key) {
                 Some(profile) if profile.groups.contains_key(group) => return profile,
                 _ => tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await,
             }
@@ -463,7 +463,7 @@ pub(super) async fn notification(
                 compression::transcode_gzip(&mut message);
                 *message
             };
-            let message = conversion.run(&session.service.node, permit, convert).await.ok()?;
+            let message = session.service.convert(conversion, permit, convert).await.ok()?;
             Some(check_transaction(session, &transaction_id, message, number))
         }
         Notification::MembersChanged(group) => {
@@ -509,7 +509,7 @@ fn check_transaction(
     let topic = message.topic.clone();
     // The producer echoes the physical offset (RocketMQ's commit log offset) in its answer. RaftMQ
     // packs a topic ID and a queue position into that number, and needs only the topic ID here.
-    let topic_id = session.service.node.topic_id(&topic).unwrap_or_default();
+    let topic_id = session.service.topic_id(&topic).unwrap_or_default();
     let stored_ms = message.born_ms.unwrap_or(0);
     let queued = unqueued(message, stored_ms);
     let physical_offset = PhysicalOffset::new(topic_id, QueueId(0), QueueOffset(0)).encode();
@@ -546,7 +546,7 @@ fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
         queue_id: 0,
         physical_offset: 0,
         store_host: session.local_address,
-        cluster: &session.service.node.config.cluster,
+        cluster: &session.service.config().cluster,
     };
     let record = message::to_client(&queued, &location);
     let request = Frame::request(codes::PUSH_REPLY_MESSAGE_TO_CLIENT)

@@ -15,7 +15,7 @@
 //! requests also name it. For the others, every topic whose ID has the same low bits is a
 //! candidate.
 
-use raftmq_core::node::Node;
+use raftmq_core::service::Service;
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 
 const OFFSET_BITS: u32 = 41;
@@ -59,11 +59,8 @@ impl PhysicalOffset {
     }
 
     /// Returns the names of all topics whose IDs match `topic_bits`.
-    pub(super) fn candidate_topics(self, node: &Node) -> Vec<String> {
-        let state = node.state.read();
-        let last = state.topics.last_key_value().map_or(0, |(id, _)| id.get());
-        let ids = (self.topic_bits..=last).step_by(1 << TOPIC_BITS);
-        ids.filter_map(|id| Some(state.topics.get(&TopicId(id))?.record.name.clone())).collect()
+    pub(super) fn candidate_topics(self, service: &Service) -> Vec<String> {
+        service.topic_names_from(TopicId(self.topic_bits), 1 << TOPIC_BITS)
     }
 }
 

@@ -16,7 +16,6 @@ use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::{BROKER_NAME_COUNT, broker_group_of};
 use raftmq_proto::v2;
-use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use serde::Deserialize;
 use serde_json::json;
 use tonic::metadata::MetadataValue;
@@ -29,8 +28,8 @@ use crate::{codes, members, message};
 use raftmq_core::api_types::resource;
 use raftmq_core::consume::{Ack, ChangeInvisible, Delivered, Receive};
 use raftmq_core::log::clock;
-use raftmq_core::node::Node;
 use raftmq_core::request::{Resources, handle};
+use raftmq_core::service::Service;
 
 /// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 32;
@@ -65,9 +64,9 @@ pub(super) async fn query_assignment(request: &ClientRequest<'_>) -> Result<Fram
     let QueryAssignmentBody { topic, consumer_group, client_id } =
         crate::parse_json(&request.body)?;
     let resources = Resources::topic_and_group(&topic, &consumer_group);
-    request.node().authorize(&request.caller.access, resources)?;
+    request.service().authorize(&request.caller.access, resources)?;
     members::register_pop_consumer(request, &client_id, &consumer_group).await?;
-    let names = broker_names(request.node(), &topic, &consumer_group).await;
+    let names = broker_names(request.service(), &topic, &consumer_group).await;
     let assignments = names.into_iter().map(|name| {
         let all = json!({ "topic": topic, "brokerName": name, "queueId": -1 });
         json!({ "messageQueue": all, "mode": "POP", "attachments": null })
@@ -78,10 +77,10 @@ pub(super) async fn query_assignment(request: &ClientRequest<'_>) -> Result<Fram
 
 /// Returns all broker names that serve the topic. Each broker group appears to remoting clients
 /// under `BROKER_NAME_COUNT` names. Other broker groups are discovered through the name servers.
-async fn broker_names(node: &Node, topic: &str, consumer_group: &str) -> BTreeSet<String> {
-    let mut broker_groups = BTreeSet::from([node.config.broker_group.clone()]);
-    for name_server in &node.config.name_servers {
-        let query = Box::pin(query_broker_groups(node, name_server, topic, consumer_group));
+async fn broker_names(service: &Service, topic: &str, consumer_group: &str) -> BTreeSet<String> {
+    let mut broker_groups = BTreeSet::from([service.config().broker_group.clone()]);
+    for name_server in &service.config().name_servers {
+        let query = Box::pin(query_broker_groups(service, name_server, topic, consumer_group));
         match tokio::time::timeout(ROUTE_TIMEOUT, query).await {
             Ok(Ok(others)) => {
                 broker_groups.extend(others);
@@ -99,20 +98,17 @@ async fn broker_names(node: &Node, topic: &str, consumer_group: &str) -> BTreeSe
 
 /// Queries a name server for the broker groups that serve the topic.
 async fn query_broker_groups(
-    node: &Node,
+    service: &Service,
     name_server: &str,
     topic: &str,
     consumer_group: &str,
 ) -> Result<Vec<String>, Status> {
-    let client = node.peers.name_server_channel(name_server).map(MessagingServiceClient::new);
-    let mut client =
-        client.ok_or_else(|| Status::invalid_argument("invalid name server address"))?;
     let topic = Some(resource(topic));
     let group = Some(resource(consumer_group));
     let mut request = Request::new(v2::QueryAssignmentRequest { topic, group, endpoints: None });
     request.metadata_mut().insert("x-mq-client-id", MetadataValue::from_static("broker"));
     let v2::QueryAssignmentResponse { status, assignments } =
-        client.query_assignment(request).await?.into_inner();
+        service.query_name_server(name_server, request).await?;
     if assignments.is_empty() {
         return Err(Status::not_found(status.unwrap_or_default().message));
     }
@@ -141,10 +137,10 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
         one_per_message_group: true,
         message_bytes_max: None,
     };
-    let clients = &request.node().clients;
+    let service = request.service();
     let client_id = &request.caller.client_key;
     let group = &receive.group;
-    if clients.is_member(client_id, group) && !clients.client_uses_pop(client_id, group) {
+    if service.is_member(client_id, group) && !service.client_uses_pop(client_id, group) {
         // The client registered as a pop consumer on the node that answered its assignment request.
         // That node may have failed since, so register the client here too.
         members::register_pop_consumer(request, client_id.id(), group).await?;
@@ -156,7 +152,7 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     let now_ms = clock::now_ms();
     let mut body = Vec::with_capacity(messages.iter().map(bytes).sum());
     let broker_index = request.broker_index().unwrap_or(0);
-    let broker = broker_name(&request.node().config.broker_group, broker_index);
+    let broker = broker_name(&request.service().config().broker_group, broker_index);
     for Delivered { placed, receipt_handle, attempt } in &messages {
         let topic_id =
             handle::decode(receipt_handle).map_or(TopicId(0), |receipt| receipt.topic_id());
@@ -230,13 +226,7 @@ fn topic_and_receipt_handle(
     let receipt = handle::decode(text);
     let receipt =
         receipt.ok_or_else(|| bad_request("extraInfo contains no valid receipt handle"))?;
-    let topic = request
-        .node()
-        .state
-        .read()
-        .topics
-        .get(&receipt.topic_id())
-        .map(|topic| topic.record.name.clone());
+    let topic = request.service().topic_name(receipt.topic_id());
     let topic = topic.filter(|topic| request.may_access(topic));
     Ok((topic.unwrap_or_else(|| request.field("topic").to_owned()), text.to_owned()))
 }

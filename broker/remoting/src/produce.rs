@@ -28,9 +28,7 @@ use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exc
 use raftmq_core::clients::notification::{Notification, Recipient};
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::{EndTransaction, Recall, SendMessages, SendOptions, Stored};
-use raftmq_core::request::{
-    AuthContext, InvalidMessage, RequestContext, RequestError, Resources, compression,
-};
+use raftmq_core::request::{AuthContext, InvalidMessage, RequestContext, RequestError, Resources};
 use raftmq_core::service::validate_names;
 use raftmq_state::NO_OFFSET;
 
@@ -205,7 +203,7 @@ pub(super) fn has_same_user_and_topic(first: &Frame, second: &Frame) -> bool {
 /// dead-letter topic.
 pub(super) fn can_merge(session: &Session, request: &Frame) -> bool {
     let name = SendHeader::new(request).field("topic", "b");
-    !name.starts_with('%') && session.service.node.state.read().topic(name).is_some()
+    !name.starts_with('%') && session.service.topic_id(name).is_ok()
 }
 
 /// Returns the topic of a send and its limit in messages per second, if it has a send rate limit.
@@ -215,7 +213,7 @@ pub(super) fn rate_limit<'a>(session: &Session, request: &'a Frame) -> Option<(&
         return None;
     }
     let name = SendHeader::new(request).field("topic", "b");
-    let rate_max = session.service.node.state.read().topic(name)?.record.settings().send_rate_max();
+    let rate_max = session.service.send_rate_max(name)?;
     (rate_max != 0).then_some((name, rate_max))
 }
 
@@ -300,9 +298,9 @@ async fn validate(
     for message in send.messages.iter().filter(|message| message.topic != send.topic) {
         let request = request_name(codes::PULL_MESSAGE);
         let access = AuthContext { request, ..caller.access.clone() };
-        session.service.node.authorize(&access, Resources::topic(&message.topic))?;
+        session.service.authorize(&access, Resources::topic(&message.topic))?;
     }
-    Ok(compression::measure(&session.service.node, caller, &send.topic, &mut send.messages).await?)
+    Ok(session.service.measure_compressed(caller, &send.topic, &mut send.messages).await?)
 }
 
 /// Takes the next chunk of a batch, limited to the messages and keys that fit in one log entry.
@@ -331,7 +329,7 @@ fn from_client(
     is_dead_letter: bool,
 ) -> Record {
     let born_ms = header.int_field("bornTimestamp", "g");
-    let node_id = session.service.node.config.node_id;
+    let node_id = session.service.config().node_id;
     let [client, node] = &session.address_strings;
     message::from_client(message::IncomingMessage {
         topic: header.field("topic", "b"),
@@ -367,8 +365,8 @@ fn destination_topic(session: &Session, header: &SendHeader<'_>) -> String {
     let topic = header.field("topic", "b");
     let Some(group) = topic.strip_prefix(names::RETRY_PREFIX) else { return topic.to_owned() };
     let group_retries_max = || {
-        let state = session.service.node.state.read();
-        state
+        session
+            .service
             .group(group)
             .map_or(u32::MAX, |group| group.settings().max_attempts().saturating_sub(1))
             .into()
@@ -377,22 +375,11 @@ fn destination_topic(session: &Session, header: &SendHeader<'_>) -> String {
         header.field("maxReconsumeTimes", "l").parse().unwrap_or_else(|_| group_retries_max());
     let retries = header.int_field("reconsumeTimes", "j");
     // Orderly consumers, which lock their queues, do not count the last failed attempt.
-    if retries > retries_max || retries == retries_max && has_locks(session, group) {
+    if retries > retries_max || retries == retries_max && session.service.has_queue_locks(group) {
         names::dead_letter_topic(group)
     } else {
         topic.to_owned()
     }
-}
-
-/// Returns whether any member of the group holds an unexpired queue lock.
-fn has_locks(session: &Session, group: &str) -> bool {
-    let node = &session.service.node;
-    let consumed = node.consumed_topics(group).unwrap_or_default();
-    let locks = node.state.flat_map_in_steps(&consumed, |state, ids| {
-        let locks = &state.consumer_states.get(ids)?.locks;
-        locks.values().any(|lock| lock.until_ms > state.time_ms).then_some(())
-    });
-    !locks.is_empty()
 }
 
 /// Builds the response to a send (`SendMessageResponseHeader`). `message` is the first message of
@@ -450,7 +437,7 @@ fn recall_handle(
     message: &Record,
     handle: &str,
 ) -> String {
-    let name = broker_name(&session.service.node.config.broker_group, queue.broker_index);
+    let name = broker_name(&session.service.config().broker_group, queue.broker_index);
     let due_ms = message.deliver_at_ms.unwrap_or(0);
     URL_SAFE.encode(format!("v1 {} {name} {due_ms} {} {handle}", message.topic, message.message_id))
 }
@@ -481,7 +468,7 @@ pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame
     // omit its namespace.
     let position = request.int_field("commitLogOffset").and_then(PhysicalOffset::decode);
     let mut topics =
-        position.map_or_else(Vec::new, |position| position.candidate_topics(request.node()));
+        position.map_or_else(Vec::new, |position| position.candidate_topics(request.service()));
     topics.retain(|topic| request.may_access(topic));
     let topic = request.field("topic").to_owned();
     if !topic.is_empty() && !topics.contains(&topic) {
@@ -510,9 +497,10 @@ pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, Remoting
     let mut reply = from_client(request.session, None, &header, header.message(), 0, false);
     // Replies are not stored, so they bypass `Service::call`, which checks other sends. A reply can
     // reach any client, so it needs the permission for the reply topic whichever topic it names.
-    let reply_topic = format!("{}{}", request.node().config.cluster, names::REPLY_TOPIC_SUFFIX);
+    let reply_topic =
+        format!("{}{}", request.service().config().cluster, names::REPLY_TOPIC_SUFFIX);
     for topic in [&reply.topic, &reply_topic] {
-        request.node().authorize(&request.caller.access, Resources::topic(topic))?;
+        request.service().authorize(&request.caller.access, Resources::topic(topic))?;
     }
     let property_bytes = header.field("properties", "i").len();
     for (part, bytes, max) in [
@@ -526,7 +514,7 @@ pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, Remoting
         }
     }
     let replies = std::slice::from_mut(&mut reply);
-    compression::measure(request.node(), request.caller, &reply_topic, replies).await?;
+    request.service().measure_compressed(request.caller, &reply_topic, replies).await?;
     let client = reply.properties.get(REPLY_TO_CLIENT).cloned();
     let client = client.ok_or_else(|| bad_request("the reply has no REPLY_TO_CLIENT property"))?;
     let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::now_ms() };
@@ -535,7 +523,7 @@ pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, Remoting
         None => Recipient::WithId { id: client.clone(), group: None },
     };
     let client = ClientKey::id_of(&client).to_owned();
-    let delivered = request.node().notify_in_cluster(&recipient, &notification);
+    let delivered = request.service().notify_client(&recipient, &notification);
     let timed_out = |_| RequestError::Unavailable(format!("timed out locating client {client}"));
     if !tokio::time::timeout_at(request.caller.deadline, delivered).await.map_err(timed_out)? {
         return Err(RequestError::UnknownClient(client).into());

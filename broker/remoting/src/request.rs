@@ -2,8 +2,9 @@
 
 use std::ops::Deref;
 
-use raftmq_core::node::Node;
+use raftmq_admin::replica::Replica;
 use raftmq_core::request::{BrokerRequest, RequestContext, RequestError, Resources};
+use raftmq_core::service::Service;
 use raftmq_proto::ClientKey;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
@@ -27,8 +28,13 @@ impl Deref for ClientRequest<'_> {
 }
 
 impl ClientRequest<'_> {
-    pub(super) fn node(&self) -> &Node {
-        &self.session.service.node
+    pub(super) fn service(&self) -> &Service {
+        &self.session.service
+    }
+
+    /// Returns read access to this node's state and messages, for the requests of admin tools.
+    pub(super) fn replica(&self) -> Replica {
+        Replica::new(self.service())
     }
 
     /// Returns the key of the requesting user's client that has the ID in a field of the request.
@@ -39,7 +45,7 @@ impl ClientRequest<'_> {
     /// Returns whether the request is authorized for `topic`. Use it for a name that the broker has
     /// looked up, which an error message must not reveal.
     pub(super) fn may_access(&self, topic: &str) -> bool {
-        self.node().is_authorized(&self.caller.access, Resources::topic(topic))
+        self.service().is_authorized(&self.caller.access, Resources::topic(topic))
     }
 
     /// Executes a protocol-independent request with the client's permissions and deadline.

@@ -8,19 +8,18 @@ use raftmq_proto::remoting::{Frame, route};
 use crate::codes;
 use crate::codes::RemotingError;
 use crate::request::ClientRequest;
-use raftmq_core::node::route_topic;
 use raftmq_core::request::RequestError;
 
 /// Handles `GET_ROUTEINFO_BY_TOPIC` and returns a `TopicRouteData`.
 pub(super) fn topic_route(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let node = request.node();
+    let service = request.service();
     let name = request.field("topic");
     let format = observe(request);
-    let broker_group = node.route_without_topics();
-    let existing = node.state.read().topic(name).map(|topic| route_topic(&topic.record));
+    let broker_group = service.route_without_topics();
+    let existing = service.topic_route(name);
     let placement = existing.map(|topic| Placement::new(&broker_group, &topic));
     let Some(placement) = placement.or_else(|| Placement::implied(&broker_group, name)) else {
-        node.record_missing_topic(name, &request.caller.address);
+        service.record_missing_topic(name, &request.caller.address);
         return Err(RequestError::TopicNotFound(name.to_owned()).into());
     };
     Ok(request.response(codes::SUCCESS).with_body(route::topic_route_data(&[placement], format)))
@@ -28,7 +27,7 @@ pub(super) fn topic_route(request: &ClientRequest<'_>) -> Result<Frame, Remoting
 
 /// Handles `GET_BROKER_CLUSTER_INFO` and returns a `ClusterInfo` that lists only this broker group.
 pub(super) fn cluster_info(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
-    let broker_group = request.node().route_without_topics();
+    let broker_group = request.service().route_without_topics();
     let body = route::cluster_info(&[&broker_group], observe(request).standard_json);
     Ok(request.response(codes::SUCCESS).with_body(body))
 }

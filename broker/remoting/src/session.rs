@@ -116,7 +116,7 @@ struct UnidentifiedProducer {
 
 impl Drop for UnidentifiedProducer {
     fn drop(&mut self) {
-        self.service.node.clients.remove(&self.id);
+        self.service.remove_client(&self.id);
     }
 }
 
@@ -135,8 +135,8 @@ impl Session {
         Self {
             connection_id: service.node.connections.open(outlet),
             locked_groups: Mutex::default(),
-            held_sends: HeldSends::new(&service.node.memory.limits),
-            readers: Readers::new(service.node.memory.tracked_queues.clone()),
+            held_sends: HeldSends::new(service.memory_limits()),
+            readers: Readers::new(service.tracked_queue_permits()),
             service,
             broker_index,
             connection_info: None,
@@ -158,7 +158,7 @@ impl Session {
 
     /// Returns the deadline of an ordinary request that starts now.
     pub(super) fn request_deadline(&self) -> Instant {
-        Instant::now() + self.service.node.config.remoting_request_timeout
+        Instant::now() + self.service.config().remoting_request_timeout
     }
 
     /// Creates the context for a request on this connection that must complete by `deadline`.
@@ -168,8 +168,7 @@ impl Session {
             Some(identity) => (identity.id.clone(), identity.language.clone()),
             None => (ClientKey::new(None, &address), "unknown".to_owned()),
         };
-        let response_permit =
-            self.service.node.memory.response_permit_on(Some(self.peer_address), &client_key);
+        let response_permit = self.service.response_permit(Some(self.peer_address), &client_key);
         let (namespace, access) = Default::default();
         RequestContext {
             client_key,
@@ -207,12 +206,12 @@ impl Session {
         producer.groups.append(&mut profile.producer_groups);
         profile.producer_groups.clone_from(&producer.groups);
         let profile = profile.owned_by(producer.access.user.as_deref(), producer.access.key_hash);
-        let clients = &self.service.node.clients;
+        let service = &self.service;
         // If the registry is full, the checks wait for another producer.
-        if clients.register(&producer.id, profile, None).is_ok()
-            && !clients.is_connected(&producer.id)
+        if service.register_local_client(&producer.id, profile).is_ok()
+            && !service.is_client_connected(&producer.id)
         {
-            clients.stream_opened(&producer.id, self.notifications.clone());
+            service.attach_stream(&producer.id, self.notifications.clone());
         }
     }
 
@@ -226,12 +225,12 @@ impl Session {
             self.unidentified_producer.lock().as_ref().map(|producer| producer.access.clone());
         let access = self.client.lock().as_ref().map(|identity| identity.access.clone());
         let access = access.or(unidentified).unwrap_or_default();
-        if self.service.node.has_stale_key(&access) {
+        if self.service.has_stale_key(&access) {
             self.close();
             return false;
         }
         let access = AuthContext { request: request_name(codes::END_TRANSACTION), ..access };
-        self.service.node.is_authorized(&access, Resources::topic(topic))
+        self.service.is_authorized(&access, Resources::topic(topic))
     }
 
     /// Passes a response from the client to the task that waits for it.
@@ -243,7 +242,7 @@ impl Session {
             let body = String::from_utf8_lossy(&frame.body).into_owned();
             let response =
                 ClientQueryResponse { code: frame.code, remark: frame.remark.clone(), body };
-            self.service.node.clients.complete_query(responders, frame.opaque, response);
+            self.service.complete_query(responders.collect(), frame.opaque, response);
         }
     }
 
@@ -277,7 +276,7 @@ impl Session {
         let deadline = *self.first_heartbeat_wait.get_or_init(Instant::now) + HEARTBEAT_WAIT;
         loop {
             let id = self.client.lock().as_ref().map(|identity| identity.id.clone());
-            let id = id.filter(|id| self.service.node.clients.is_member(id, group));
+            let id = id.filter(|id| self.service.is_member(id, group));
             if id.is_some() || Instant::now() >= deadline {
                 return id;
             }
@@ -322,10 +321,10 @@ impl Session {
             client.as_ref().is_some_and(|identity| identity.id == *id && identity.stream.is_some());
         // Do not rely on `has_stream` alone: the node's client registry may have dropped the
         // client, and with it the stream, since the stream was opened.
-        if has_stream && self.service.node.clients.is_connected(id) {
+        if has_stream && self.service.is_client_connected(id) {
             return;
         }
-        let stream = self.service.node.clients.stream_opened(id, self.notifications.clone());
+        let stream = self.service.attach_stream(id, self.notifications.clone());
         let id = id.clone();
         let language = language.clone();
         let access = access.clone();
@@ -367,9 +366,9 @@ impl Session {
     /// Detaches a client from this connection, after a disconnect or a change of the client ID.
     fn detach_client(&self, identity: Option<ClientIdentity>) {
         let Some(ClientIdentity { id, stream, .. }) = identity else { return };
-        let clients = &self.service.node.clients;
-        clients.connection_closed(&id, &self.address_strings[0]);
-        if stream.is_some_and(|stream| clients.stream_closed(&id, stream)) {
+        let service = &self.service;
+        service.record_closed_connection(&id, &self.address_strings[0]);
+        if stream.is_some_and(|stream| service.detach_stream(&id, stream)) {
             let caller = RequestContext { client_key: id, ..self.context(self.request_deadline()) };
             self.service.disconnected(&caller);
         }

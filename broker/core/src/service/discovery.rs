@@ -4,6 +4,7 @@ use raftmq_proto::raftmq::discovery_server::{Discovery, DiscoveryServer};
 use raftmq_proto::raftmq::{DiscoverRequest, DiscoverResponse, PortKind};
 use tonic::{Request, Response, Status};
 
+use super::Service;
 use crate::node::Node;
 
 /// The maximum size of a request, which has no fields.
@@ -15,8 +16,14 @@ pub struct DiscoveryService {
     port: PortKind,
 }
 
-/// Returns the service for a port of the given kind.
-pub fn server(node: &Node, port: PortKind) -> DiscoveryServer<DiscoveryService> {
+impl Service {
+    /// Returns the `Discovery` service for a port of the given kind.
+    pub fn discovery_server(&self, port: PortKind) -> DiscoveryServer<DiscoveryService> {
+        server(&self.node, port)
+    }
+}
+
+pub(super) fn server(node: &Node, port: PortKind) -> DiscoveryServer<DiscoveryService> {
     DiscoveryServer::new(DiscoveryService { node: node.clone(), port })
         .max_decoding_message_size(REQUEST_BYTES_MAX)
 }

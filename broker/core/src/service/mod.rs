@@ -13,10 +13,14 @@
 //! read from this node's state calls [`Service::catch_up`] first.
 
 pub(crate) mod access;
+mod authorization;
+mod budgets;
+mod clients;
 pub(crate) mod create;
 pub mod discovery;
 mod forward;
 mod locks;
+mod lookup;
 pub mod members;
 mod peer_port;
 mod permissions;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::remoting::Frame;
@@ -20,25 +20,23 @@ use tonic::{Code, Request};
 use super::topics::data_version;
 use super::{
     MINUTE, RemotingError, TargetBroker, admin_service, catch_up, ignore_not_found,
-    message_queue_json, object_keyed_map, remote_owner, request_for, store_time_before,
+    message_queue_json, object_keyed_map, request_for,
 };
 use crate::codes;
 use crate::codes::bad_request;
 use crate::consume::read_by_physical_offset;
 use crate::request::ClientRequest;
 use crate::session::Session;
-use raftmq_admin::handlers::{ATTEMPTS_MAX, run_blocking};
+use raftmq_admin::handlers::ATTEMPTS_MAX;
+use raftmq_admin::replica::{QueueProgress, Replica};
 use raftmq_admin::service::{RequestJson, audit_change};
 use raftmq_core::clients::notification::{ClientQuery, Recipient};
 use raftmq_core::clients::{ConsumeFrom, Member, Profile};
 use raftmq_core::log::clock;
 use raftmq_core::metrics::throughput::ConsumedVolume;
-use raftmq_core::node::Node;
-use raftmq_core::request::{RequestError, Resources};
+use raftmq_core::request::Resources;
 use raftmq_core::service::members::ListGroupClients;
 use raftmq_core::service::throughput::GetConsumed;
-use raftmq_state as state;
-use raftmq_state::{Queue, QueueCursor};
 
 /// RocketMQ's `SubscriptionGroupConfig`.
 #[derive(Deserialize)]
@@ -173,8 +171,8 @@ pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, Remoti
         settings: Some(settings.clone()),
         validate_only: false,
     };
-    request.node().authorize(&request.caller.access, Resources::group(&config.group_name))?;
-    let find = || request.node().state.read().group(&config.group_name).cloned();
+    request.service().authorize(&request.caller.access, Resources::group(&config.group_name))?;
+    let find = || request.service().group(&config.group_name).ok();
     // Do not try to create an existing group, because the audit log would record a failure.
     let existing = match find() {
         Some(existing) => existing,
@@ -219,11 +217,10 @@ pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, Remoti
 
 /// Handles `GET_ALL_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupWrapper`.
 pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let body = run_blocking(request.node(), |node| {
-        // Read the revision before the groups. If they change in between, the tool sees an outdated
-        // revision and fetches them again.
-        let revision = node.state.read().revision;
-        let groups = node.state.map_groups(Clone::clone);
+    let replica = request.replica();
+    let body = replica.run_blocking(|replica| {
+        let revision = replica.revision();
+        let groups = replica.groups();
         let groups = groups.iter().map(|group| (json!(group.name), group_config_json(group)));
         let version = data_version(revision);
         let groups = object_keyed_map(groups);
@@ -236,10 +233,8 @@ pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, Remot
 
 /// Handles `GET_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupConfig`.
 pub(super) fn config(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let state = request.node().state.read();
-    let name = request.field("group");
-    let group = state.group(name).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))?;
-    Ok(group_config_json(group).to_string())
+    let group = request.service().group(request.field("group"))?;
+    Ok(group_config_json(&group).to_string())
 }
 
 fn group_config_json(group: &wire::GroupRecord) -> Value {
@@ -278,15 +273,6 @@ fn retry_policy(backoff: &wire::Backoff) -> Option<Value> {
         .then(|| json!({ "type": "EXPONENTIAL", "exponentialRetryPolicy": policy }))
 }
 
-/// A consumer group's committed offset in one queue.
-struct QueueProgress {
-    topic_id: TopicId,
-    topic: String,
-    queue_id: QueueId,
-    queue: Queue,
-    offset: QueueOffset,
-}
-
 /// Handles `GET_CONSUME_STATS` and returns a group's `ConsumeStats` for the named topics, or for
 /// all its topics if the request names none.
 pub(super) async fn progress(
@@ -300,7 +286,7 @@ pub(super) async fn progress(
     };
     topics.remove("");
     for topic in &topics {
-        request.node().authorize(&request.caller.access, Resources::topic(topic))?;
+        request.service().authorize(&request.caller.access, Resources::topic(topic))?;
     }
     // The rate of several named topics is approximated by the group's total rate.
     let only_topic = topics.first().copied().filter(|_| topics.len() == 1);
@@ -308,8 +294,13 @@ pub(super) async fn progress(
     let target = target.clone();
     let group = group.to_owned();
     let topics: Vec<String> = topics.into_iter().map(str::to_owned).collect();
-    let read = run_blocking(request.node(), move |node| {
-        Ok(consume_stats_json(node, &throughput, &queue_progress(node, &target, &group, &topics)))
+    let replica = request.replica();
+    let read = replica.run_blocking(move |replica| {
+        Ok(consume_stats_json(
+            replica,
+            &throughput,
+            &queue_progress(replica, &target, &group, &topics),
+        ))
     });
     Ok(read.await?)
 }
@@ -322,29 +313,24 @@ pub(super) async fn time_spans(
 ) -> Result<String, RemotingError> {
     let group = request.field("group").to_owned();
     let topic = request.field("topic").to_owned();
-    request.node().topic_id(&topic)?;
+    request.service().topic_id(&topic)?;
     let target = target.clone();
-    let read = run_blocking(request.node(), move |node| {
+    let replica = request.replica();
+    let read = replica.run_blocking(move |replica| {
         let span = |row: QueueProgress| {
-            let QueueProgress { topic_id, topic, queue_id, queue, offset } = row;
-            // Returns the store time of the first message at or after `from`.
-            let stored_ms = |from: QueueOffset| {
-                let store = node.raft.store();
-                let from = from.max(queue.min);
-                let first = state::first_index_entry(store, topic_id, queue_id, from, queue.max);
-                first.map(|(_, entry)| entry.stored_ms)
-            };
+            let QueueProgress { queue_id, queue, offset, .. } = row;
+            let stored_ms = |from: QueueOffset| replica.store_time_from(&row, from);
             let time = |from| stored_ms(from).map_or(-1, |time_ms| time_ms as i64);
             let delay_ms = stored_ms(offset).map(|time_ms| clock::now_ms().saturating_sub(time_ms));
             json!({
                 "consumeTimeStamp": time(offset.saturating_sub(1)),
                 "delayTime": delay_ms.unwrap_or(0),
                 "maxTimeStamp": time(queue.max.saturating_sub(1)),
-                "messageQueue": message_queue_json(node, &topic, queue_id),
+                "messageQueue": message_queue_json(replica.broker_group(), &row.topic, queue_id),
                 "minTimeStamp": time(queue.min),
             })
         };
-        let rows = queue_progress(node, &target, &group, &[topic]);
+        let rows = queue_progress(replica, &target, &group, &[topic]);
         let spans: Vec<_> = rows.into_iter().map(span).collect();
         Ok(json!({ "consumeTimeSpanSet": spans }).to_string())
     });
@@ -365,15 +351,19 @@ pub(super) async fn consumed(
 
 /// Formats a `ConsumeStats` body. `throughput` is the group's consumption in the last minute. This
 /// blocks, because it reads the state store once per queue.
-fn consume_stats_json(node: &Node, throughput: &ConsumedVolume, rows: &[QueueProgress]) -> String {
+fn consume_stats_json(
+    replica: &Replica,
+    throughput: &ConsumedVolume,
+    rows: &[QueueProgress],
+) -> String {
     let offsets = object_keyed_map(rows.iter().map(|row| {
         let offsets = json!({
             "brokerOffset": row.queue.max,
             "consumerOffset": row.offset,
-            "lastTimestamp": store_time_before(node, row.topic_id, row.queue_id, row.offset),
+            "lastTimestamp": replica.store_time_before(row.topic_id, row.queue_id, row.offset),
             "pullOffset": row.offset,
         });
-        (message_queue_json(node, &row.topic, row.queue_id), offsets)
+        (message_queue_json(replica.broker_group(), &row.topic, row.queue_id), offsets)
     }));
     let per_second = throughput.messages / f64::from(BROKER_NAME_COUNT) / MINUTE.as_secs_f64();
     format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#)
@@ -385,12 +375,13 @@ pub(super) async fn all_progress(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let groups = request.node().state.map_groups(|group| group.name.clone());
+    let groups = request.replica().group_names();
     let query = GetConsumed { groups, topic: None };
     let throughputs = request.call(&query).await?;
     let target = target.clone();
     let address = json!(request.session.local_address.to_string());
-    let read = run_blocking(request.node(), move |node| {
+    let replica = request.replica();
+    let read = replica.run_blocking(move |replica| {
         let mut all = Vec::new();
         let mut total_lag = 0;
         let mut bytes = 0;
@@ -398,13 +389,13 @@ pub(super) async fn all_progress(
             if bytes > ALL_STATS_BYTES_MAX {
                 return Ok(None);
             }
-            let rows = queue_progress(node, &target, &group, &[]);
+            let rows = queue_progress(replica, &target, &group, &[]);
             if rows.is_empty() {
                 continue;
             }
             total_lag +=
                 rows.iter().map(|row| row.queue.max.distance_from(row.offset)).sum::<u64>();
-            let stats = consume_stats_json(node, &throughput, &rows);
+            let stats = consume_stats_json(replica, &throughput, &rows);
             let entry = format!("{{{}:[{stats}]}}", json!(group));
             bytes += entry.len();
             all.push(entry);
@@ -426,64 +417,37 @@ pub(super) async fn all_progress(
 /// the tools query the brokers of all clusters and abort at the first error. Connectors also ask
 /// for the offsets of a group before its first start.
 fn queue_progress(
-    node: &Node,
+    replica: &Replica,
     target: &TargetBroker,
     group: &str,
     topics: &[String],
 ) -> Vec<QueueProgress> {
-    let group_id = node.group_id(group).ok();
-    let topic_ids: Vec<TopicId> = match topics {
-        [] => node.consumed_topics(group).unwrap_or_default().iter().map(|ids| ids.topic).collect(),
-        topics => topics.iter().filter_map(|topic| node.topic_id(topic).ok()).collect(),
-    };
-    node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
-        let Some(topic) = state.topics.get(topic_id) else { return Vec::new() };
-        let consumer =
-            group_id.and_then(|id| state.consumer_states.get(&GroupTopic::new(id, *topic_id)));
-        let row = |(queue_id, queue): (QueueId, Queue)| {
-            let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
-            QueueProgress {
-                topic_id: *topic_id,
-                topic: topic.record.name.clone(),
-                queue_id,
-                queue,
-                offset: cursor.map_or(queue.min, QueueCursor::commit_offset),
-            }
-        };
-        target.queues(topic).map(row).collect()
-    })
+    replica.queue_progress(group, topics, &|queue_id| target.owns(queue_id))
 }
 
 /// Handles `QUERY_TOPICS_BY_CONSUMER` and returns the topics that a group consumes as a
 /// `TopicList`.
 pub(super) fn topics(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     // As in RocketMQ, a group that does not exist consumes no topics.
-    let topics = consumed_topic_names(request.node(), request.field("group")).unwrap_or_default();
+    let topics = request.replica().consumed_topic_names(request.field("group")).unwrap_or_default();
     Ok(json!({ "topicList": topics }).to_string())
-}
-
-fn consumed_topic_names(node: &Node, group: &str) -> Result<Vec<String>, RequestError> {
-    Ok(node.state.flat_map_in_steps(&node.consumed_topics(group)?, |state, ids| {
-        state.topics.get(&ids.topic).map(|topic| topic.record.name.clone())
-    }))
 }
 
 /// Handles `CLONE_GROUP_OFFSET` (`CloneGroupOffsetRequestHeader`), which copies the offsets of
 /// `srcGroup` to `destGroup`, in one topic or in all topics except the retry topic of `srcGroup`.
 /// A request to any broker name copies the offsets in the queues of all names.
 pub(super) async fn clone_offsets(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
-    let node = request.node();
     let source = request.field("srcGroup");
     let group = request.field("destGroup");
-    node.authorize(&request.caller.access, Resources::group(group))?;
-    let mut topics = consumed_topic_names(node, source)?;
+    request.service().authorize(&request.caller.access, Resources::group(group))?;
+    let mut topics = request.replica().consumed_topic_names(source)?;
     match request.field("topic") {
         "" => topics.retain(|topic| !topic.starts_with(names::RETRY_PREFIX)),
         topic => topics = vec![topic.to_owned()],
     }
     request.session.service.ensure_exists(request.caller, Resources::group(group)).await?;
     for topic in topics {
-        let owner = remote_owner(node, &topic).await;
+        let owner = request.replica().remote_owner(&topic).await;
         let to = Some(To::SourceGroup(source.to_owned()));
         let reset = wire::ResetOffsetRequest {
             group: group.to_owned(),
@@ -510,8 +474,8 @@ pub(super) async fn reset(
 ) -> Result<String, RemotingError> {
     let topic = request.field("topic").to_owned();
     // The admin service reports both with one status, but RocketMQ has a response code for each.
-    request.node().topic_id(&topic)?;
-    request.node().group_id(request.field("group"))?;
+    request.service().topic_id(&topic)?;
+    request.service().group_id(request.field("group"))?;
     // `queueId` selects a single queue, and `offset` a position in it. Both are -1 or absent if
     // they are not used.
     let queue_id = request.unsigned_field("queueId").map(|_| request.queue()).transpose()?;
@@ -561,9 +525,9 @@ pub(super) async fn reset(
 
 /// Formats offsets by queue as a `ResetOffsetBody`, which both the tools and the clients read.
 fn offset_table(session: &Session, topic: &str, offsets: &[(QueueId, QueueOffset)]) -> String {
-    let offsets = offsets
-        .iter()
-        .map(|(id, offset)| (message_queue_json(&session.service.node, topic, *id), json!(offset)));
+    let offsets = offsets.iter().map(|(id, offset)| {
+        (message_queue_json(&session.service.config().broker_group, topic, *id), json!(offset))
+    });
     format!(r#"{{"offsetTable":{}}}"#, object_keyed_map(offsets))
 }
 
@@ -571,7 +535,7 @@ fn offset_table(session: &Session, topic: &str, offsets: &[(QueueId, QueueOffset
 /// objects as map keys.
 fn offset_list(session: &Session, topic: &str, offsets: &[(QueueId, QueueOffset)]) -> String {
     let offsets = offsets.iter().map(|(id, offset)| {
-        let mut queue = message_queue_json(&session.service.node, topic, *id);
+        let mut queue = message_queue_json(&session.service.config().broker_group, topic, *id);
         queue["offset"] = json!(offset);
         queue
     });
@@ -609,12 +573,13 @@ pub(super) async fn forward_to_client(
         ClientQuery { code: request.code, fields: without_credentials(&request.fields), body };
     let group = Some(request.field("consumerGroup").to_owned());
     let recipient = Recipient::WithId { id: client_id.to_owned(), group };
-    let response = request.node().query_client(&recipient, &forwarded).await.ok_or_else(|| {
-        let text = format!(
-            "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
-        );
-        RemotingError::new(codes::CONSUMER_NOT_ONLINE, text)
-    })?;
+    let response =
+        request.service().query_client(&recipient, &forwarded).await.ok_or_else(|| {
+            let text = format!(
+                "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
+            );
+            RemotingError::new(codes::CONSUMER_NOT_ONLINE, text)
+        })?;
     Ok(request.response_with_remark(response.code, response.remark).with_body(response.body))
 }
 
@@ -632,7 +597,7 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
         Ok(message) => {
             // The client passes this broker name to its listener, as part of the message's queue.
             let name = broker_name(
-                &request.node().config.broker_group,
+                &request.service().config().broker_group,
                 request.broker_index().unwrap_or(0),
             );
             let frame = &request.frame.clone().with("brokerName", name);
@@ -642,7 +607,7 @@ pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Fram
     };
     let description = RequestJson::from_fields(&without_credentials(&request.fields));
     let error = result.as_ref().err().map(|error| error.remark.as_str());
-    request.node().admit_change(&request.caller.access).await;
+    request.service().admit_change(&request.caller.access).await;
     audit_change(&request.caller.access, &description, error);
     result
 }

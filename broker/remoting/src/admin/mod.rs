@@ -19,7 +19,7 @@ mod users;
 
 use std::time::Duration;
 
-use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
@@ -33,10 +33,7 @@ use crate::permissions::request_name;
 use crate::request::ClientRequest;
 use crate::{codes, consume};
 use raftmq_admin::service::{AdminOrigin, AdminService};
-use raftmq_core::log::clock;
-use raftmq_core::node::Node;
-use raftmq_state as state;
-use raftmq_state::{Queue, Topic};
+use raftmq_state::Queue;
 
 /// The window over which the tools expect rates.
 const MINUTE: Duration = Duration::from_secs(60);
@@ -122,14 +119,6 @@ async fn catch_up(request: &ClientRequest<'_>) -> Result<(), RemotingError> {
     Ok(request.session.service.catch_up(request.caller.deadline).await?)
 }
 
-/// Returns the name of the other broker group that stores `topic`, or `None` if this group has the
-/// topic or no group does. A FIFO or compacted topic exists in only one broker group, but the tools
-/// send changes to any of them.
-async fn remote_owner(node: &Node, topic: &str) -> Option<String> {
-    let is_local = node.state.read().topic(topic).is_some_and(Topic::is_local);
-    if is_local { None } else { node.ordered_topic_owner(topic).await }
-}
-
 /// Wraps an admin message in a request for the broker group `owner`, or for this group if `None`.
 fn request_for<T>(owner: Option<&str>, message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -159,7 +148,7 @@ struct TargetBroker {
 impl TargetBroker {
     fn from_request(request: &ClientRequest<'_>) -> Result<Self, RemotingError> {
         let index = request.broker_index()?;
-        Ok(Self { index, name: broker_name(&request.node().config.broker_group, index) })
+        Ok(Self { index, name: broker_name(&request.service().config().broker_group, index) })
     }
 
     /// Returns this broker name's share of a broker group total. The tools add up the shares of all
@@ -168,20 +157,27 @@ impl TargetBroker {
         (total + u64::from(self.index)) / u64::from(BROKER_NAME_COUNT)
     }
 
-    /// Returns the topic's queues that belong to this broker name, with their topic-wide IDs. The
-    /// tools see different IDs, which start at 0 for each broker name.
-    fn queues(&self, topic: &Topic) -> impl Iterator<Item = (QueueId, Queue)> {
-        let owned = QueueId::all()
-            .zip(&topic.queues)
-            .filter(|(id, _)| RemotingQueue::from_queue_id(*id).broker_index == self.index);
-        owned.map(|(id, queue)| (id, *queue))
+    /// Returns whether the queue with this topic-wide ID belongs to this broker name. The tools see
+    /// different IDs, which start at 0 for each broker name.
+    fn owns(&self, queue_id: QueueId) -> bool {
+        RemotingQueue::from_queue_id(queue_id).broker_index == self.index
+    }
+
+    /// Returns those of a topic's `queues` that belong to this broker name, with their topic-wide IDs.
+    fn queues(&self, queues: &[Queue]) -> Vec<(QueueId, Queue)> {
+        QueueId::all().zip(queues.iter().copied()).filter(|(id, _)| self.owns(*id)).collect()
+    }
+
+    /// Returns how many queues belong to this broker name, of a topic with `total` queues.
+    fn queue_count(&self, total: usize) -> usize {
+        QueueId::all().take(total).filter(|id| self.owns(*id)).count()
     }
 }
 
 /// Returns the JSON form of a queue (`MessageQueue` in RocketMQ).
-fn message_queue_json(node: &Node, topic: &str, queue_id: QueueId) -> Value {
+fn message_queue_json(broker_group: &str, topic: &str, queue_id: QueueId) -> Value {
     let queue = RemotingQueue::from_queue_id(queue_id);
-    let name = broker_name(&node.config.broker_group, queue.broker_index);
+    let name = broker_name(broker_group, queue.broker_index);
     json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
 }
 
@@ -211,7 +207,7 @@ fn object_keyed_map(entries: impl IntoIterator<Item = (Value, Value)>) -> String
 
 /// Returns the admin service, acting with the requesting client's permissions.
 fn admin_service(request: &ClientRequest<'_>) -> AdminService {
-    AdminService::new(request.node().clone(), AdminOrigin::Client(request.caller.access.clone()))
+    request.replica().into_admin_service(AdminOrigin::Client(request.caller.access.clone()))
 }
 
 /// Converts the result of a deletion, treating "not found" as success. The tools send the request
@@ -221,38 +217,6 @@ fn ignore_not_found<T>(outcome: Result<Response<T>, Status>) -> Result<String, R
         Err(status) if status.code() != Code::NotFound => Err(status.into()),
         _ => Ok(String::new()),
     }
-}
-
-/// Returns the store time of the message before `offset` as Unix time in milliseconds, or 0 if
-/// there is no such message.
-fn store_time_before(
-    node: &Node,
-    topic_id: TopicId,
-    queue_id: QueueId,
-    offset: QueueOffset,
-) -> u64 {
-    let last = offset.get().checked_sub(1).map(QueueOffset);
-    let entry =
-        last.and_then(|last| state::index_entry(node.raft.store(), topic_id, queue_id, last));
-    entry.map_or(0, |entry| entry.stored_ms)
-}
-
-/// Counts the messages before offset `end` that were stored within the last `period`.
-fn count_recent(
-    node: &Node,
-    topic_id: TopicId,
-    queue_id: QueueId,
-    queue: Queue,
-    end: QueueOffset,
-    period: Duration,
-) -> u64 {
-    let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
-    // An idle queue costs only a single index lookup.
-    if store_time_before(node, topic_id, queue_id, queue.max) < since_ms {
-        return 0;
-    }
-    let begin = state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms);
-    end.distance_from(begin)
 }
 
 /// Runs the admin JSON body parsers on `body`, for `raftmq_broker::fuzzing::json_body`.

@@ -5,26 +5,22 @@
 
 use std::time::Duration;
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAME_COUNT;
-use raftmq_raft_store::state::StateStore;
 use raftmq_transport::Tls;
 use serde_json::{Value, json};
 
-use super::{MINUTE, RemotingError, TargetBroker, count_recent, groups};
+use super::{MINUTE, RemotingError, TargetBroker, groups};
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
-use raftmq_admin::handlers::run_blocking;
 use raftmq_core::consume::DELAY_LEVEL_SECS;
 use raftmq_core::log::clock;
-use raftmq_core::node::Node;
 use raftmq_core::request::RequestError;
 use raftmq_core::service::throughput::{FlowStats, GetThroughput};
-use raftmq_state as state;
-use raftmq_state::{Queue, QueueCursor};
+use raftmq_state::Queue;
 
 /// The statistics that the Prometheus exporter requires but RaftMQ has no equivalent for. They are
 /// reported as 0.
@@ -53,13 +49,6 @@ const PLACEHOLDER_STATS: [&str; 22] = [
     "startAcceptSendRequestTimeStamp",
 ];
 
-/// The maximum number of messages that are sampled to estimate the mean message size.
-const SIZE_SAMPLES_MAX: u64 = 128;
-/// The maximum number of retries that are read to determine their original topic. All of them are
-/// in memory at once.
-const RETRIES_MAX: usize = 1000;
-const RETRIES_BYTES_MAX: usize = 16 << 20;
-
 /// Handles `GET_BROKER_RUNTIME_INFO` and returns a `KVTable`. Each broker name reports its share of
 /// the broker group's throughput, because the tools add up the values.
 pub(super) async fn runtime(
@@ -73,29 +62,17 @@ pub(super) async fn runtime(
     };
     let mut table: serde_json::Map<String, Value> =
         PLACEHOLDER_STATS.iter().map(|name| ((*name).to_owned(), json!("0"))).collect();
-    let node = request.node().raft.status();
+    let replica = request.replica();
+    let node = replica.raft_status();
     let free = node.disk_free_bytes;
     let total = node.disk_total_bytes.max(1);
-    let started_ms = request.node().clients.started_ms();
-    let oldest_ms = {
-        let node = request.node();
-        let retention_ms = match node.config.retention.as_millis() as u64 {
-            0 => u64::MAX,
-            retention_ms => retention_ms,
-        };
-        let state = node.state.read();
-        let first = state.topics.first_key_value().map(|(_, topic)| topic.record.created_ms);
-        let now_ms = clock::now_ms();
-        first.unwrap_or(now_ms).max(now_ms.saturating_sub(retention_ms))
-    };
+    let started_ms = replica.started_ms();
     let values = [
         ("brokerVersionDesc", concat!("RaftMQ ", env!("CARGO_PKG_VERSION")).to_owned()),
         ("brokerActive", "true".to_owned()),
         ("brokerVersion", Frame::request(0).version.to_string()),
         ("bootTimestamp", started_ms.to_string()),
-        // This is an estimate: compacted topics and segments that await deletion may hold older
-        // messages.
-        ("earliestMessageTimeStamp", oldest_ms.to_string()),
+        ("earliestMessageTimeStamp", replica.oldest_message_ms().to_string()),
         ("runtime", uptime(clock::now_ms().saturating_sub(started_ms) / 1000)),
         ("putTps", rates(incoming)),
         ("getFoundTps", rates(outgoing)),
@@ -131,7 +108,7 @@ fn uptime(seconds: u64) -> String {
 /// Handles `GET_BROKER_CONFIG` and returns `key=value` lines. `mqadmin exportConfigs` of RocketMQ
 /// 4.9 requires all keys except `namesrvAddr` and `listenPort`.
 pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> String {
-    let config = &request.node().config;
+    let config = request.service().config();
     let delays = DELAY_LEVEL_SECS.map(|seconds| format!("{seconds}s"));
     let lines = [
         ("brokerName", target.name.clone()),
@@ -190,19 +167,20 @@ pub(super) async fn rates(
         // A retry topic has a single queue, which belongs to the first broker name.
         if target.index == 0 {
             for ((_, period), count) in PERIODS.iter().zip(&mut counts) {
-                *count = count_send_backs(request.node(), topic, group, *period).await as f64;
+                *count = request.replica().count_retries(topic, group, *period).await as f64;
             }
         }
         return Ok(stats_data_json(counts));
     }
     let (topic_id, queues) = queue_spans(request, target, topic, group)?;
     let in_bytes = name.ends_with("_SIZE");
-    let sums = run_blocking(request.node(), move |node| {
+    let replica = request.replica();
+    let sums = replica.run_blocking(move |replica| {
         Ok(PERIODS.map(|(_, period)| {
             let sums = queues.iter().map(|(queue_id, queue, end)| {
-                let count = count_recent(node, topic_id, *queue_id, *queue, *end, period);
+                let count = replica.count_recent(topic_id, *queue_id, *queue, *end, period);
                 if in_bytes {
-                    count as f64 * mean_bytes(node, topic_id, *queue_id, *end, count)
+                    count as f64 * replica.mean_bytes(topic_id, *queue_id, *end, count)
                 } else {
                     count as f64
                 }
@@ -229,19 +207,17 @@ fn queue_spans(
     topic: &str,
     group: Option<&str>,
 ) -> Result<(TopicId, Vec<QueueSpan>), RequestError> {
-    let state = request.node().state.read();
-    let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.to_owned()))?;
-    let not_found = |name: &str| RequestError::GroupNotFound(name.to_owned());
-    let group = group.map(|name| state.group(name).ok_or_else(|| not_found(name))).transpose()?;
-    let queues = target.queues(topic).map(|(queue_id, queue)| {
-        let end = group.map_or(queue.max, |group| {
-            let consumption = state.consumer_states.get(&GroupTopic::new(group.id(), topic.id()));
-            let cursor = consumption.and_then(|consumption| consumption.cursor(queue_id));
-            cursor.map_or(queue.min, QueueCursor::commit_offset)
-        });
-        (queue_id, queue, end)
-    });
-    Ok((topic.id(), queues.collect()))
+    let replica = request.replica();
+    let found = replica.topic(topic)?;
+    let spans = if let Some(group) = group {
+        request.service().group_id(group)?;
+        let rows = replica.queue_progress(group, &[topic.to_owned()], &|id| target.owns(id));
+        rows.into_iter().map(|row| (row.queue_id, row.queue, row.offset)).collect()
+    } else {
+        let queues = target.queues(&found.queues).into_iter();
+        queues.map(|(queue_id, queue)| (queue_id, queue, queue.max)).collect()
+    };
+    Ok((found.id, spans))
 }
 
 /// Formats the sums for a minute, an hour and a day as a `BrokerStatsData`.
@@ -251,47 +227,6 @@ fn stats_data_json(sums: [f64; 3]) -> String {
         ((*name).to_owned(), json!({ "avgpt": 0.0, "sum": sum as u64, "tps": per_second }))
     });
     Value::Object(stats.collect()).to_string()
-}
-
-/// Estimates the mean message size in bytes by sampling the `count` messages before offset `end`.
-fn mean_bytes(
-    node: &Node,
-    topic_id: TopicId,
-    queue_id: QueueId,
-    end: QueueOffset,
-    count: u64,
-) -> f64 {
-    let step = count.div_ceil(SIZE_SAMPLES_MAX).max(1) as usize;
-    let offsets = (end.saturating_sub(count).get()..end.get()).step_by(step).map(QueueOffset);
-    let sizes = offsets.filter_map(|offset| {
-        state::index_entry(node.raft.store(), topic_id, queue_id, offset).map(|entry| entry.length)
-    });
-    let (seen, bytes) = sizes.fold((0, 0.0), |(seen, sum), size| (seen + 1, sum + f64::from(size)));
-    if seen == 0 { 0.0 } else { bytes / f64::from(seen) }
-}
-
-/// Counts the messages of `topic` that entered a group's retry topic within the last `period`. The
-/// scan stops at `RETRIES_MAX` retries or `RETRIES_BYTES_MAX` bytes, so the result is a lower
-/// bound.
-async fn count_send_backs(node: &Node, topic: &str, group: &str, period: Duration) -> usize {
-    let name = names::retry_topic(group);
-    let retries = node.state.read().topic(&name).map(|retries| (retries.id(), retries.queues[0]));
-    let Some((topic_id, queue)) = retries else { return 0 };
-    let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
-    let read_entries = move |store: &StateStore| {
-        let begin = state::offset_at(store, topic_id, QueueId(0), queue, since_ms);
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        state::index_entries(store, topic_id, QueueId(0), begin, queue.max, |_, entry| {
-            bytes += entry.length as usize;
-            entries.push(entry);
-            entries.len() < RETRIES_MAX && bytes < RETRIES_BYTES_MAX
-        });
-        entries
-    };
-    let entries = node.raft.query_state(read_entries).await;
-    let messages = node.read_all(entries.iter()).await;
-    messages.iter().flatten().filter(|message| message.topic == topic).count()
 }
 
 const PERIODS: [(&str, Duration); 3] = [

@@ -17,13 +17,12 @@ use tonic::{Code, Request};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    MINUTE, RemotingError, TargetBroker, admin_service, catch_up, count_recent, ignore_not_found,
-    message_queue_json, object_keyed_map, remote_owner, request_for, store_time_before,
+    MINUTE, RemotingError, TargetBroker, admin_service, catch_up, ignore_not_found,
+    message_queue_json, object_keyed_map, request_for,
 };
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
-use raftmq_admin::handlers::{run_blocking, topic_to_wire};
-use raftmq_admin::service::{AdminOrigin, AdminService};
+use raftmq_admin::service::AdminOrigin;
 use raftmq_core::request::{RequestError, Resources};
 use raftmq_state::Queue;
 
@@ -128,13 +127,12 @@ async fn find_existing(
     name: &str,
 ) -> Result<(Option<String>, wire::Topic), RemotingError> {
     catch_up(request).await?;
-    let node = request.node();
-    let Some(owner) = remote_owner(node, name).await else {
-        let topic = node.state.read().topic(name).map(topic_to_wire);
+    let Some(owner) = request.replica().remote_owner(name).await else {
+        let topic = request.replica().describe_topic(name);
         return Ok((None, topic.ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?));
     };
     // The user may be allowed to create the topic, but not to describe it.
-    let internal = AdminService::new(node.clone(), AdminOrigin::ThisNode);
+    let internal = request.replica().into_admin_service(AdminOrigin::ThisNode);
     let describe = wire::DescribeTopicRequest { name: name.to_owned(), local: false };
     let described = internal.describe_topic(request_for(Some(&owner), describe)).await?;
     Ok((Some(owner), described.into_inner().topic.unwrap_or_default()))
@@ -253,7 +251,7 @@ fn message_types(attributes: &str, wants_order: bool) -> Result<Vec<i32>, Remoti
 pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let delete =
         wire::DeleteTopicRequest { name: request.field("topic").to_owned(), execute: true };
-    let owner = remote_owner(request.node(), &delete.name).await;
+    let owner = request.replica().remote_owner(&delete.name).await;
     ignore_not_found(
         admin_service(request)
             .expecting(Code::NotFound)
@@ -267,14 +265,14 @@ pub(super) async fn configs(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let state = &request.node().state;
-    let revision = state.read().revision;
-    let topics =
-        state.filter_map_topics(|topic| Some((topic.record.clone(), target.queues(topic).count())));
-    let body = run_blocking(request.node(), move |_| {
-        let configs = topics
-            .iter()
-            .map(|(topic, count)| (json!(topic.name), topic_config_json(topic, *count)));
+    let target = target.clone();
+    let replica = request.replica();
+    let body = replica.run_blocking(move |replica| {
+        let revision = replica.revision();
+        let topics = replica.topics();
+        let configs = topics.iter().map(|(topic, count)| {
+            (json!(topic.name), topic_config_json(topic, target.queue_count(*count)))
+        });
         let version = data_version(revision);
         let configs = object_keyed_map(configs);
         Ok(format!(r#"{{"dataVersion":{version},"topicConfigTable":{configs}}}"#))
@@ -285,10 +283,7 @@ pub(super) async fn configs(
 /// Handles `GET_SYSTEM_TOPIC_LIST_FROM_BROKER` and returns a `TopicList`. The tools omit these
 /// topics from exports.
 pub(super) fn system_topics(request: &ClientRequest<'_>) -> String {
-    let names = request.node().state.filter_map_topics(|topic| {
-        let name = &topic.record.name;
-        names::is_system_topic(name).then(|| name.clone())
-    });
+    let names = request.replica().system_topic_names();
     json!({ "topicList": names }).to_string()
 }
 
@@ -298,21 +293,20 @@ pub(super) fn config(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let broker_group_id = request.node().raft.broker_group_id();
-    let state = request.node().state.read();
-    let name = request.field("topic");
-    let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
-    let mut config = topic_config_json(&topic.record, target.queues(topic).count());
+    let replica = request.replica();
+    let broker_group_id = replica.broker_group_id();
+    let topic = replica.topic(request.field("topic"))?;
+    let mut config = topic_config_json(&topic.record, target.queue_count(topic.queues.len()));
     // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
     // name gets a different ID.
-    config["attributes"]["raftmq.id"] = json!(format!("{broker_group_id:016x}.{}", topic.id()));
+    config["attributes"]["raftmq.id"] = json!(format!("{broker_group_id:016x}.{}", topic.id));
     // `raftmq.site` identifies this broker group, and `raftmq mirror` names its consumer group
     // after it. It is derived from the group's name and the cluster ID, because `cluster recover`
     // changes the broker group ID. Without name servers there is no cluster ID, so the broker group
     // ID is used.
-    let node_config = &request.node().config;
+    let node_config = request.service().config();
     let cluster_id =
-        if node_config.name_servers.is_empty() { broker_group_id } else { state.cluster_id };
+        if node_config.name_servers.is_empty() { broker_group_id } else { replica.cluster_id() };
     if cluster_id != 0 {
         let site = xxh3_64_with_seed(node_config.broker_group.as_bytes(), cluster_id);
         config["attributes"]["raftmq.site"] = json!(format!("{site:016x}"));
@@ -371,32 +365,29 @@ pub(super) async fn stats(
     request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let node = request.node();
     let name = request.field("topic").to_owned();
-    let (topic_id, queues) = {
-        let state = node.state.read();
-        let is_group = |group| state.group(group).is_some();
-        match state.topic(&name) {
-            Some(topic) => (topic.id(), target.queues(topic).collect::<Vec<_>>()),
-            // Name servers list a retry topic for every group even before it exists, and the tools
-            // query all listed topics.
-            None if name.strip_prefix(names::RETRY_PREFIX).is_some_and(is_group) => {
-                let empty = (QueueId(0), Queue::default());
-                (TopicId(0), Vec::from_iter((target.index == 0).then_some(empty)))
-            }
-            None => return Err(RequestError::TopicNotFound(name.clone()).into()),
+    let is_group = |group: &str| request.service().group_id(group).is_ok();
+    let (topic_id, queues) = match request.replica().topic(&name) {
+        Ok(topic) => (topic.id, target.queues(&topic.queues)),
+        // Name servers list a retry topic for every group even before it exists, and the tools
+        // query all listed topics.
+        Err(_) if name.strip_prefix(names::RETRY_PREFIX).is_some_and(is_group) => {
+            let empty = (QueueId(0), Queue::default());
+            (TopicId(0), Vec::from_iter((target.index == 0).then_some(empty)))
         }
+        Err(error) => return Err(error.into()),
     };
-    let read = run_blocking(node, move |node| {
+    let replica = request.replica();
+    let read = replica.run_blocking(move |replica| {
         let mut recent = 0;
         let offsets = object_keyed_map(queues.into_iter().map(|(queue_id, queue)| {
-            recent += count_recent(node, topic_id, queue_id, queue, queue.max, MINUTE);
+            recent += replica.count_recent(topic_id, queue_id, queue, queue.max, MINUTE);
             let range = json!({
-                "lastUpdateTimestamp": store_time_before(node, topic_id, queue_id, queue.max),
+                "lastUpdateTimestamp": replica.store_time_before(topic_id, queue_id, queue.max),
                 "maxOffset": queue.max,
                 "minOffset": queue.min,
             });
-            (message_queue_json(node, &name, queue_id), range)
+            (message_queue_json(replica.broker_group(), &name, queue_id), range)
         }));
         let per_second = recent as f64 / MINUTE.as_secs_f64();
         Ok(format!(r#"{{"offsetTable":{offsets},"topicPutTps":{per_second}}}"#))

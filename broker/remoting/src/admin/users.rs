@@ -151,7 +151,7 @@ pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, Remoti
 
 /// Returns the users and policies that this node has applied.
 fn rules(request: &ClientRequest<'_>) -> Arc<AccessControl> {
-    request.node().state.read().acl.clone()
+    request.replica().access_control()
 }
 
 /// Handles `AUTH_GET_USER` and returns a `UserInfo`, or an empty body if the user does not exist.

@@ -52,9 +52,8 @@ pub(super) fn hold(
         // A single send of any size is accepted if the connection holds no other.
         let bytes = bytes.min(session.held_sends.bytes_max) as u32;
         let connection_bytes = session.held_sends.bytes.clone().try_acquire_many_owned(bytes);
-        let node_bytes = session.service.node.memory.held_send_bytes.clone();
-        let node_bytes = node_bytes.try_acquire_many_owned(bytes);
-        if let (Ok(connection), Ok(node)) = (connection_bytes, node_bytes) {
+        let node_bytes = session.service.held_send_permit(bytes);
+        if let (Ok(connection), Some(node)) = (connection_bytes, node_bytes) {
             let reservations = (memory, connection, node);
             // This cannot fail, because the task removes its channel from `topics` before it ends.
             let _ = channel.send(HeldSend { request, deadline, reservations });

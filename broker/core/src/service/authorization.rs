@@ -1,0 +1,64 @@
+//! The access checks that a protocol runs itself: before it decodes a request, or for a request
+//! that it serves without [`Service::call`]. The rules are in `access`.
+
+use raftmq_proto::signature::SignedRequest;
+use raftmq_transport::ConnectionInfo;
+
+use super::Service;
+use crate::request::{AuthContext, RequestError, RequestName, Resources};
+
+impl Service {
+    /// Identifies the user of a request. `signed` is called only if a signature is needed.
+    ///
+    /// # Errors
+    /// Fails if access control is enabled and the signature is missing or invalid.
+    pub fn authenticate<'a>(
+        &self,
+        request: RequestName,
+        connection: Option<&ConnectionInfo>,
+        signed: impl FnOnce() -> Option<SignedRequest<'a>>,
+    ) -> impl Future<Output = Result<AuthContext, RequestError>> {
+        self.node.authenticate(request, connection, signed)
+    }
+
+    /// Makes sure that this node's copy of the users is current, before it serves a request
+    /// without the leader.
+    ///
+    /// # Errors
+    /// Fails if the user can no longer be confirmed.
+    pub async fn confirm_users(&self, access: &mut AuthContext) -> Result<(), RequestError> {
+        self.node.confirm_users(access).await
+    }
+
+    /// Checks that a request may use `resources`, and audits a denial.
+    ///
+    /// # Errors
+    /// Fails if the user lacks a permission.
+    pub fn authorize(
+        &self,
+        access: &AuthContext,
+        resources: Resources<'_>,
+    ) -> Result<(), RequestError> {
+        self.node.authorize(access, resources)
+    }
+
+    /// Returns whether a request may use `resources`.
+    pub fn is_authorized(&self, access: &AuthContext, resources: Resources<'_>) -> bool {
+        self.node.is_authorized(access, resources)
+    }
+
+    /// Returns whether a request may create `resources` automatically.
+    pub fn may_auto_create(&self, access: &AuthContext, resources: Resources<'_>) -> bool {
+        self.node.may_auto_create(access, resources)
+    }
+
+    /// Returns whether the secret key with which `access` was authenticated is no longer valid.
+    pub fn has_stale_key(&self, access: &AuthContext) -> bool {
+        self.node.has_stale_key(access)
+    }
+
+    /// Waits until the audit log's rate limit admits a change by the user of `access`.
+    pub async fn admit_change(&self, access: &AuthContext) {
+        self.node.admit_change(access).await;
+    }
+}

@@ -1,0 +1,155 @@
+//! The operations of a protocol on the sessions of the clients that are connected to this node.
+//!
+//! Every `id` is an encoded `ClientKey`. The operations that the leader must learn of, such as a
+//! registration, are in `members`.
+
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::Service;
+use crate::clients::notification::{
+    ClientQuery, ClientQueryResponse, Notification, Recipient, Responder,
+};
+use crate::clients::{ConsumeFrom, FilterLookup, Profile, QueuedNotification, TopicFilter};
+use crate::consume;
+use crate::request::{RequestContext, RequestError};
+
+impl Service {
+    /// Refreshes the liveness of a client after a request.
+    pub fn touch_client(&self, id: &str) {
+        self.node.clients.touch(id);
+    }
+
+    /// Returns a copy of the profile of a registered client.
+    pub fn client_profile(&self, id: &str) -> Option<Profile> {
+        self.node.clients.profile(id)
+    }
+
+    /// Registers a client on this node only, without reporting it to the leader.
+    ///
+    /// # Errors
+    /// Fails if the client registry is full.
+    pub fn register_local_client(&self, id: &str, profile: Profile) -> Result<(), RequestError> {
+        self.node.clients.register(id, profile, None).map(drop)
+    }
+
+    /// Removes a client from this node, and returns whether it was registered.
+    pub fn remove_client(&self, id: &str) -> bool {
+        self.node.clients.remove(id)
+    }
+
+    /// Returns whether the client is registered and a request from `address` may act on its behalf.
+    pub fn is_client_owned_by(&self, id: &str, address: &str) -> bool {
+        self.node.clients.is_owned_by(id, address)
+    }
+
+    /// Records the host that sent a heartbeat, which allows that host to terminate the client.
+    pub fn record_client_host(&self, caller: &RequestContext) {
+        self.node.clients.record_host(&caller.client_key, &caller.address);
+    }
+
+    /// Records that a client has closed its connection from `address`.
+    pub fn record_closed_connection(&self, id: &str, address: &str) {
+        self.node.clients.connection_closed(id, address);
+    }
+
+    /// Records topics that a client publishes to, so that it receives their transaction checks.
+    pub fn record_published_topics(&self, id: &str, topics: Vec<String>) {
+        self.node.clients.record_published_topics(id, topics);
+    }
+
+    /// Records the request timeout in a client's settings.
+    pub fn record_request_timeout(&self, id: &str, timeout: Option<Duration>) {
+        self.node.clients.record_request_timeout(id, timeout);
+    }
+
+    /// Returns the request timeout of a client that has sent its settings to this node.
+    pub fn request_timeout(&self, id: &str) -> Option<Duration> {
+        self.node.clients.request_timeout(id)
+    }
+
+    /// Attaches a notification stream to a client. Returns the stream ID, or `None` if the client
+    /// is not registered.
+    pub fn attach_stream(&self, id: &str, stream: mpsc::Sender<QueuedNotification>) -> Option<u64> {
+        self.node.clients.stream_opened(id, stream)
+    }
+
+    /// Detaches a stream, and returns whether the client has no streams left on this node.
+    pub fn detach_stream(&self, id: &str, stream_id: u64) -> bool {
+        self.node.clients.stream_closed(id, stream_id)
+    }
+
+    /// Returns whether the client is connected to this node.
+    pub fn is_client_connected(&self, id: &str) -> bool {
+        self.node.clients.is_connected(id)
+    }
+
+    /// Returns whether the client is registered as a consumer in `group`.
+    pub fn is_member(&self, id: &str, group: &str) -> bool {
+        self.node.clients.is_member(id, group)
+    }
+
+    /// Returns whether the client is a broadcasting member of `group`.
+    pub fn is_broadcasting(&self, id: &str, group: &str) -> bool {
+        self.node.clients.is_broadcasting(id, group)
+    }
+
+    /// Returns whether the client is a remoting client that consumes from `group` with pop.
+    pub fn client_uses_pop(&self, id: &str, group: &str) -> bool {
+        self.node.clients.client_uses_pop(id, group)
+    }
+
+    /// Returns the start position that the client has reported for `group`.
+    pub fn start_position(&self, id: &str, group: &str) -> Option<ConsumeFrom> {
+        self.node.clients.start_position(id, group)
+    }
+
+    /// Returns the filter with which the client pulls from `topic`. `version` is the subscription
+    /// version in its request.
+    pub fn pull_filter(&self, id: &str, group: &str, topic: &str, version: i64) -> FilterLookup {
+        self.node.clients.pull_filter(id, group, topic, version)
+    }
+
+    /// Waits until [`Self::pull_filter`], with the arguments in `subscriber`, finds an expression
+    /// other than that of `previous`.
+    pub async fn wait_for_filter_change(
+        &self,
+        subscriber: (&str, &str, &str, i64),
+        previous: Option<&TopicFilter>,
+    ) {
+        self.node.clients.wait_for_filter_change(subscriber, previous).await;
+    }
+
+    /// Records that the connection has taken the response with these deliveries, so that the broker
+    /// keeps renewing them. It does nothing after `deadline`, when the client no longer waits.
+    pub fn confirm_response(&self, receipt_handles: &[String], deadline: Instant) {
+        consume::confirm_response(&self.node, receipt_handles, deadline);
+    }
+
+    /// Sends a notification to a client on any node of the cluster, and returns whether one took it.
+    pub async fn notify_client(&self, recipient: &Recipient, notification: &Notification) -> bool {
+        self.node.notify_in_cluster(recipient, notification).await
+    }
+
+    /// Sends a query to a client on any node of the broker group. Returns `None` if the client is
+    /// not connected or does not respond.
+    pub async fn query_client(
+        &self,
+        recipient: &Recipient,
+        query: &ClientQuery,
+    ) -> Option<ClientQueryResponse> {
+        self.node.query_client(recipient, query).await
+    }
+
+    /// Completes the pending query `number` if it was sent to one of `responders`.
+    pub fn complete_query(
+        &self,
+        responders: Vec<Responder>,
+        number: i32,
+        response: ClientQueryResponse,
+    ) {
+        self.node.clients.complete_query(responders, number, response);
+    }
+}

@@ -1,0 +1,153 @@
+//! The lookups with which a protocol decodes requests and encodes responses.
+//!
+//! They read this node's replica, which may lag behind the leader's, and return copies, so that no
+//! protocol holds the state lock. Call [`Service::catch_up`] first if the result must be current.
+
+use std::time::Duration;
+
+use raftmq_proto::ids::{GroupId, TopicId};
+use raftmq_proto::raftmq::{GroupRecord, GroupRoute, RouteTopic};
+use raftmq_proto::v2;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::Service;
+use crate::config::Config;
+use crate::node::{Node, route_topic};
+use crate::request::RequestError;
+
+impl Service {
+    /// Returns the settings with which the node was started.
+    pub fn config(&self) -> &Config {
+        &self.node.config
+    }
+
+    /// Returns the token that is cancelled when the node stops serving requests.
+    pub fn stop(&self) -> &CancellationToken {
+        &self.node.stop
+    }
+
+    /// Returns the node, on which `raftmq-admin` builds the admin API. `clippy.toml` rejects any
+    /// other caller: a protocol adds a method to [`Service`], or implements a request.
+    pub fn node_for_admin(&self) -> &Node {
+        &self.node
+    }
+
+    /// Records the latency and the outcome of a client request in the metrics.
+    pub fn record_request(
+        &self,
+        protocol: &'static str,
+        request: &'static str,
+        response: &'static str,
+        latency: Duration,
+    ) {
+        self.node.record_request(protocol, request, response, latency);
+    }
+
+    /// Records that the client at `address` requested a topic that does not exist.
+    pub fn record_missing_topic(&self, topic: &str, address: &str) {
+        self.node.record_missing_topic(topic, address);
+    }
+
+    /// Returns the ID of a topic.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::TopicNotFound`] if the topic does not exist.
+    pub fn topic_id(&self, name: &str) -> Result<TopicId, RequestError> {
+        self.node.topic_id(name)
+    }
+
+    /// Returns the name of the topic with this ID, if there is one.
+    pub fn topic_name(&self, id: TopicId) -> Option<String> {
+        self.node.state.read().topics.get(&id).map(|topic| topic.record.name.clone())
+    }
+
+    /// Returns the names of the topics whose IDs are `first` plus a multiple of `step`, which must
+    /// not be 0.
+    pub fn topic_names_from(&self, first: TopicId, step: usize) -> Vec<String> {
+        let state = self.node.state.read();
+        let last = state.topics.last_key_value().map_or(0, |(id, _)| id.get());
+        let ids = (first.get()..=last).step_by(step);
+        ids.filter_map(|id| Some(state.topics.get(&TopicId(id))?.record.name.clone())).collect()
+    }
+
+    /// Returns a topic's send rate limit in messages per second, which is 0 if it has none. Returns
+    /// `None` if the topic does not exist.
+    pub fn send_rate_max(&self, topic: &str) -> Option<u32> {
+        self.node.state.read().topic(topic).map(|topic| topic.record.settings().send_rate_max())
+    }
+
+    /// Returns a topic as routes list it, or `None` if it does not exist.
+    pub fn topic_route(&self, name: &str) -> Option<RouteTopic> {
+        self.node.state.read().topic(name).map(|topic| route_topic(&topic.record))
+    }
+
+    /// Returns this node's view of the broker group's route, without the topics.
+    pub fn route_without_topics(&self) -> GroupRoute {
+        self.node.route_without_topics()
+    }
+
+    /// Returns the assignments that the name servers give for `request`, which cover all broker
+    /// groups. The list is empty if there is no other broker group.
+    ///
+    /// # Errors
+    /// Fails if no name server has any route.
+    pub async fn cluster_assignments(
+        &self,
+        request: &tonic::Request<v2::QueryAssignmentRequest>,
+    ) -> Result<Vec<v2::Assignment>, RequestError> {
+        self.node.cluster_assignments(request).await
+    }
+
+    /// Sends an assignment query to the name server at `address`.
+    ///
+    /// # Errors
+    /// Fails if the address is invalid or the name server does not respond.
+    pub async fn query_name_server(
+        &self,
+        address: &str,
+        request: tonic::Request<v2::QueryAssignmentRequest>,
+    ) -> Result<v2::QueryAssignmentResponse, Status> {
+        let client = self.node.peers.name_server_channel(address).map(MessagingServiceClient::new);
+        let mut client =
+            client.ok_or_else(|| Status::invalid_argument("invalid name server address"))?;
+        Ok(client.query_assignment(request).await?.into_inner())
+    }
+
+    /// Returns the ID of a consumer group.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::GroupNotFound`] if the group does not exist.
+    pub fn group_id(&self, name: &str) -> Result<GroupId, RequestError> {
+        self.node.group_id(name)
+    }
+
+    /// Returns a copy of a consumer group's definition.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::GroupNotFound`] if the group does not exist.
+    pub fn group(&self, name: &str) -> Result<GroupRecord, RequestError> {
+        let group = self.node.state.read().group(name).cloned();
+        group.ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
+    }
+
+    /// Returns whether a consumer group exists and rejects broadcasting consumers.
+    pub fn is_broadcasting_disabled(&self, group: &str) -> bool {
+        self.node
+            .state
+            .read()
+            .group(group)
+            .is_some_and(|group| group.settings().broadcasting_disabled())
+    }
+
+    /// Returns whether any member of a consumer group holds an unexpired queue lock.
+    pub fn has_queue_locks(&self, group: &str) -> bool {
+        let consumed = self.node.consumed_topics(group).unwrap_or_default();
+        let locks = self.node.state.flat_map_in_steps(&consumed, |state, ids| {
+            let locks = &state.consumer_states.get(ids)?.locks;
+            locks.values().any(|lock| lock.until_ms > state.time_ms).then_some(())
+        });
+        !locks.is_empty()
+    }
+}
