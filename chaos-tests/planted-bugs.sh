@@ -59,7 +59,7 @@ simulation)
     ;;
 check)
     create_copy
-    (cd "$copy" && scripts/setup.sh test && CARGO_TARGET_DIR=$copy/target cargo_workspace check)
+    (cd "$copy" && scripts/setup.sh test && CARGO_TARGET_DIR=$copy/target cargo_workspace check --all-targets)
     ;;
 edit)
     create_copy

@@ -1,5 +1,5 @@
 //! Manages a cluster of real processes: one or more name servers and one broker group. A test can
-//! add further broker groups, which it cannot control individually.
+//! add further broker groups, and control them through [`Cluster::broker_group_mut`].
 //!
 //! Server logs are written to the directory of the run. Clients can use any name server as their
 //! endpoint. The client ports of name servers and brokers accept both plaintext and TLS with a
@@ -22,7 +22,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::process::Process;
+use crate::launch::Server;
+use crate::process::Logs;
 use crate::site::ServerPlacement;
 use crate::{ClusterFailure, eventually, launch, must, paths};
 
@@ -31,7 +32,6 @@ use crate::{ClusterFailure, eventually, launch, must, paths};
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const PEEK_COUNT: u32 = 100;
 
 /// The environment variable that holds the broker group at a lower feature level (format version).
@@ -72,12 +72,12 @@ pub struct StoredMessage {
 }
 
 /// A running cluster. Name servers and brokers are indexed from 0, and a broker's node ID is its
-/// index plus 1.
+/// index plus 1. Methods that address brokers refer to the first broker group.
 pub struct Cluster {
     name_servers: Vec<Node>,
     brokers: Vec<Node>,
-    /// The single node of each further broker group, with the group's name.
-    other_groups: Vec<(String, Node)>,
+    /// The further broker groups. They have no name servers of their own.
+    other_groups: Vec<Cluster>,
 }
 
 /// The launch configuration of one server, and its process while it runs. The port fields hold the
@@ -95,7 +95,7 @@ struct Node {
     binary: Option<PathBuf>,
     /// The feature level that replaces the inherited value of [`FEATURE_LEVEL_ENV`].
     feature_level: Option<u32>,
-    process: Option<Process>,
+    server: Server,
 }
 
 impl Cluster {
@@ -136,23 +136,24 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a further broker group with one node, whose data and logs are in `directory/name`,
-    /// and waits until every name server has its route. `options` are appended to its command line.
+    /// Starts a further broker group of `brokers` nodes, whose data and logs are in
+    /// `directory/name`, and waits until every name server has its route. `options` are appended to
+    /// the command line of each node.
     pub async fn add_broker_group(
         &mut self,
         directory: &Path,
         name: &str,
+        brokers: usize,
         options: &[&str],
     ) -> anyhow::Result<()> {
         let directory = directory.join(name);
-        let group = format!("--broker-group={name}");
         std::fs::create_dir_all(&directory)?;
-        let member = Member::new(ServerPlacement::loopback(&directory, "data"))?;
-        let options = [options, &[group.as_str()]].concat();
-        let mut node = broker(&directory, 1, &[member], &self.name_servers, &options)?;
-        node.start()?;
-        node.wait_for_ready().await?;
-        self.other_groups.push((name.to_owned(), node));
+        let group = format!("--broker-group={name}");
+        let name_servers = format!("--name-servers={}", self.endpoints().join(","));
+        let options = [options, &[group.as_str(), name_servers.as_str()]].concat();
+        let size = ClusterSize { name_servers: 0, brokers };
+        let site_for = |name: &str| ServerPlacement::loopback(&directory, name);
+        self.other_groups.push(Self::start_at(&directory, size, &options, site_for).await?);
         eventually(&format!("the route of {name}"), CLUSTER_TIMEOUT, async || {
             let servers = self.routes().await?;
             ensure!(servers.iter().all(|routes| routes.len() == self.broker_group_count()));
@@ -161,20 +162,20 @@ impl Cluster {
         .await
     }
 
-    /// Starts another broker group that registers with this cluster's name servers, and waits until
-    /// its nodes are ready. The result controls only these nodes. `options` must name the broker
-    /// group.
-    pub(crate) async fn start_sibling(
-        &self,
-        directory: &Path,
-        brokers: usize,
-        options: &[&str],
-    ) -> anyhow::Result<Self> {
-        let name_servers = format!("--name-servers={}", self.endpoints().join(","));
-        let options = [options, &[name_servers.as_str()]].concat();
-        let size = ClusterSize { name_servers: 0, brokers };
-        let site_for = |name: &str| ServerPlacement::loopback(directory, name);
-        Self::start_at(directory, size, &options, site_for).await
+    /// Returns the controls of the brokers of a broker group. Index 0 is the first broker group,
+    /// and the others follow in the order in which they were added.
+    pub fn broker_group(&self, index: usize) -> &Self {
+        if index == 0 { self } else { &self.other_groups[index - 1] }
+    }
+
+    /// The mutable form of [`Self::broker_group`].
+    pub fn broker_group_mut(&mut self, index: usize) -> &mut Self {
+        if index == 0 { self } else { &mut self.other_groups[index - 1] }
+    }
+
+    /// Returns [`Self::broker_group`] for every index.
+    pub fn broker_groups(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.other_groups)
     }
 
     /// Returns the number of broker groups.
@@ -221,7 +222,7 @@ impl Cluster {
     /// Returns the process IDs of all running servers.
     pub fn pids(&self) -> Vec<u32> {
         let all = self.name_servers.iter().chain(&self.brokers);
-        all.filter_map(|node| node.process.as_ref().map(Process::pid)).collect()
+        all.filter_map(|node| node.server.pid()).collect()
     }
 
     /// Returns a broker's name, which identifies its process, log files and host.
@@ -242,12 +243,12 @@ impl Cluster {
     /// Returns whether a broker was started and is not known to have exited. A paused broker counts
     /// as up.
     pub fn is_up(&self, broker: usize) -> bool {
-        self.brokers[broker].process.is_some()
+        self.brokers[broker].server.is_up()
     }
 
     /// Returns a broker's process ID, or `None` if it is down.
     pub fn pid(&self, broker: usize) -> Option<u32> {
-        self.brokers[broker].process.as_ref().map(Process::pid)
+        self.brokers[broker].server.pid()
     }
 
     /// Returns the number of name servers, including any that are down.
@@ -257,26 +258,22 @@ impl Cluster {
 
     /// Returns a name server's process ID, or `None` if it is down.
     pub(crate) fn name_server_pid(&self, number: usize) -> Option<u32> {
-        self.name_servers[number].process.as_ref().map(Process::pid)
+        self.name_servers[number].server.pid()
     }
 
     /// Kills a name server with SIGKILL.
     pub fn kill_name_server(&mut self, number: usize) -> anyhow::Result<()> {
-        self.name_servers[number].process.take().context("the name server is already down")?.kill()
+        self.name_servers[number].server.kill()
     }
 
     /// Sends a signal to a name server's process.
     pub fn signal_name_server(&self, number: usize, signal: &str) -> anyhow::Result<()> {
-        self.name_servers[number]
-            .process
-            .as_ref()
-            .context("the name server is down")?
-            .signal(signal)
+        self.name_servers[number].server.signal(signal)
     }
 
     /// Returns whether a name server was started and has not been killed.
     pub fn is_name_server_up(&self, number: usize) -> bool {
-        self.name_servers[number].process.is_some()
+        self.name_servers[number].server.is_up()
     }
 
     /// Returns a broker's complete log, across restarts.
@@ -293,12 +290,7 @@ impl Cluster {
     /// Returns the exit status of a broker that has exited, and marks the broker as down. Returns
     /// `None` if it is still running or already marked as down.
     pub fn try_reap(&mut self, broker: usize) -> anyhow::Result<Option<std::process::ExitStatus>> {
-        let Some(process) = &mut self.brokers[broker].process else { return Ok(None) };
-        let status = process.exit_status()?;
-        if status.is_some() {
-            self.brokers[broker].process = None;
-        }
-        Ok(status)
+        self.brokers[broker].server.try_reap()
     }
 
     /// Waits up to `timeout` for a broker to exit, and marks it as down if it does. Returns its
@@ -319,18 +311,20 @@ impl Cluster {
 
     /// Kills a broker with SIGKILL.
     pub fn kill(&mut self, broker: usize) -> anyhow::Result<()> {
-        self.brokers[broker].process.take().context("the broker is already down")?.kill()
+        self.brokers[broker].server.kill()
     }
 
     /// Sends SIGKILL to several brokers before waiting for any of them to exit. Brokers that are
     /// already down are skipped.
     pub fn kill_several(&mut self, brokers: &[usize]) -> anyhow::Result<()> {
-        Process::kill_all(brokers.iter().filter_map(|broker| self.brokers[*broker].process.take()))
+        let all = self.brokers.iter_mut().enumerate();
+        let selected = all.filter(|(index, _)| brokers.contains(index));
+        Server::kill_all(selected.map(|(_, node)| &mut node.server))
     }
 
     /// Sends SIGTERM to a broker and waits for it to exit successfully.
     pub async fn stop(&mut self, broker: usize) -> anyhow::Result<()> {
-        self.brokers[broker].stop().await
+        self.brokers[broker].server.stop().await
     }
 
     /// Starts a broker that is down, with its existing data, without waiting for it to be ready.
@@ -350,7 +344,7 @@ impl Cluster {
         binary: PathBuf,
     ) -> anyhow::Result<()> {
         let node = &mut self.name_servers[number];
-        node.stop().await?;
+        node.server.stop().await?;
         node.binary = Some(binary);
         node.start()?;
         let node = &self.name_servers[number];
@@ -379,11 +373,9 @@ impl Cluster {
     /// after a panic.
     pub fn ensure_alive(&mut self) -> anyhow::Result<()> {
         for node in self.name_servers.iter_mut().chain(&mut self.brokers) {
-            if let Some(process) = &mut node.process
-                && let Some(status) = process.exit_status()?
-            {
+            if let Some(status) = node.server.exit_status()? {
                 let name = &node.name;
-                let log = process.log_tail();
+                let log = node.server.log_tail();
                 let text = format!("{name} exited unexpectedly: {status}\n{log}");
                 return Err(ClusterFailure::Assertion(text).into());
             }
@@ -398,7 +390,7 @@ impl Cluster {
 
     /// Sends a signal to a broker's process.
     pub fn signal(&self, broker: usize, signal: &str) -> anyhow::Result<()> {
-        self.brokers[broker].process.as_ref().context("the broker is down")?.signal(signal)
+        self.brokers[broker].server.signal(signal)
     }
 
     /// Returns the status of every reachable member, sorted by node ID.
@@ -429,7 +421,7 @@ impl Cluster {
     pub async fn wait_for_leader(&self) -> anyhow::Result<usize> {
         eventually("a leader", CLUSTER_TIMEOUT, async || {
             let mut found = Err(anyhow::anyhow!("no broker is running"));
-            for node in self.brokers.iter().filter(|node| node.process.is_some()) {
+            for node in self.brokers.iter().filter(|node| node.server.is_up()) {
                 found = self.leader_seen_by(node).await;
                 if found.is_ok() {
                     break;
@@ -599,7 +591,7 @@ impl Cluster {
         let groups =
             groups.into_inner().groups.into_iter().map(|group| format!("group {}", group.name));
         let mut lines: Vec<String> = topics.chain(groups).collect();
-        for server in self.name_servers.iter().filter(|server| server.process.is_some()) {
+        for server in self.name_servers.iter().filter(|server| server.server.is_up()) {
             for route in server.routes().await? {
                 lines.push(format!(
                     "route {}/{} at {}",
@@ -614,7 +606,7 @@ impl Cluster {
     /// Returns the routes of each running name server.
     pub async fn routes(&self) -> anyhow::Result<Vec<Vec<wire::GroupRoute>>> {
         let mut all = Vec::new();
-        for server in self.name_servers.iter().filter(|server| server.process.is_some()) {
+        for server in self.name_servers.iter().filter(|server| server.server.is_up()) {
             all.push(server.routes().await?);
         }
         Ok(all)
@@ -662,13 +654,13 @@ impl Cluster {
     /// Returns the last log lines of every running server, for failure reports.
     pub fn log_tails(&self) -> String {
         let running = self.name_servers.iter().chain(&self.brokers);
-        running.filter_map(|node| node.process.as_ref()).map(Process::log_tail).collect()
+        running.map(|node| node.server.log_tail()).collect()
     }
 
     /// Connects to the admin service of any running broker.
     async fn admin(&self) -> anyhow::Result<AdminClient<Channel>> {
         let mut last_error = anyhow::anyhow!("no broker is running");
-        for node in self.brokers.iter().filter(|node| node.process.is_some()) {
+        for node in self.brokers.iter().filter(|node| node.server.is_up()) {
             match connect(&node.address(node.admin_port)).await {
                 Ok(channel) => return Ok(AdminClient::new(channel)),
                 Err(error) => last_error = error,
@@ -698,7 +690,6 @@ impl Node {
     }
 
     fn start(&mut self) -> anyhow::Result<()> {
-        ensure!(self.process.is_none(), "{} is already running", self.name);
         let binary = match &self.binary {
             Some(binary) => binary.as_path(),
             None => paths::binary()?,
@@ -712,19 +703,11 @@ impl Node {
             command
                 .env("RUST_LOG", "info,raftmq_core=debug,raftmq_grpc=debug,raftmq_remoting=debug");
         }
-        let process = Process::start(&self.name, &self.directory, command)?;
+        let logs = Logs::named(&self.name, &self.directory);
+        let pid = self.server.start(&self.name, logs, command)?;
         if let Some(proxy) = &self.site.proxy {
-            proxy.register_process(process.pid());
+            proxy.register_process(pid);
         }
-        self.process = Some(process);
-        Ok(())
-    }
-
-    async fn stop(&mut self) -> anyhow::Result<()> {
-        let mut process = self.process.take().context("the server is already down")?;
-        process.terminate()?;
-        let status = process.wait_for_exit(STOP_TIMEOUT).await?;
-        must!(status.success(), "graceful shutdown failed with {status}\n{}", process.log_tail());
         Ok(())
     }
 
@@ -736,7 +719,7 @@ impl Node {
                 Ok(())
             })
             .await;
-        ready.with_context(|| self.process.as_ref().map(Process::log_tail).unwrap_or_default())
+        ready.with_context(|| self.server.log_tail())
     }
 }
 
@@ -773,7 +756,7 @@ fn name_server(directory: &Path, name: &str, site: ServerPlacement) -> anyhow::R
         admin_port: client_port,
         binary: None,
         feature_level: None,
-        process: None,
+        server: Server::default(),
     })
 }
 
@@ -814,7 +797,7 @@ fn broker(
         admin_port,
         binary: None,
         feature_level: None,
-        process: None,
+        server: Server::default(),
     })
 }
 

@@ -1,27 +1,94 @@
-//! Builds the command lines of `raftmq` servers, for the chaos tests and for the CLI's process
-//! tests.
+//! Launches and controls `raftmq` servers, for the chaos tests and for the CLI's process tests.
 //!
 //! Each server has a unique loopback address, so all servers can use the same port numbers.
 
-use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
 
-/// Returns an address in 127.0.0.0/8 for one server. Addresses repeat only after 255 calls, and
-/// concurrent processes get different addresses.
-pub fn unique_host() -> Ipv4Addr {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    // The bound socket reserves the prefix for this process.
-    static PREFIX: LazyLock<(u32, UdpSocket)> = LazyLock::new(|| {
-        let reserve = |number: u32| {
-            let prefix = 127 << 24 | 3 << 22 | (number % (1 << 14)) << 8;
-            Some((prefix, UdpSocket::bind((Ipv4Addr::from(prefix), 28600)).ok()?))
-        };
-        (std::process::id()..).take(1 << 14).find_map(reserve).expect("a prefix is free")
-    });
-    // The last octet is never 255, which avoids the broadcast address.
-    Ipv4Addr::from(PREFIX.0 | (NEXT.fetch_add(1, Ordering::Relaxed) % 255))
+use anyhow::{Context, ensure};
+
+pub use crate::host::unique_host;
+use crate::must;
+use crate::process::{Logs, Process};
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const DOWN: &str = "the server is down";
+
+/// A server that can be stopped and started again. It is initially down, and is killed on drop.
+#[derive(Default)]
+pub struct Server {
+    process: Option<Process>,
+}
+
+impl Server {
+    /// Runs `command` and appends its output to `logs`. Returns the process ID, or an error if the
+    /// server is already up. `name` identifies the server in errors.
+    pub fn start(&mut self, name: &str, logs: Logs, command: Command) -> anyhow::Result<u32> {
+        ensure!(!self.is_up(), "{name} is already running");
+        Ok(self.process.insert(Process::with_logs(name, logs, command)?).pid())
+    }
+
+    /// Returns whether the server was started and is not known to have exited. A paused server
+    /// counts as up.
+    pub fn is_up(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Returns the process ID, or `None` if the server is down.
+    pub fn pid(&self) -> Option<u32> {
+        self.process.as_ref().map(Process::pid)
+    }
+
+    /// Sends a signal, given by its name without the `SIG` prefix. Fails if the server is down.
+    pub fn signal(&self, name: &str) -> anyhow::Result<()> {
+        self.process.as_ref().context(DOWN)?.signal(name)
+    }
+
+    /// Sends SIGKILL and waits for the process to exit. Fails if the server is down.
+    pub fn kill(&mut self) -> anyhow::Result<()> {
+        self.process.take().context(DOWN)?.kill()
+    }
+
+    /// Sends SIGKILL to all `servers` that are up before it waits for any of them to exit.
+    pub fn kill_all<'a>(servers: impl Iterator<Item = &'a mut Self>) -> anyhow::Result<()> {
+        Process::kill_all(servers.filter_map(|server| server.process.take()))
+    }
+
+    /// Sends SIGTERM, and fails unless the process exits successfully within 30 s.
+    pub async fn stop(&mut self) -> anyhow::Result<()> {
+        let mut process = self.process.take().context(DOWN)?;
+        process.terminate()?;
+        let status = process.wait_for_exit(STOP_TIMEOUT).await?;
+        must!(status.success(), "graceful shutdown failed with {status}\n{}", process.log_tail());
+        Ok(())
+    }
+
+    /// Sends SIGTERM, blocks until the process exits, and returns its exit status.
+    pub fn stop_blocking(&mut self) -> anyhow::Result<ExitStatus> {
+        let mut process = self.process.take().context(DOWN)?;
+        process.terminate()?;
+        process.wait()
+    }
+
+    /// Returns the exit status if the server counts as up although its process has exited.
+    pub fn exit_status(&mut self) -> anyhow::Result<Option<ExitStatus>> {
+        self.process.as_mut().map_or(Ok(None), Process::exit_status)
+    }
+
+    /// Returns [`Self::exit_status`], and marks a server that has exited as down.
+    pub fn try_reap(&mut self) -> anyhow::Result<Option<ExitStatus>> {
+        let status = self.exit_status()?;
+        if status.is_some() {
+            self.process = None;
+        }
+        Ok(status)
+    }
+
+    /// Returns the last lines of the log, or an empty string if the server is down.
+    pub fn log_tail(&self) -> String {
+        self.process.as_ref().map(Process::log_tail).unwrap_or_default()
+    }
 }
 
 /// Returns the options with which a broker listens on four consecutive ports, starting at

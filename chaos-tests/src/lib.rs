@@ -40,6 +40,7 @@ pub mod driver_workload;
 pub mod fault;
 pub mod fault_stats;
 pub mod history;
+mod host;
 pub mod launch;
 pub mod load;
 pub mod net;

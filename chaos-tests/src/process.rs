@@ -27,6 +27,15 @@ pub struct Logs {
     pub stderr: PathBuf,
 }
 
+impl Logs {
+    /// Returns the files `<name>.out` and `<name>.err` in `directory`.
+    pub fn named(name: &str, directory: &Path) -> Self {
+        let stdout = directory.join(format!("{name}.out"));
+        let stderr = directory.join(format!("{name}.err"));
+        Self { stdout, stderr }
+    }
+}
+
 impl Process {
     /// Spawns `command` with the standard streams that it specifies.
     pub fn spawn(name: &str, command: &mut Command) -> anyhow::Result<Self> {
@@ -45,11 +54,9 @@ impl Process {
         Ok(process)
     }
 
-    /// Calls [`Self::with_logs`] with the files `<name>.out` and `<name>.err` in `directory`.
+    /// Calls [`Self::with_logs`] with the files of [`Logs::named`].
     pub fn start(name: &str, directory: &Path, command: Command) -> anyhow::Result<Self> {
-        let stdout = directory.join(format!("{name}.out"));
-        let stderr = directory.join(format!("{name}.err"));
-        Self::with_logs(name, Logs { stdout, stderr }, command)
+        Self::with_logs(name, Logs::named(name, directory), command)
     }
 
     /// Returns the logged standard output so far, including the output of earlier processes with

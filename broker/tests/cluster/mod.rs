@@ -6,11 +6,12 @@
 
 #![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
+#[path = "../../../chaos-tests/src/host.rs"]
+pub mod host;
+
 use std::fmt::Debug;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -121,7 +122,7 @@ impl Cluster {
     /// they have a leader.
     pub async fn start_with(count: u64, configure: impl Fn(&mut Config)) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let hosts: Vec<Ipv4Addr> = (0..count).map(|_| new_host()).collect();
+        let hosts: Vec<Ipv4Addr> = (0..count).map(|_| host::unique_host()).collect();
         let members: Vec<Member> = (1..)
             .zip(&hosts)
             .map(|(node_id, host)| Member { node_id, peer_address: format!("{host}:28082") })
@@ -420,19 +421,4 @@ pub fn code(status: &Option<v2::Status>) -> v2::Code {
 
 async fn connect(address: String) -> Channel {
     tonic::transport::Endpoint::from_shared(address).unwrap().connect().await.unwrap()
-}
-
-/// Returns a separate address in 127.0.0.0/8 for a node, so that no other node takes its fixed
-/// ports, even while it is stopped. Addresses repeat only after 512 nodes of one process.
-pub fn new_host() -> Ipv4Addr {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    // The bound socket reserves the prefix for this process.
-    static PREFIX: LazyLock<(u32, UdpSocket)> = LazyLock::new(|| {
-        let reserve = |number: u32| {
-            let prefix = 127 << 24 | 1 << 23 | (number % (1 << 13)) << 9;
-            Some((prefix, UdpSocket::bind((Ipv4Addr::from(prefix), 28080)).ok()?))
-        };
-        (std::process::id()..).take(1 << 13).find_map(reserve).unwrap()
-    });
-    Ipv4Addr::from(PREFIX.0 | (NEXT.fetch_add(1, Ordering::Relaxed) % 512))
 }

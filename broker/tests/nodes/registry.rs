@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{TEST_TIMEOUT, new_host, wait_for};
+use crate::cluster::host::unique_host;
+use crate::cluster::{TEST_TIMEOUT, wait_for};
 
 /// The state that the request types of this test keep on each node.
 #[derive(Default)]
@@ -64,7 +65,7 @@ async fn start(member: &Member, members: &[Member]) -> (Node, RaftGroup, TempDir
         node_id: member.node_id,
         members: members.to_vec(),
         peer_listen: member.peer_address.clone(),
-        client_advertise: format!("{}:28081", new_host()),
+        client_advertise: format!("{}:28081", unique_host()),
         ..Config::single(directory.path().to_owned())
     };
     let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
@@ -81,7 +82,7 @@ async fn start(member: &Member, members: &[Member]) -> (Node, RaftGroup, TempDir
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_type_of_another_crate_is_forwarded_through_a_follower() {
-    let member = |node_id| Member { node_id, peer_address: format!("{}:28082", new_host()) };
+    let member = |node_id| Member { node_id, peer_address: format!("{}:28082", unique_host()) };
     let members = [1, 2, 3].map(member);
     let started = futures::future::join_all(members.iter().map(|own| start(own, &members))).await;
     let nodes: Vec<&Node> = started.iter().map(|(node, ..)| node).collect();

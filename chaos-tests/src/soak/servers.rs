@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, ClusterSize, channel, http_get, read_queue};
 use crate::history::{Action, Delivery, Recorder};
 use crate::process::Process;
 use crate::site::ServerPlacement;
-use crate::{eventually, launch, must, paths};
+use crate::{eventually, must, paths};
 
 pub(super) const BROKER_GROUPS: [&str; 2] = ["broker-a", "broker-b"];
 /// The names under which the history lists the copies of all messages. Each copy consists of one
@@ -48,8 +48,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of messages after which a failed read need not start over.
 const READ_COUNT: u64 = 1000;
 const BACKUP_ATTEMPTS: usize = 3;
-/// The client port of a restored node. Its peer and admin ports follow.
-const RESTORED_PORT: u16 = 28_081;
 
 /// A server to fail. The number is the index of a broker group.
 #[derive(Clone, Copy, Debug)]
@@ -121,8 +119,7 @@ impl Tally {
 }
 
 pub(super) struct Servers {
-    /// The broker groups. The first also owns the name servers.
-    groups: [Cluster; 2],
+    cluster: Cluster,
     data: PathBuf,
     sampler: Sampler,
     tally: Tally,
@@ -132,23 +129,22 @@ impl Servers {
     /// Starts all servers, and creates the topics and consumer groups.
     pub(super) async fn start(directory: &Path, sampler: Sampler) -> anyhow::Result<Self> {
         let data = directory.join(DATA_DIRECTORY);
-        let [first, second] = BROKER_GROUPS.map(|name| data.join(name));
-        let options = |name: &str| -> anyhow::Result<[String; 2]> {
+        let tier_option = |name: &str| -> anyhow::Result<String> {
             let tier = data.join(name).join("tier");
             std::fs::create_dir_all(&tier)?;
-            Ok([
-                format!("--broker-group={name}"),
-                format!("--tiered-storage-url={}", tier.display()),
-            ])
+            Ok(format!("--tiered-storage-url={}", tier.display()))
         };
-        let [name, tier] = options(BROKER_GROUPS[0])?;
-        let all = [&BROKER_OPTIONS[..], &[name.as_str(), tier.as_str()]].concat();
-        let place = |name: &str| ServerPlacement::loopback(&first, name);
-        let one = Cluster::start_at(&first, SIZE, &all, place).await?;
-        let [name, tier] = options(BROKER_GROUPS[1])?;
-        let all = [&BROKER_OPTIONS[..], &[name.as_str(), tier.as_str()]].concat();
-        let other = one.start_sibling(&second, SIZE.brokers, &all).await?;
-        let servers = Self { groups: [one, other], data, sampler, tally: Tally::default() };
+        let [first, second] = BROKER_GROUPS;
+        let group = format!("--broker-group={first}");
+        let tier = tier_option(first)?;
+        let options = [&BROKER_OPTIONS[..], &[group.as_str(), tier.as_str()]].concat();
+        let first_directory = data.join(first);
+        let place = |name: &str| ServerPlacement::loopback(&first_directory, name);
+        let mut cluster = Cluster::start_at(&first_directory, SIZE, &options, place).await?;
+        let tier = tier_option(second)?;
+        let options = [&BROKER_OPTIONS[..], &[tier.as_str()]].concat();
+        cluster.add_broker_group(&data, second, SIZE.brokers, &options).await?;
+        let servers = Self { cluster, data, sampler, tally: Tally::default() };
         servers.update_sampler();
         servers.create_resources().await?;
         Ok(servers)
@@ -170,7 +166,7 @@ impl Servers {
         }
         let copies = |topic: &Topic| if topic.fifo_in.is_some() { 1 } else { BROKER_GROUPS.len() };
         eventually("the routes of all topics", TIMEOUT, async || {
-            for routes in self.groups[0].routes().await? {
+            for routes in self.cluster.routes().await? {
                 for topic in &TOPICS {
                     let listed = routes.iter().flat_map(|route| &route.topics);
                     let count = listed.filter(|listed| listed.name == topic.name).count();
@@ -183,7 +179,7 @@ impl Servers {
     }
 
     pub(super) fn endpoints(&self) -> Vec<String> {
-        self.groups[0].endpoints()
+        self.cluster.endpoints()
     }
 
     /// Records a delay that does not fail the run.
@@ -201,7 +197,7 @@ impl Servers {
     }
 
     fn update_sampler(&self) {
-        for (cluster, name) in self.groups.iter().zip(BROKER_GROUPS) {
+        for (cluster, name) in self.cluster.broker_groups().zip(BROKER_GROUPS) {
             for node in 0..cluster.size() {
                 let directory = Some(cluster.data_directory(node).to_owned());
                 let name = format!("{name} node {}", node + 1);
@@ -209,14 +205,15 @@ impl Servers {
             }
         }
         for number in 0..SIZE.name_servers {
-            let pid = self.groups[0].name_server_pid(number);
+            let pid = self.cluster.name_server_pid(number);
             self.sampler.watch(format!("name server {}", number + 1), pid, None, number > 0);
         }
     }
 
     /// Records and restarts the brokers that have exited on their own. Fails if a name server has.
     pub(super) fn restart_crashed(&mut self) -> anyhow::Result<()> {
-        for (cluster, name) in self.groups.iter_mut().zip(BROKER_GROUPS) {
+        for (group, name) in BROKER_GROUPS.iter().enumerate() {
+            let cluster = self.cluster.broker_group_mut(group);
             for node in 0..cluster.size() {
                 if let Some(status) = cluster.try_reap(node)? {
                     let crash = format!("{name} node {} exited with {status}", node + 1);
@@ -234,7 +231,7 @@ impl Servers {
     /// Makes the nodes that are never killed the leaders, so that their memory usage covers both
     /// roles.
     pub(super) async fn let_survivors_lead(&self) -> anyhow::Result<()> {
-        for cluster in &self.groups {
+        for cluster in self.cluster.broker_groups() {
             if cluster.wait_for_leader().await? != SURVIVOR {
                 cluster.transfer_leadership(SURVIVOR).await?;
             }
@@ -247,7 +244,7 @@ impl Servers {
         let (Victim::Leader(group) | Victim::Follower(group)) = victim else {
             return self.fail_name_server(failure).await;
         };
-        let cluster = &self.groups[group];
+        let cluster = self.cluster.broker_group(group);
         cluster.wait_for_all_caught_up().await?;
         let leader = cluster.wait_for_leader().await?;
         let chosen = usize::from(failure.choice);
@@ -270,36 +267,36 @@ impl Servers {
     async fn fail_name_server(&mut self, failure: Failure) -> anyhow::Result<()> {
         self.count_failure("name server".to_owned(), failure);
         if failure.is_kill {
-            self.groups[0].kill_name_server(0)?;
+            self.cluster.kill_name_server(0)?;
             self.update_sampler();
             sleep(failure.duration).await;
-            self.groups[0].restart_name_server(0)
+            self.cluster.restart_name_server(0)
         } else {
-            self.groups[0].signal_name_server(0, "STOP")?;
+            self.cluster.signal_name_server(0, "STOP")?;
             sleep(failure.duration).await;
-            self.groups[0].signal_name_server(0, "CONT")
+            self.cluster.signal_name_server(0, "CONT")
         }
     }
 
     async fn fail_node(&mut self, group: usize, node: usize, how: Failure) -> anyhow::Result<()> {
-        let cluster = &self.groups[group];
+        let cluster = self.cluster.broker_group(group);
         let before = eventually("a status", TIMEOUT, async || cluster.broker_status(node).await);
         let before = before.await?;
         let is_leader = before.is_leader();
         let role = if is_leader { "leader" } else { "follower" };
         self.count_failure(format!("{role} of {}", BROKER_GROUPS[group]), how);
         if how.is_kill {
-            self.groups[group].kill(node)?;
+            self.cluster.broker_group_mut(group).kill(node)?;
             self.update_sampler();
             sleep(how.duration).await;
-            self.groups[group].restart(node)?;
+            self.cluster.broker_group_mut(group).restart(node)?;
             self.update_sampler();
         } else {
-            self.groups[group].signal(node, "STOP")?;
+            self.cluster.broker_group(group).signal(node, "STOP")?;
             sleep(how.duration).await;
-            self.groups[group].signal(node, "CONT")?;
+            self.cluster.broker_group(group).signal(node, "CONT")?;
         }
-        let cluster = &self.groups[group];
+        let cluster = self.cluster.broker_group(group);
         let begin = Instant::now();
         let recovered = cluster.wait_for_catch_up(node).await;
         self.tally.recovery_max = self.tally.recovery_max.max(begin.elapsed());
@@ -331,14 +328,14 @@ impl Servers {
         group: usize,
         failure: Failure,
     ) -> anyhow::Result<()> {
-        self.groups[group].wait_for_all_caught_up().await?;
+        self.cluster.broker_group(group).wait_for_all_caught_up().await?;
         let node = usize::from(failure.choice);
         let location = self.data.join("backups");
         let bytes_before = directory_bytes(&location);
         let mut backup = self.spawn(&format!(
             "backup create backups --bytes-per-second 2MiB --broker-group {} --admin {}",
             BROKER_GROUPS[group],
-            self.groups[group].admin_addresses()[node]
+            self.cluster.broker_group(group).admin_addresses()[node]
         ))?;
         let is_running = eventually("the backup to copy data", TIMEOUT, async || {
             let is_running = backup.exit_status()?.is_none();
@@ -370,7 +367,7 @@ impl Servers {
     /// Returns the bytes that each node has read from tiered storage, if it responds.
     pub(super) async fn tier_read_bytes(&self) -> BTreeMap<(usize, usize), u64> {
         let mut counters = BTreeMap::new();
-        for (group, cluster) in self.groups.iter().enumerate() {
+        for (group, cluster) in self.cluster.broker_groups().enumerate() {
             for node in 0..cluster.size() {
                 if let Ok(metrics) = http_get(&cluster.http_address(node), "/metrics").await {
                     let value = metrics.lines().find_map(|line| {
@@ -394,7 +391,8 @@ impl Servers {
 
     /// Reads the last two bursts on every node. They are larger than any cache of messages.
     pub(super) async fn fill_caches(&mut self) {
-        let addresses = self.groups.each_ref().map(Cluster::admin_addresses).concat();
+        let addresses: Vec<_> =
+            self.cluster.broker_groups().flat_map(Cluster::admin_addresses).collect();
         for address in addresses {
             if let Err(error) = read_topic(&address, BULK_TOPIC, BURST_COUNT, drop).await {
                 self.note(format!("{error:#}"));
@@ -405,7 +403,7 @@ impl Servers {
     /// Records every message of every node, and of a node that is restored from a final backup.
     pub(super) async fn record_contents(&mut self, recorder: &Recorder) -> anyhow::Result<()> {
         self.restart_crashed()?;
-        for cluster in &self.groups {
+        for cluster in self.cluster.broker_groups() {
             if let Err(error) = cluster.wait_for_convergence().await {
                 if !is_timeout(&error) {
                     return Err(error);
@@ -415,32 +413,31 @@ impl Servers {
         }
         self.back_up().await?;
         for (group, name) in BROKER_GROUPS.iter().enumerate() {
-            let directory = self.data.join("restored");
-            let host = launch::unique_host().to_string();
             let restore =
                 format!("backup restore backups --broker-group {name} --data-dir restored");
             self.succeed(&restore).await?;
-            let members = [(1, format!("{host}:{}", RESTORED_PORT + 1))];
-            let mut command = paths::command()?;
-            command.args(launch::broker_args(1, &directory, &host, RESTORED_PORT, &members, ""));
-            command.arg(format!("--broker-group={name}"));
-            let restored = Process::start("restored", &self.data, command)?;
+            let option = format!("--broker-group={name}");
+            let options = [option.as_str(), "--log-level=info"];
+            let size = ClusterSize { name_servers: 0, brokers: 1 };
+            let place = |_: &str| ServerPlacement::loopback(&self.data, "restored");
+            let restored = Cluster::start_at(&self.data, size, &options, place).await?;
+            let peer_address = restored.peer_addresses().swap_remove(0);
             eventually("the restored node to apply its log", TIMEOUT, async || {
-                let status = crate::load::status(&members[0].1).await?;
+                let status = crate::load::status(&peer_address).await?;
                 let is_ready = matches!(&status, Action::Status { role, commit_index, applied_index, .. }
                     if role == "leader" && applied_index >= commit_index);
                 ensure!(is_ready, "{status:?}");
                 Ok(())
             })
             .await?;
-            let mut addresses = self.groups[group].admin_addresses();
-            addresses.push(format!("{host}:{}", RESTORED_PORT + 2));
+            let mut addresses = self.cluster.broker_group(group).admin_addresses();
+            addresses.extend(restored.admin_addresses());
             for (address, replica) in addresses.iter().zip(REPLICAS) {
                 let recorded = record_replica(recorder, group, replica, address).await;
                 recorded.with_context(|| format!("failed to read {replica} of {name}"))?;
             }
             drop(restored);
-            std::fs::remove_dir_all(directory)?;
+            std::fs::remove_dir_all(self.data.join("restored"))?;
         }
         self.restart_crashed()
     }

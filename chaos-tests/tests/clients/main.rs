@@ -318,7 +318,7 @@ impl Fixture {
         let mut cluster =
             Cluster::start_at(directory, ClusterSize::default(), &BROKER_OPTIONS, site_for).await?;
         if std::env::var_os("SECOND_BROKER_GROUP").is_some() {
-            cluster.add_broker_group(directory, "broker-b", &BROKER_OPTIONS).await?;
+            cluster.add_broker_group(directory, "broker-b", 1, &BROKER_OPTIONS).await?;
         }
         Ok(cluster)
     }

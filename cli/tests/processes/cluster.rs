@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use raftmq_chaos_tests::process::{Logs, Process};
+use raftmq_chaos_tests::launch::Server;
+use raftmq_chaos_tests::process::Logs;
 use raftmq_chaos_tests::{eventually_blocking, launch};
 use serde_json::Value;
 
@@ -36,7 +37,7 @@ pub struct Node {
     pub host: String,
     pub dir: PathBuf,
     pub output: PathBuf,
-    process: Option<Process>,
+    server: Server,
 }
 
 impl Node {
@@ -87,36 +88,37 @@ impl Node {
     }
 
     pub fn is_up(&self) -> bool {
-        self.process.is_some()
+        self.server.is_up()
     }
 
     pub fn pid(&self) -> u32 {
-        self.process.as_ref().unwrap().pid()
+        self.server.pid().unwrap()
     }
 
     pub fn spawn(&mut self, command: Command) {
         let logs = Logs { stdout: self.output.clone(), stderr: self.output.clone() };
-        self.process = Some(Process::with_logs(&self.host, logs, command).unwrap());
+        self.kill();
+        self.server.start(&self.host, logs, command).unwrap();
     }
 
     pub fn signal(&self, name: &str) {
-        self.process.as_ref().unwrap().signal(name).unwrap();
+        self.server.signal(name).unwrap();
     }
 
     /// Sends SIGKILL and waits for the process to exit, if it is running.
     pub fn kill(&mut self) {
-        self.process = None;
+        if self.is_up() {
+            self.server.kill().unwrap();
+        }
     }
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self) {
-        self.signal("TERM");
-        self.process.take().unwrap().wait().unwrap();
+        self.server.stop_blocking().unwrap();
     }
 
     pub fn wait_for_exit(&mut self) -> Option<i32> {
-        let mut process = self.process.take().unwrap();
-        eventually("the process exits", || process.exit_status().unwrap()).code()
+        eventually("the process exits", || self.server.try_reap().unwrap()).code()
     }
 }
 
@@ -158,7 +160,7 @@ impl Cluster {
         let host = launch::unique_host().to_string();
         let dir = self.dir.path().join(&host);
         let output = self.dir.path().join(format!("{host}.log"));
-        self.nodes.push(Node { id, host, dir, output, process: None });
+        self.nodes.push(Node { id, host, dir, output, server: Server::default() });
         self.nodes.len() - 1
     }
 

@@ -4,6 +4,7 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
+use std::process::Command;
 
 use raftmq_chaos_tests::launch;
 use raftmq_proto::raftmq as wire;
@@ -23,36 +24,69 @@ use tonic::{Request, Response, Status};
 use crate::cluster::{Cluster, OutputExt, PORT, command, eventually};
 use crate::groups::BrokerGroups;
 
-/// Creates or renews the certificates `node`, which all brokers share in these tests, and
-/// `namesrv`.
-fn init_security(directory: &str) {
-    let output = command(&["init-security", "node", "namesrv", "--directory", directory])
-        // The command must work even if the CA file named in the environment does not exist.
-        .env("RAFTMQ_TLS_CA", "/nonexistent")
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{}", output.err());
+/// The certificates `operator`, `namesrv` and `node`, which all brokers share in these tests.
+struct Certificates {
+    directory: String,
+}
+
+impl Certificates {
+    /// Creates a certificate authority and the certificates in the directory of `cluster`.
+    fn create(cluster: &Cluster) -> Self {
+        let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
+        let certificates = Self { directory };
+        certificates.issue();
+        certificates
+    }
+
+    /// Creates or renews the certificates.
+    fn issue(&self) {
+        let output = command(&["init-security", "node", "namesrv", "--directory", &self.directory])
+            // The command must work even if the CA file named in the environment does not exist.
+            .env("RAFTMQ_TLS_CA", "/nonexistent")
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", output.err());
+    }
+
+    fn file(&self, name: &str) -> String {
+        format!("{}/{name}", self.directory)
+    }
+
+    /// Returns the environment variables that select the certificate `name`.
+    fn env(&self, name: &str) -> Vec<(&'static str, String)> {
+        vec![
+            ("RAFTMQ_TLS_CA", self.file("ca.crt")),
+            ("RAFTMQ_TLS_CERTIFICATE", self.file(&format!("{name}.crt"))),
+            ("RAFTMQ_TLS_KEY", self.file(&format!("{name}.key"))),
+        ]
+    }
+
+    /// Returns the server options that select the certificate `name`.
+    fn options(&self, name: &str) -> Vec<String> {
+        vec![
+            format!("--tls-ca={}", self.file("ca.crt")),
+            format!("--tls-certificate={}.crt", self.file(name)),
+            format!("--tls-key={}.key", self.file(name)),
+        ]
+    }
+
+    /// Returns the command that runs a name server at `host` with the certificate `name`.
+    fn name_server(&self, name: &str, host: &str) -> Command {
+        let mut start = command(&[]);
+        start.args(launch::name_server_args(host, PORT)).args(self.options(name));
+        start
+    }
 }
 
 #[test]
 fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
     let mut cluster = Cluster::start(3);
-    let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
-    init_security(&directory);
-    let file = |name: &str| format!("{directory}/{name}");
-    cluster.cli_env = vec![
-        ("RAFTMQ_TLS_CA", file("ca.crt")),
-        ("RAFTMQ_TLS_CERTIFICATE", file("operator.crt")),
-        ("RAFTMQ_TLS_KEY", file("operator.key")),
-        ("RAFTMQ_ALLOW_PLAINTEXT", "all".to_owned()),
-    ];
+    let certificates = Certificates::create(&cluster);
+    cluster.cli_env = certificates.env("operator");
+    cluster.cli_env.push(("RAFTMQ_ALLOW_PLAINTEXT", "all".to_owned()));
     for plaintext in ["all", "clients"] {
-        cluster.options = vec![
-            format!("--tls-certificate={}", file("node.crt")),
-            format!("--tls-key={}", file("node.key")),
-            format!("--tls-ca={}", file("ca.crt")),
-            format!("--allow-plaintext={plaintext}"),
-        ];
+        cluster.options = certificates.options("node");
+        cluster.options.push(format!("--allow-plaintext={plaintext}"));
         for node in 0..3 {
             cluster.nodes[node].stop();
             cluster.run(node);
@@ -66,7 +100,7 @@ fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
     cluster.cli_env = variables;
     cluster.ok("cluster status");
 
-    init_security(&directory);
+    certificates.issue();
     for node in 0..3 {
         cluster.nodes[node].signal("HUP");
         eventually("the new certificate is in use", || {
@@ -82,37 +116,20 @@ fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
 #[test]
 fn name_server_certificate_grants_no_broker_or_operator_access() {
     let mut cluster = Cluster::new(1);
-    let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
-    init_security(&directory);
-    let files = |name: &str| {
-        vec![
-            ("RAFTMQ_TLS_CA", format!("{directory}/ca.crt")),
-            ("RAFTMQ_TLS_CERTIFICATE", format!("{directory}/{name}.crt")),
-            ("RAFTMQ_TLS_KEY", format!("{directory}/{name}.key")),
-        ]
-    };
+    let certificates = Certificates::create(&cluster);
     let mut name_servers = Cluster::new(1);
-    let name_server = |name: &str, host| {
-        let mut start = command(&[]);
-        start.args(launch::name_server_args(host, PORT)).envs(files(name));
-        start
-    };
     let host = name_servers.nodes[0].host.clone();
-    let error = name_server("node", &host).output().unwrap().err();
+    let error = certificates.name_server("node", &host).output().unwrap().err();
     assert!(error.contains("identifies a broker, but this server is a name server"), "{error}");
-    name_servers.nodes[0].spawn(name_server("namesrv", &host));
+    name_servers.nodes[0].spawn(certificates.name_server("namesrv", &host));
 
     cluster.name_server = name_servers.nodes[0].client();
-    cluster.options = vec![
-        format!("--tls-certificate={directory}/node.crt"),
-        format!("--tls-key={directory}/node.key"),
-        format!("--tls-ca={directory}/ca.crt"),
-    ];
-    cluster.cli_env = files("operator");
+    cluster.options = certificates.options("node");
+    cluster.cli_env = certificates.env("operator");
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
-    let run = |args: &[&str]| command(args).envs(files("operator")).output().unwrap();
+    let run = |args: &[&str]| command(args).envs(certificates.env("operator")).output().unwrap();
     eventually("a send through the name server succeeds", || {
         let sent = run(&["message", "send", "t", "x", "--endpoint", &cluster.name_server]);
         sent.status.success().then_some(())
@@ -122,10 +139,13 @@ fn name_server_certificate_grants_no_broker_or_operator_access() {
     let error = run(&["user", "create", "u", "--admin", &cluster.name_server]).err();
     assert!(error.contains("identifies a name server, not a broker"), "{error}");
 
-    cluster.cli_env = files("namesrv");
+    cluster.cli_env = certificates.env("namesrv");
     assert!(!cluster.cli("user create back-door --super").status.success());
     let peer = cluster.nodes[0].peer();
-    command(&["topic", "list", "--admin", &peer]).envs(files("namesrv")).output().unwrap();
+    command(&["topic", "list", "--admin", &peer])
+        .envs(certificates.env("namesrv"))
+        .output()
+        .unwrap();
     for port in ["\"admin\"", "\"peers\""] {
         eventually(&format!("the port {port} rejects the certificate"), || {
             let log = cluster.nodes[0].log();
@@ -139,29 +159,16 @@ fn name_server_certificate_grants_no_broker_or_operator_access() {
 fn commands_verify_the_nodes_that_a_tls_name_server_lists() {
     let mut cluster = Cluster::new(1);
     let mut name_servers = Cluster::new(1);
-    let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
-    init_security(&directory);
-    let files = |name: &str| {
-        vec![
-            ("RAFTMQ_TLS_CA", format!("{directory}/ca.crt")),
-            ("RAFTMQ_TLS_CERTIFICATE", format!("{directory}/{name}.crt")),
-            ("RAFTMQ_TLS_KEY", format!("{directory}/{name}.key")),
-        ]
-    };
-    let mut start = command(&[]);
-    start.args(launch::name_server_args(&name_servers.nodes[0].host, PORT)).envs(files("namesrv"));
+    let certificates = Certificates::create(&cluster);
+    let start = certificates.name_server("namesrv", &name_servers.nodes[0].host);
     name_servers.nodes[0].spawn(start);
     let name_server = name_servers.nodes[0].client();
     cluster.name_server.clone_from(&name_server);
-    cluster.options = vec![
-        format!("--tls-certificate={directory}/node.crt"),
-        format!("--tls-key={directory}/node.key"),
-        format!("--tls-ca={directory}/ca.crt"),
-    ];
+    cluster.options = certificates.options("node");
     cluster.run(0);
     let list_users = || {
         let mut list = command(&["user", "list", "--endpoint", &name_server]);
-        list.envs(files("operator")).output().unwrap()
+        list.envs(certificates.env("operator")).output().unwrap()
     };
     eventually("the name server leads to the broker", || {
         list_users().status.success().then_some(())
@@ -249,10 +256,9 @@ impl NameServer for FalseGroupLister {
 #[test]
 fn broker_does_not_sync_users_with_a_name_server_that_poses_as_a_broker_group() {
     let mut cluster = Cluster::new(1);
-    let directory = cluster.dir.path().join("security");
-    init_security(directory.to_str().unwrap());
-    let certificate = directory.join("namesrv.crt");
-    let key = directory.join("namesrv.key");
+    let certificates = Certificates::create(&cluster);
+    let certificate = certificates.file("namesrv.crt").into();
+    let key = certificates.file("namesrv.key").into();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     cluster.name_server = runtime.block_on(async {
         let tls = Tls::Files { certificate, key, ca: None }.load(Role::NameServer, &[], None);
@@ -262,9 +268,7 @@ fn broker_does_not_sync_users_with_a_name_server_that_poses_as_a_broker_group() 
         tokio::spawn(Server::builder().serve_with_incoming(service, listener.into_incoming()));
         address
     });
-    cluster.options = [("certificate", "node.crt"), ("key", "node.key"), ("ca", "ca.crt")]
-        .map(|(option, file)| format!("--tls-{option}={}", directory.join(file).display()))
-        .into();
+    cluster.options = certificates.options("node");
     cluster.run(0);
     eventually("the metadata sync rejects the certificate", || {
         cluster.nodes[0].log().contains("identifies a name server, not a broker").then_some(())
@@ -305,28 +309,21 @@ fn commands_escape_control_characters_in_messages_and_errors() {
 #[test]
 fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
     let mut cluster = Cluster::new(1);
-    let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
-    init_security(&directory);
-    let tls = |name: &str| {
-        [
-            format!("--tls-certificate={directory}/{name}.crt"),
-            format!("--tls-key={directory}/{name}.key"),
-            format!("--tls-ca={directory}/ca.crt"),
-            // No port requires TLS, yet the broker must trust a forwarded client address only on a
-            // connection that presents the certificate of a server.
-            "--allow-plaintext=all".to_owned(),
-        ]
-    };
+    let certificates = Certificates::create(&cluster);
+    // No port requires TLS, yet the broker must trust a forwarded client address only on a
+    // connection that presents the certificate of a server.
+    let allow_plaintext = "--allow-plaintext=all";
     let mut name_servers = Cluster::new(1);
     let name_server_node = &mut name_servers.nodes[0];
     let name_server = name_server_node.client();
-    let mut start = command(&[]);
-    start.args(launch::name_server_args(&name_server_node.host, PORT)).args(tls("namesrv"));
+    let mut start = certificates.name_server("namesrv", &name_server_node.host);
+    start.arg(allow_plaintext);
     name_server_node.spawn(start);
     cluster.name_server.clone_from(&name_server);
     cluster.options =
         ["--require-auth=true", "--bootstrap-user=admin:key-of-admin"].map(str::to_owned).into();
-    cluster.options.extend(tls("node"));
+    cluster.options.extend(certificates.options("node"));
+    cluster.options.push(allow_plaintext.to_owned());
     cluster.cli_env = vec![("RAFTMQ_BOOTSTRAP_USER", "admin:key-of-admin".to_owned())];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
