@@ -31,7 +31,7 @@ chaos: ## Run one failure drill: DRILL=kill-leader SEED=1, or no DRILL to list t
 
 soak: ## Run two broker groups under load and failures: BINARY=path/to/raftmq MINUTES=60 SEED=1
 	@scripts/setup.sh java
-	@$(if $(BINARY),RAFTMQ_BIN='$(abspath $(BINARY))') chaos-tests/run.sh soak --minutes $(or $(MINUTES),60) --seed $(or $(SEED),1)
+	@$(if $(BINARY),SERVER_BINARY='$(abspath $(BINARY))') chaos-tests/run.sh soak --minutes $(or $(MINUTES),60) --seed $(or $(SEED),1)
 
 bench: ## Compare RaftMQ with other brokers on an idle machine; SUITE=list lists the other suites
 	@benchmarks/run.sh $(SUITE)

@@ -432,7 +432,7 @@ def parse_options():
     add("--quick", nargs="+", metavar="BINARY", help="compare these RaftMQ binaries with the first one")
     add("--render", type=Path, metavar="JSON", help="print and plot an earlier result without measuring; publish it if it is complete")
     add("--publish", action="store_true", help="publish the result even if it is incomplete")
-    add("--binary", default=os.environ.get("RAFTMQ_BIN", TARGET / "dist/raftmq"), help="the RaftMQ binary (RAFTMQ_BIN)")
+    add("--binary", default=os.environ.get("SERVER_BINARY", TARGET / "dist/raftmq"), help="the RaftMQ binary (SERVER_BINARY)")
     add("--old", default=os.environ.get("OLD"), metavar="BINARY", help="an earlier RaftMQ binary for the same rounds (OLD)")
     add("--floor", default=os.environ.get("FLOOR"), metavar="PROGRAM",
         help="a minimal replicated log, as a lower bound (FLOOR). It is run as `PROGRAM DIRECTORY 1 thread 1`, and must "

@@ -28,7 +28,7 @@ compare) ## the default: NATS, RocketMQ and Kafka, written to docs/internals/per
     if ! [[ ${OPTIONS:-} =~ --help|--render ]]; then
         scripts/setup.sh java nats
         raise_descriptor_limit
-        [[ -n ${RAFTMQ_BIN:-} || ${OPTIONS:-} = *--binary* ]] || build_dist
+        [[ -n ${SERVER_BINARY:-} || ${OPTIONS:-} = *--binary* ]] || build_dist
         build_benchmark_programs
     fi
     exec "$TOOLS/matplotlib/bin/python" benchmarks/compare.py "${options[@]}"

@@ -51,7 +51,7 @@ chaos)
     create_copy
     (cd "$copy" && scripts/setup.sh test && CARGO_TARGET_DIR=$copy/target cargo_workspace build --test docs)
     rm -rf "$CARGO_TARGET_DIR/chaos/drills"/selftest-*
-    RAFTMQ_BIN=$copy/target/debug/raftmq chaos-tests/run.sh selftest --jobs 4 "${@:2}"
+    SERVER_BINARY=$copy/target/debug/raftmq chaos-tests/run.sh selftest --jobs 4 "${@:2}"
     ;;
 simulation)
     create_copy

@@ -50,11 +50,11 @@ build_debug() {
 }
 
 # Builds the release binary, and makes the test harness start it instead of the debug binary. If
-# RAFTMQ_BIN already names a binary, such as a release candidate, nothing is built.
+# SERVER_BINARY already names a binary, such as a release candidate, nothing is built.
 build_release() {
-    [ -z "${RAFTMQ_BIN:-}" ] || return 0
+    [ -z "${SERVER_BINARY:-}" ] || return 0
     cargo build --locked --release --package raftmq
-    export RAFTMQ_BIN=$CARGO_TARGET_DIR/release/raftmq
+    export SERVER_BINARY=$CARGO_TARGET_DIR/release/raftmq
 }
 
 # Builds target/dist/raftmq, the binary that is released: with LTO, the bundled RocksDB and object storage.

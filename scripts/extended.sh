@@ -2,9 +2,9 @@
 # `make extended SHARD=name`: the slow tests, in shards of at most 15 minutes on two cores once
 # everything is built. Without an argument it lists the shards; `--names` prints only their names.
 #
-#   SEED=N            the seed of the chaos shards (default: 1)
-#   RAFTMQ_BIN=PATH   the absolute path of the binary to test, such as a release candidate. Tests that
-#                     need a debug build, injected bugs or in-process brokers ignore it.
+#   SEED=N               the seed of the chaos shards (default: 1)
+#   SERVER_BINARY=PATH   the absolute path of the binary to test, such as a release candidate. Tests that
+#                        need a debug build, injected bugs or in-process brokers ignore it.
 
 # shellcheck source=scripts/common.sh
 source "$(dirname "$0")/common.sh"
@@ -21,7 +21,7 @@ upgrade_drill() {
     build_debug
     local old=${OLD:-$CARGO_TARGET_DIR/debug/raftmq} level
     level=$("$old" broker --print-config | sed -n 's/^feature_level = //p')
-    RAFTMQ_BIN=$CARGO_TARGET_DIR/debug/raftmq RAFTMQ_OLD=$old RAFTMQ_FEATURE_LEVEL=$level chaos-tests/run.sh drill upgrade --seed "${SEED:-1}"
+    SERVER_BINARY=$CARGO_TARGET_DIR/debug/raftmq OLD_SERVER_BINARY=$old RAFTMQ_FEATURE_LEVEL=$level chaos-tests/run.sh drill upgrade --seed "${SEED:-1}"
 }
 
 # client_wait_scenarios K: the part of the ignored client scenarios that belongs to shard failover-K.
@@ -36,7 +36,7 @@ client_wait_scenarios() {
 object_store() {
     cargo test --locked --package raftmq --package raftmq-raft-store --features raftmq/object-store \
         --lib --bins --test docs -- backup objects
-    python3 benchmarks/object_store.py "${RAFTMQ_BIN:-$CARGO_TARGET_DIR/debug/raftmq}"
+    python3 benchmarks/object_store.py "${SERVER_BINARY:-$CARGO_TARGET_DIR/debug/raftmq}"
 }
 
 check_dependencies() {
@@ -112,7 +112,7 @@ run_shard() {
         scripts/docs.sh
         deploy/check.sh
         build_debug
-        RAFTMQ=${RAFTMQ_BIN:-$CARGO_TARGET_DIR/debug/raftmq} grafana/check.sh
+        RAFTMQ=${SERVER_BINARY:-$CARGO_TARGET_DIR/debug/raftmq} grafana/check.sh
         chaos-tests/planted-bugs.sh check
         ;;
     *) fail "unknown shard \"$1\"; \`make extended\` lists the shards" ;;

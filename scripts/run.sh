@@ -5,7 +5,7 @@
 source "$(dirname "$0")/common.sh"
 
 step "installing missing build tools" "1 min the first time" scripts/setup.sh build
-unset RAFTMQ_BIN
+unset SERVER_BINARY
 step "compiling the release binary" "10 min the first time, then seconds" build_release
 echo "==> starting a name server and three brokers, with their data in ./data (usually 2 s)"
-exec "$RAFTMQ_BIN" dev --data-dir ./data
+exec "$SERVER_BINARY" dev --data-dir ./data

@@ -32,7 +32,7 @@ Examples:
   chaos selftest                      verify that injected bugs are detected
   chaos check chaos-runs/kill-leader-7/history.jsonl
 
-The servers run the raftmq binary next to this program, or the binary in RAFTMQ_BIN.
+The servers run the raftmq binary next to this program, or the binary in SERVER_BINARY.
 Each run's directory contains report.html, summary.md, the machine-readable report.json,
 history.jsonl with every operation, and the server logs.
 Exit codes: 0 pass, 1 fail, 2 unknown (a fault had no effect, or a requirement is not met).

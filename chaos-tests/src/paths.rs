@@ -37,9 +37,9 @@ pub fn scratch(name: &str) -> anyhow::Result<PathBuf> {
     Ok(directory)
 }
 
-/// Returns the path of the `raftmq` binary: `RAFTMQ_BIN` if set, or the binary next to the current
-/// executable if that is the `chaos` tool. Otherwise, as in tests, the first call builds the binary
-/// from this checkout.
+/// Returns the path of the `raftmq` binary: `SERVER_BINARY` if set, or the binary next to the
+/// current executable if that is the `chaos` tool. Otherwise, as in tests, the first call builds
+/// the binary from this checkout.
 pub fn binary() -> anyhow::Result<&'static Path> {
     static BINARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let found = BINARY.get_or_init(|| find_binary().map_err(|error| format!("{error:#}")));
@@ -51,20 +51,20 @@ pub fn binary() -> anyhow::Result<&'static Path> {
 pub fn command() -> anyhow::Result<Command> {
     let mut command = Command::new(binary()?);
     command.env("XDG_CONFIG_HOME", "/nonexistent").env_remove("RAFTMQ_PROFILE");
-    // The binary would warn about an unknown variable.
-    command.env_remove("RAFTMQ_BIN");
     Ok(command)
 }
 
-/// Returns the path of an earlier release of the `raftmq` binary, from `RAFTMQ_OLD`.
+/// Returns the path of an earlier release of the `raftmq` binary, from `OLD_SERVER_BINARY`.
 pub fn older_binary() -> anyhow::Result<PathBuf> {
-    let path = PathBuf::from(std::env::var_os("RAFTMQ_OLD").context("RAFTMQ_OLD is not set")?);
-    ensure!(path.is_file(), "RAFTMQ_OLD is not a file: {}", path.display());
+    let path = PathBuf::from(
+        std::env::var_os("OLD_SERVER_BINARY").context("OLD_SERVER_BINARY is not set")?,
+    );
+    ensure!(path.is_file(), "OLD_SERVER_BINARY is not a file: {}", path.display());
     Ok(path)
 }
 
 fn find_binary() -> anyhow::Result<PathBuf> {
-    if let Some(path) = std::env::var_os("RAFTMQ_BIN") {
+    if let Some(path) = std::env::var_os("SERVER_BINARY") {
         return Ok(path.into());
     }
     let executable = std::env::current_exe()?;

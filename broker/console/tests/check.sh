@@ -12,4 +12,4 @@ build_release
 out=$CARGO_TARGET_DIR/console
 npm install --silent --no-save --prefix "$out" axe-core@4
 read -r -a parts <<< "${PARTS:-}"
-/usr/bin/python3 broker/console/tests/check.py "$RAFTMQ_BIN" "$out/node_modules/axe-core/axe.min.js" "$out" "${parts[@]}"
+/usr/bin/python3 broker/console/tests/check.py "$SERVER_BINARY" "$out/node_modules/axe-core/axe.min.js" "$out" "${parts[@]}"

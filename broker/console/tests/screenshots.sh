@@ -6,4 +6,4 @@ source "$(dirname "$0")/../../../scripts/common.sh"
 
 scripts/setup.sh test browser
 build_release
-/usr/bin/python3 broker/console/tests/screenshots.py "$RAFTMQ_BIN" "$CARGO_TARGET_DIR/console/screenshots"
+/usr/bin/python3 broker/console/tests/screenshots.py "$SERVER_BINARY" "$CARGO_TARGET_DIR/console/screenshots"

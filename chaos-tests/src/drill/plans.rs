@@ -47,8 +47,8 @@ const BASELINE: Drill = Drill {
 /// suite of drills, because it needs an older binary.
 const UPGRADE: Drill = Drill {
     name: "upgrade",
-    description: "Downgrades each server to RAFTMQ_OLD, upgrades it again, then raises the feature \
-            level: no send of an official gRPC or remoting client fails.",
+    description: "Downgrades each server to OLD_SERVER_BINARY, upgrades it again, then raises \
+            the feature level: no send of an official gRPC or remoting client fails.",
     needs: &[
         Requirement::Client(Client::Java),
         Requirement::Client(Client::RemotingJava),

@@ -58,7 +58,7 @@ pub enum Requirement {
     Shim,
     /// An official client and the toolchain that builds its driver, the program that wraps it.
     Client(Client),
-    /// The binary of an older version, named by `RAFTMQ_OLD`.
+    /// The binary of an older version, named by `OLD_SERVER_BINARY`.
     OldBinary,
 }
 

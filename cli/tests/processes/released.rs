@@ -171,7 +171,7 @@ fn backup_of_version_0_1_0_is_rejected_and_left_unchanged() {
     assert!(read_tree(root) == before, "a rejected restore must not change or create files");
 }
 
-/// The broker is the binary in `RAFTMQ_BIN` if that is set. With the binary of a release, the
+/// The broker is the binary in `SERVER_BINARY` if that is set. With the binary of a release, the
 /// archive also proves that builds with the system's RocksDB can read the bundled version's files.
 #[test]
 #[ignore = "archives the data of this version; see docs/internals/releasing.md"]
@@ -179,7 +179,7 @@ fn write_data_fixture_for_this_release() {
     let mut cluster = stopped_node();
     let root = cluster.dir.path().to_owned();
     std::fs::create_dir(root.join("tier")).unwrap();
-    let binary = std::env::var_os("RAFTMQ_BIN").unwrap_or(env!("CARGO_BIN_EXE_raftmq").into());
+    let binary = std::env::var_os("SERVER_BINARY").unwrap_or(env!("CARGO_BIN_EXE_raftmq").into());
     let node = &mut cluster.nodes[0];
     let mut broker = Command::new(binary);
     broker.args(launch::broker_args(1, &node.dir, &node.host, PORT, &[(1, node.peer())], ""));

@@ -73,7 +73,7 @@ impl Certificates {
     /// Returns the command that runs a name server at `host` with the certificate `name`.
     fn name_server(&self, name: &str, host: &str) -> Command {
         let mut start = command(&[]);
-        start.args(launch::name_server_args(host, PORT)).args(self.options(name));
+        start.args(launch::name_server_args(host, PORT)).envs(self.env(name));
         start
     }
 }
