@@ -15,6 +15,20 @@ pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::StorageFull
 }
 
+/// Returns whether `result` is a failure due to a full disk, and stores that in `is_waiting`. Logs
+/// the start and the end of the wait.
+pub(crate) fn track_disk_full<T>(is_waiting: &AtomicBool, result: &io::Result<T>) -> bool {
+    let disk_full = result.as_ref().is_err_and(is_disk_full);
+    match (is_waiting.swap(disk_full, Ordering::Relaxed), result) {
+        (false, Err(error)) if disk_full => {
+            tracing::error!(%error, "disk full; waiting for free space");
+        }
+        (true, Ok(_)) => tracing::info!("disk space is available again"),
+        _ => (),
+    }
+    disk_full
+}
+
 /// Retries `operation` while the disk is full, blocking the thread. `is_waiting` is set during the
 /// wait.
 ///
@@ -25,15 +39,7 @@ pub(crate) fn retry_on_disk_full<T>(
 ) -> io::Result<T> {
     loop {
         let result = operation();
-        let disk_full = result.as_ref().is_err_and(is_disk_full);
-        match (is_waiting.swap(disk_full, Ordering::Relaxed), &result) {
-            (false, Err(error)) if disk_full => {
-                tracing::error!(%error, "disk full; waiting for free space");
-            }
-            (true, Ok(_)) => tracing::info!("disk space is available again"),
-            _ => (),
-        }
-        if !disk_full {
+        if !track_disk_full(is_waiting, &result) {
             return result;
         }
         task::pause(DISK_FULL_RETRY_INTERVAL);

@@ -410,6 +410,14 @@ impl Checks {
     }
 }
 
+/// Wraps `write` so that it stores the state hash of each batch in `state`.
+fn capture_hash(state: &mut u64, mut write: impl FnMut(Batch)) -> impl FnMut(Batch) {
+    move |batch| {
+        *state = batch.state_hash();
+        write(batch);
+    }
+}
+
 struct CheckedMachine {
     checks: Arc<Checks>,
     process: Process,
@@ -433,10 +441,8 @@ impl Apply for CheckedMachine {
             *has_happened = true;
         }
         let mut state = 0;
-        let reply = self.machine.apply(position, body, store, batch, &mut |batch: Batch| {
-            state = batch.state_hash();
-            write(batch);
-        });
+        let reply =
+            self.machine.apply(position, body, store, batch, &mut capture_hash(&mut state, write));
         if !self.process.is_dead() {
             self.checks.check_applied(&self.process, position, body, state);
         }
@@ -481,10 +487,8 @@ impl Apply for CheckedRecovery {
         write: &mut dyn FnMut(Batch),
     ) -> Reply {
         let mut state = 0;
-        let reply = self.machine.apply(position, body, store, batch, &mut |batch: Batch| {
-            state = batch.state_hash();
-            write(batch);
-        });
+        let reply =
+            self.machine.apply(position, body, store, batch, &mut capture_hash(&mut state, write));
         let mut model = self.checks.model.lock();
         let index = position.index;
         let entry = Committed::new(position, body, state);

@@ -160,24 +160,25 @@ pub(crate) async fn handshake(
     tls: Option<Certificates>,
     required_role: Option<Role>,
 ) -> Result<Negotiated, HandshakeError> {
-    let (first_byte, is_probe) = peek(&tcp).await?;
+    let received = peek(&tcp).await?;
+    let first_byte = *received.first().ok_or(HandshakeError::Probe)?;
     let result = negotiate(tcp, first_byte, protocol, tls, required_role).await;
     result.map_err(|error| match error.tls_cause() {
         // The marker must not let a client try out certificates without being logged.
         Some(TlsCause::WrongRole | TlsCause::InvalidCertificate) => error,
-        _ if is_probe => HandshakeError::Probe,
+        _ if probe::is_probe(&received) => HandshakeError::Probe,
         _ => error,
     })
 }
 
-/// Waits for data without consuming it. Returns the first byte and whether the data is a probe.
-async fn peek(tcp: &TcpStream) -> Result<(u8, bool), HandshakeError> {
+/// Waits for data without consuming it. Returns no bytes if the client has disconnected.
+async fn peek(tcp: &TcpStream) -> Result<Vec<u8>, HandshakeError> {
     // An idle connection must not hold the buffer.
     tcp.peek(&mut [0]).await?;
     let mut received = vec![0; PROBE_BYTES_MAX];
     let len = tcp.peek(&mut received).await?;
-    let received = &received[..len];
-    Ok((*received.first().ok_or(HandshakeError::Probe)?, probe::is_probe(received)))
+    // Copy the bytes, so that a stalled handshake holds no more memory than its client has sent.
+    Ok(received[..len].to_vec())
 }
 
 async fn negotiate(

@@ -62,7 +62,7 @@ pub use handshake::FRAMED_FIRST_BYTE;
 pub use http::serve_http;
 pub use inspect::fetch_certificate_expiry;
 pub use limits::{ConnectionBudget, Limits, TRANSFER_TIMEOUT};
-pub use quota::{BytesByOwner, Quota, QuotaPermit, Requester, Tenant, UserId};
+pub use quota::{BytesByOwner, Quota, QuotaPermit, Requester, Tenant, UserId, is_fair_share};
 pub use requests::{MemoryUsage, RequestBudget, RequestPermit};
 pub use response_body::{hold_data_until_sent, hold_until_sent};
 pub use role::{BROKER_NAME, NAME_SERVER_NAME, NODE_NAME, Role};

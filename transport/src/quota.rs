@@ -13,6 +13,11 @@ use parking_lot::Mutex;
 /// use 80 % of a pool.
 const HELD_PER_FREE_MAX: usize = 4;
 
+/// Returns whether a user may hold `held` units of a pool in which `free` units then remain.
+pub fn is_fair_share(held: usize, free: usize) -> bool {
+    held <= free.saturating_mul(HELD_PER_FREE_MAX)
+}
+
 /// The account of an authenticated user in this process: a hash of the user's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct UserId(u64);
@@ -118,7 +123,7 @@ impl<K: Copy + Eq + Hash> Quota<K> {
     pub fn try_acquire(self: &Arc<Self>, user: Option<K>) -> Option<QuotaPermit<K>> {
         let mut held = self.held.lock();
         let free = self.capacity.checked_sub(held.bytes + 1)?;
-        if user.is_some() && held.get(&user) >= free.saturating_mul(HELD_PER_FREE_MAX) {
+        if user.is_some() && !is_fair_share(held.get(&user) + 1, free) {
             return None;
         }
         held.update(&user, 0, 1);

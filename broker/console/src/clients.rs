@@ -38,10 +38,7 @@ pub(super) fn part(
     part
 }
 
-fn to_wire(node: &str, mut client: ClientSummary) -> wire::ConnectedClient {
-    let is_truncated = client.names.iter().any(|names| names.len() > NAMES_MAX);
-    client.names.iter_mut().for_each(|names| names.truncate(NAMES_MAX));
-    let [published_topics, producer_groups, groups, subscribed_topics] = client.names;
+fn to_wire(node: &str, client: ClientSummary) -> wire::ConnectedClient {
     wire::ConnectedClient {
         client_id: ClientKey::id_of(&client.key).to_owned(),
         user: ClientKey::user_of(&client.key).unwrap_or_default().to_owned(),
@@ -50,11 +47,11 @@ fn to_wire(node: &str, mut client: ClientSummary) -> wire::ConnectedClient {
         language: client.language,
         version: client.version,
         is_producer: client.is_producer,
-        published_topics,
-        producer_groups,
-        groups,
-        subscribed_topics,
-        is_truncated,
+        published_topics: client.published_topics,
+        producer_groups: client.producer_groups,
+        groups: client.groups,
+        subscribed_topics: client.subscribed_topics,
+        is_truncated: client.is_truncated,
         connections: vec![wire::ClientConnection {
             node: node.to_owned(),
             address: client.address,

@@ -37,7 +37,7 @@ use raftmq_core::consume::{
 };
 use raftmq_core::log::Record;
 use raftmq_core::request::compression::{self, Conversion};
-use raftmq_core::request::{RequestContext, RequestError, Resources, Restriction};
+use raftmq_core::request::{AutoCreation, RequestContext, RequestError, Resources, Restriction};
 use raftmq_core::service::members::GetGroupFilter;
 use raftmq_filter::Filter;
 
@@ -455,10 +455,11 @@ async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, Remoti
         start: service.start_position(&request.caller.client_key, group),
     };
     // This is the first request of a consumer, also for its group's retry topic, so the topic and
-    // the group may not exist yet. As in RocketMQ, it creates no topic of an application.
+    // the group may not exist yet.
     let resources = Resources::topic_and_group(&get.topic, group);
     if request.service().may_auto_create(&request.caller.access, resources) {
-        let topic = resources.topic.filter(|topic| names::is_broker_managed_topic(topic));
+        let topic =
+            resources.topic.filter(|topic| AutoCreation::ConsumerResources.includes_topic(topic));
         request
             .session
             .service
@@ -623,7 +624,7 @@ pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingE
     };
     let lock_queues = LockQueues {
         group: lock.consumer_group,
-        client_id: request.client_key(&lock.client_id).to_string(),
+        client_id: request.caller.key_for(&lock.client_id).to_string(),
         connection: LockConnection {
             node_id: request.service().config().node_id,
             broker_index: request.session.broker_index,

@@ -219,7 +219,7 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
     let Session { connection_id, address_strings: [address, _], broker_index, .. } =
         request.session;
     let port = (address.as_str(), *broker_index);
-    let client_key = request.client_key(&heartbeat.client_id);
+    let client_key = request.caller.key_for(&heartbeat.client_id);
     request.service().node.connections.identify(*connection_id, port, &client_key, names.iter());
     Ok(request.response(codes::SUCCESS))
 }
@@ -362,7 +362,7 @@ fn language(request: &Frame) -> &'static str {
 pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let service = request.service();
     let client_id = request.field("clientID");
-    let client_key = request.client_key(client_id);
+    let client_key = request.caller.key_for(client_id);
     let is_owner = service.is_client_owned_by(&client_key, &request.caller.address)
         && !request.session.has_other_client(&client_key);
     let registered = service.client_profile(&client_key).filter(|_| is_owner);
@@ -384,7 +384,7 @@ pub(super) async fn register_pop_consumer(
     group: &str,
 ) -> Result<(), RemotingError> {
     let service = request.service();
-    let client_key = request.client_key(client_id);
+    let client_key = request.caller.key_for(client_id);
     // The client requests an assignment for each of its topics, but one registration covers all of
     // them.
     if service.client_uses_pop(&client_key, group) {

@@ -5,7 +5,6 @@ use std::ops::Deref;
 use raftmq_admin::replica::Replica;
 use raftmq_core::request::{BrokerRequest, RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
-use raftmq_proto::ClientKey;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
 
@@ -35,11 +34,6 @@ impl ClientRequest<'_> {
     /// Returns read access to this node's state and messages, for the requests of admin tools.
     pub(super) fn replica(&self) -> Replica {
         Replica::new(self.service())
-    }
-
-    /// Returns the key of the requesting user's client that has the ID in a field of the request.
-    pub(super) fn client_key(&self, client_id: &str) -> ClientKey {
-        ClientKey::new(self.caller.access.user.as_deref(), client_id)
     }
 
     /// Returns whether the request is authorized for `topic`. Use it for a name that the broker has

@@ -73,15 +73,23 @@ pub enum Resource<'a> {
     Group(&'a str),
 }
 
+impl<'a> Resource<'a> {
+    /// Returns the two parts of the resource in policy syntax, such as `Topic:` and `orders`.
+    fn parts(self) -> (&'static str, &'a str) {
+        match self {
+            Self::Cluster(name) => ("Cluster:", name),
+            Self::Topic(name) => ("Topic:", name),
+            Self::AllTopics => ("Topic:", "*"),
+            Self::Group(name) => ("Group:", name),
+        }
+    }
+}
+
 /// Formats the resource in policy syntax, such as `Topic:orders`.
 impl fmt::Display for Resource<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Cluster(name) => write!(f, "Cluster:{name}"),
-            Self::Topic(name) => write!(f, "Topic:{name}"),
-            Self::AllTopics => f.write_str("Topic:*"),
-            Self::Group(name) => write!(f, "Group:{name}"),
-        }
+        let (kind, name) = self.parts();
+        write!(f, "{kind}{name}")
     }
 }
 
@@ -163,12 +171,11 @@ fn policies_allow(
     source_ip: Option<IpAddr>,
 ) -> bool {
     let is_all_topics = resource == Resource::AllTopics;
-    let resource = resource.to_string();
     let is_allowed = |action: &Action| {
         let applies = |policy: &&wire::Policy| {
             let networks = &policy.source_ips;
             let denies_some = is_all_topics && policy.deny && policy.resource.starts_with("Topic:");
-            (denies_some || pattern_matches(&policy.resource, &resource))
+            (denies_some || pattern_matches(&policy.resource, resource))
                 && policy.actions.iter().any(|name| name == ALL_ACTIONS || name == action.name())
                 && (networks.is_empty()
                     || source_ip.map_or(!policy.deny, |source_ip| {
@@ -208,10 +215,14 @@ pub fn user_hash_of_client(client_key: &str) -> u64 {
 }
 
 /// Returns whether `resource` matches `pattern`, which may end in the wildcard `*`.
-fn pattern_matches(pattern: &str, resource: &str) -> bool {
+fn pattern_matches(pattern: &str, resource: Resource<'_>) -> bool {
+    let (kind, name) = resource.parts();
     match pattern.strip_suffix('*') {
-        Some(prefix) => resource.starts_with(prefix),
-        None => resource == pattern,
+        Some(prefix) => match prefix.strip_prefix(kind) {
+            Some(name_prefix) => name.starts_with(name_prefix),
+            None => kind.starts_with(prefix),
+        },
+        None => pattern.strip_prefix(kind) == Some(name),
     }
 }
 

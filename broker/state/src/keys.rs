@@ -306,6 +306,7 @@ pub(super) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 }
 
 /// Appends an unsigned LEB128 integer, which takes one byte for every seven significant bits.
+/// Unlike the encoder of `prost`, it can write to inline buffers, which do not implement `BufMut`.
 pub(super) fn put_varint(bytes: &mut impl Extend<u8>, mut value: u64) {
     while value >= 0x80 {
         bytes.extend([value as u8 | 0x80]);
@@ -316,17 +317,7 @@ pub(super) fn put_varint(bytes: &mut impl Extend<u8>, mut value: u64) {
 
 /// Consumes an integer that [`put_varint`] has written.
 pub(super) fn take_varint(bytes: &mut &[u8]) -> u64 {
-    let mut value = 0;
-    let mut length = 0;
-    loop {
-        let byte = bytes[length];
-        value |= u64::from(byte & 0x7f) << (7 * length);
-        length += 1;
-        if byte < 0x80 {
-            *bytes = &bytes[length..];
-            return value;
-        }
-    }
+    prost::encoding::decode_varint(bytes).expect("the state store holds valid integers")
 }
 
 pub(super) fn u32_at(bytes: &[u8], start: usize) -> u32 {

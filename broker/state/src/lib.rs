@@ -314,6 +314,11 @@ impl Queue {
         }
     }
 
+    /// Returns whether `offset` is in `min..max`. Its message may have been removed individually.
+    pub fn contains(&self, offset: QueueOffset) -> bool {
+        (self.min..self.max).contains(&offset)
+    }
+
     /// Returns whether messages were only ever removed from the front of the queue. If so, the
     /// index entry at an offset never changes.
     pub fn is_contiguous(&self) -> bool {

@@ -240,14 +240,20 @@ async fn a_wiped_node_rejoins_although_the_leaders_state_store_is_corrupt() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_rebuilds_a_corrupt_state_store() {
-    let mut cluster = start_trimming(1).await;
+/// Starts a single node, and waits until retention has deleted its first segments.
+async fn start_trimmed_node() -> Cluster {
+    let cluster = start_trimming(1).await;
     send_80(&cluster, 0).await;
     wait_for("old segments are deleted", async || {
         status_matches(&cluster, 0, |status| status.message_first_index > 10).await
     })
     .await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_node_rebuilds_a_corrupt_state_store() {
+    let mut cluster = start_trimmed_node().await;
     cluster.stop_node(0).await;
     let mut store_files = files(&files(&cluster.data_dir(0).join("state")).pop().unwrap());
     store_files.retain(|path| path.extension().is_some_and(|extension| extension == "sst"));
@@ -264,13 +270,8 @@ async fn a_single_node_rebuilds_a_corrupt_state_store() {
 /// correct log is back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_keeps_its_state_store_when_given_a_foreign_log() {
-    let mut cluster = start_trimming(1).await;
+    let mut cluster = start_trimmed_node().await;
     let mut other = Cluster::start(1).await;
-    send_80(&cluster, 0).await;
-    wait_for("old segments are deleted", async || {
-        status_matches(&cluster, 0, |status| status.message_first_index > 10).await
-    })
-    .await;
     cluster.stop_node(0).await;
     other.stop_node(0).await;
     let log = cluster.data_dir(0).join("log");
@@ -409,12 +410,7 @@ pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
 /// entry is missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_starts_although_its_oldest_segment_is_empty() {
-    let mut cluster = start_trimming(1).await;
-    send_80(&cluster, 0).await;
-    wait_for("old segments are deleted", async || {
-        status_matches(&cluster, 0, |status| status.message_first_index > 10).await
-    })
-    .await;
+    let mut cluster = start_trimmed_node().await;
     cluster.stop_node(0).await;
     std::fs::write(&segments(cluster.data_dir(0))[0], "").unwrap();
     cluster.start_node(0).await;

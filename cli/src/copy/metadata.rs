@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::names;
+use raftmq_proto::remoting::route::broker_group;
 use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use serde::Deserialize;
@@ -134,7 +135,13 @@ pub async fn copy_topic(
     let targets = match existing_queues(to, topic).await? {
         Some(queues) => queues,
         None => {
-            create_topic(from, to, topic, &sources).await?;
+            let settings = match settings_at(from, topic, &sources[0].broker).await {
+                Ok(settings) => settings.unwrap_or_default(),
+                // RocketMQ before 5.0 rejects the request, and its topics have no attributes.
+                Err(RemotingError::Rejected { .. }) => TopicSettings::default(),
+                Err(error) => return Err(error),
+            };
+            create_topic(to, &to.brokers().await?, topic, &settings, sources.len()).await?;
             wait_for_topic(to, topic).await?
         }
     };
@@ -228,21 +235,16 @@ pub async fn create_mirror_topic(
         );
         return Err(RemotingError::Permanent(text));
     }
+    let targets = to.brokers().await?;
     // The queues are spread over all broker groups of `to`, and can never be removed again.
     if settings.attributes.get("message.type").is_none_or(|kind| kind != "FIFO") {
         let sources = sources.iter().map(|queue| &*queue.broker);
-        let targets = to.brokers().await?;
         let brokers = [sources.collect(), targets.iter().map(String::as_str).collect()];
         check_broker_group_counts(topic, brokers)?;
     }
-    create_topic(from, to, topic, sources).await?;
+    create_topic(to, &targets, topic, &settings, sources.len()).await?;
     let queues = queues(to, topic).await?;
     if queues.len() >= sources.len() { Ok(queues) } else { Err(not_visible_yet(topic)) }
-}
-
-/// Returns the broker group in a RaftMQ broker name, which has the form `<group>.<index>`.
-pub fn broker_group(broker_name: &str) -> &str {
-    broker_name.rsplit_once('.').map_or(broker_name, |(group, _)| group)
 }
 
 /// Fails unless the broker names that store `topic` in two clusters belong to the same number of
@@ -306,24 +308,20 @@ async fn settings_at(
     }
 }
 
+/// Creates `topic` on all `brokers` of `to`, with the `settings` that it has in the source cluster
+/// and at least `queue_count` queues in total.
 async fn create_topic(
-    from: &Cluster,
     to: &Cluster,
+    brokers: &[String],
     topic: &str,
-    sources: &[Queue],
+    settings: &TopicSettings,
+    queue_count: usize,
 ) -> Result<(), RemotingError> {
-    let settings = match settings_at(from, topic, &sources[0].broker).await {
-        Ok(settings) => settings.unwrap_or_default(),
-        // RocketMQ before 5.0 rejects the request, and its topics have no attributes.
-        Err(RemotingError::Rejected { .. }) => TopicSettings::default(),
-        Err(error) => return Err(error),
-    };
     let kind = settings.attributes.get("message.type");
     let attributes = kind.map_or(String::new(), |kind| format!("+message.type={kind}"));
-    let brokers = to.brokers().await?;
-    let per_broker = sources.len().div_ceil(brokers.len().max(1));
+    let per_broker = queue_count.div_ceil(brokers.len().max(1));
     let is_fifo = kind.is_some_and(|kind| kind == "FIFO");
-    let per_broker_group = queues_per_broker_group(sources.len(), brokers.len(), is_fifo);
+    let per_broker_group = queues_per_broker_group(queue_count, brokers.len(), is_fifo);
     let first_count = settings.attributes.get(MESSAGE_GROUP_QUEUE_COUNT);
     let first_count = first_count.and_then(|count| count.parse().ok()).unwrap_or(per_broker_group);
     for broker in brokers {
@@ -339,7 +337,7 @@ async fn create_topic(
             .with("topicSysFlag", 0)
             .with("order", false)
             .with("attributes", &attributes);
-        to.call_broker(&broker, create).await?;
+        to.call_broker(broker, create).await?;
     }
     Ok(())
 }

@@ -11,12 +11,13 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_proto::remoting::route::broker_group;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 use self::pair::{Lag, QueuePair};
 use super::check_distinct;
-use super::metadata::{self, broker_group};
+use super::metadata;
 use crate::exit::Failure;
 
 /// The mirroring progress of one topic.

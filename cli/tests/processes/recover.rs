@@ -223,6 +223,7 @@ fn trimmed_log_without_a_state_store_needs_a_backup() {
     }
     let rejected = cluster.cli(&format!("cluster recover --data-dir {}", data.display()));
     assert!(rejected.code() == 1 && rejected.err().contains("add a backup"), "{}", rejected.err());
+    assert!(rejected.err().contains("readable state store or snapshot"), "{}", rejected.err());
 }
 
 #[test]

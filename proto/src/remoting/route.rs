@@ -36,6 +36,12 @@ pub fn broker_name(group: &str, broker_index: u32) -> String {
     format!("{group}.{broker_index}")
 }
 
+/// Returns the broker group in a broker name of the form `<group>.<index>`. A name without a dot is
+/// returned unchanged.
+pub fn broker_group(broker_name: &str) -> &str {
+    broker_name.rsplit_once('.').map_or(broker_name, |(group, _)| group)
+}
+
 /// Returns the index in a broker name of `group`, or `None` if `text` is not one of the group's
 /// broker names.
 pub fn parse_broker_name(group: &str, text: &str) -> Option<u32> {

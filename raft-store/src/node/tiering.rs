@@ -42,6 +42,11 @@ impl Member {
     /// Fails if an entry is unavailable or an object store request fails.
     pub async fn upload(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
         self.check_mounted(segment.first_index.saturating_sub(1)).await?;
+        self.write_objects(segment).await
+    }
+
+    /// Uploads `segment` like [`Self::upload`], once the store is known to be mounted.
+    async fn write_objects(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
         let objects = &self.segments.objects;
         let mut uploaded = Vec::<StoredObject>::new();
         let mut unchecked = None;
@@ -118,7 +123,7 @@ impl Member {
         if !self.check_mounted(segment.first_index.saturating_sub(1)).await? {
             return Err(error);
         }
-        self.upload(segment).await?;
+        self.write_objects(segment).await?;
         objects.check_exists(last).await
     }
 

@@ -30,7 +30,7 @@ use self::cache::Cache;
 use self::manifest::Manifest;
 use crate::commit_log::LogPosition;
 use crate::files::{
-    DISK_FULL_RETRY_INTERVAL, is_disk_full, list_directory, remove_if_exists, retry_on_disk_full,
+    DISK_FULL_RETRY_INTERVAL, list_directory, remove_if_exists, retry_on_disk_full, track_disk_full,
 };
 use crate::types::{self, StoredMembership};
 use raftmq_env::sync::{Mutex, RwLock, RwLockReadGuard};
@@ -136,17 +136,10 @@ impl task::Worker for Checkpointer {
         let started = raftmq_env::time::Instant::now();
         let result = shared.checkpoint(KvStore::try_flush);
         metrics::histogram!("raftmq_checkpoint_seconds").record(started.elapsed().as_secs_f64());
-        let is_full = result.as_ref().is_err_and(is_disk_full);
-        let was_full = shared.is_waiting_for_space.swap(is_full, Ordering::Relaxed);
-        match result {
-            Ok(_) if was_full => tracing::info!("disk space is available again"),
-            Ok(_) => (),
-            Err(_) if is_full && was_full => (),
-            Err(error) if is_full => tracing::error!(%error, "disk full; waiting for free space"),
-            Err(error) => {
-                shared.failure.get_or_init(|| format!("failed to write a checkpoint: {error}"));
-                shared.checkpoint_ended.notify_waiters();
-            }
+        let is_full = track_disk_full(&shared.is_waiting_for_space, &result);
+        if !is_full && let Err(error) = result {
+            shared.failure.get_or_init(|| format!("failed to write a checkpoint: {error}"));
+            shared.checkpoint_ended.notify_waiters();
         }
         shared.failure.get().is_none()
     }

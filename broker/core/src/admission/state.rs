@@ -35,10 +35,6 @@ const FILTER_BYTES: usize = 1024;
 /// The estimated memory of an empty consumer state and its dispatcher.
 const CONSUMER_BYTES: usize = 3072;
 
-/// The amount that a user may hold for each unit that remains free, as in
-/// [`raftmq_transport::Quota`]. A single user can thus use 80 % of a pool.
-const HELD_PER_FREE_MAX: usize = 4;
-
 /// Returns whether `added` fits into a pool of `capacity`, of which `total` is used, and into the
 /// share of `user` according to `by_user`. The user 0 is anonymous, and may use the whole pool.
 pub(crate) fn fits_share(
@@ -48,7 +44,7 @@ pub(crate) fn fits_share(
     added: usize,
 ) -> bool {
     capacity.checked_sub(total + added).is_some_and(|free| {
-        user == 0 || by_user.get(&user) + added <= free.saturating_mul(HELD_PER_FREE_MAX)
+        user == 0 || raftmq_transport::is_fair_share(by_user.get(&user) + added, free)
     })
 }
 

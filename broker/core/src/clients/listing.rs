@@ -68,9 +68,16 @@ pub struct ClientSummary {
     pub version: String,
     /// Whether the client has declared itself a producer.
     pub is_producer: bool,
-    /// The published topics, the producer groups, the consumer groups and the subscribed topics.
-    /// A list has more than [`NAMES_MAX`] names if it was cut off.
-    pub names: [Vec<String>; 4],
+    /// The first topics to which the client has sent messages.
+    pub published_topics: Vec<String>,
+    /// The first of the client's producer groups.
+    pub producer_groups: Vec<String>,
+    /// The first of the client's consumer groups.
+    pub groups: Vec<String>,
+    /// The first topics to which the client subscribes.
+    pub subscribed_topics: Vec<String>,
+    /// Whether one of the four lists was cut off at [`NAMES_MAX`] names.
+    pub is_truncated: bool,
     /// The `ip:port` of the most recent connection.
     pub address: String,
     /// The time since which the client has been connected, as Unix time in milliseconds.
@@ -132,38 +139,56 @@ impl ClientRegistry {
     }
 }
 
-/// Returns the lists of [`ClientSummary::names`], which may contain duplicates.
-fn names<'a>(
-    client: &'a Client,
-    group_topics: &'a [String],
-) -> [Box<dyn Iterator<Item = &'a String> + 'a>; 4] {
-    let profile = &client.profile;
-    let subscribed = profile.groups.values().flat_map(|member| member.filters.keys());
-    [
-        Box::new(client.published_topics.iter()),
-        Box::new(profile.producer_groups.iter().filter(|name| *name != INTERNAL_PRODUCER_GROUP)),
-        Box::new(profile.groups.keys()),
-        Box::new(subscribed.filter(|topic| !topic.starts_with(RETRY_PREFIX)).chain(group_topics)),
-    ]
+fn producer_groups(profile: &Profile) -> impl Iterator<Item = &String> {
+    profile.producer_groups.iter().filter(|name| *name != INTERNAL_PRODUCER_GROUP)
+}
+
+/// Returns the topics in the client's own subscriptions, which may contain duplicates.
+fn subscribed_topics(profile: &Profile) -> impl Iterator<Item = &String> {
+    let topics = profile.groups.values().flat_map(|member| member.filters.keys());
+    topics.filter(|topic| !topic.starts_with(RETRY_PREFIX))
+}
+
+/// Returns up to [`NAMES_MAX`] distinct names in order, and sets `is_truncated` if there are more.
+fn first_names<'a>(
+    names: impl Iterator<Item = &'a String>,
+    is_truncated: &mut bool,
+) -> Vec<String> {
+    let mut first = BTreeSet::new();
+    for name in names {
+        first.insert(name);
+        if first.len() > NAMES_MAX {
+            *is_truncated = true;
+            break;
+        }
+    }
+    first.into_iter().take(NAMES_MAX).cloned().collect()
 }
 
 fn is_producer(profile: &Profile) -> bool {
-    profile.options.is_producer
-        || profile.producer_groups.iter().any(|name| name != INTERNAL_PRODUCER_GROUP)
+    profile.options.is_producer || producer_groups(profile).next().is_some()
 }
 
 fn is_match(key: &str, client: &Client, group_topics: &GroupTopics, filter: &ClientFilter) -> bool {
     let profile = &client.profile;
+    let mut names = client
+        .published_topics
+        .iter()
+        .chain(producer_groups(profile))
+        .chain(profile.groups.keys())
+        .chain(subscribed_topics(profile));
     (!filter.only_producers || is_producer(profile))
         && (!filter.only_consumers || !profile.groups.is_empty())
         && (group_topics.is_match
             || filter.is_in(key)
             || filter.is_in(&client.local_address)
-            || names(client, &[]).into_iter().flatten().any(|name| filter.is_in(name)))
+            || names.any(|name| filter.is_in(name)))
 }
 
 fn summarize(key: &str, client: &Client, group_topics: &[String]) -> ClientSummary {
     let profile = &client.profile;
+    let subscribed = subscribed_topics(profile).chain(group_topics);
+    let mut is_truncated = false;
     ClientSummary {
         key: key.to_owned(),
         protocol: profile.protocol.clone(),
@@ -171,16 +196,11 @@ fn summarize(key: &str, client: &Client, group_topics: &[String]) -> ClientSumma
         language: profile.language.clone(),
         version: format!("{:.64}", profile.release),
         is_producer: is_producer(profile),
-        names: names(client, group_topics).map(|names| {
-            let mut first = BTreeSet::new();
-            for name in names {
-                first.insert(name);
-                if first.len() > NAMES_MAX {
-                    break;
-                }
-            }
-            first.into_iter().cloned().collect()
-        }),
+        published_topics: first_names(client.published_topics.iter(), &mut is_truncated),
+        producer_groups: first_names(producer_groups(profile), &mut is_truncated),
+        groups: first_names(profile.groups.keys(), &mut is_truncated),
+        subscribed_topics: first_names(subscribed, &mut is_truncated),
+        is_truncated,
         address: client.local_address.clone(),
         connected_ms: client.connected_ms,
         connection_count: client.streams.len() as u32,

@@ -435,7 +435,7 @@ impl Pull {
         }
         // Use a separate memory permit: after a timeout the read keeps running on its thread, while
         // the caller's permit accounts for the leader's response.
-        let read_permit = node.memory.response_permit(&caller.client_key, &caller.address);
+        let read_permit = caller.response_permit.for_client(&caller.client_key);
         let read =
             self.read(node, &read_permit, Filtering::default(), &found, self.offset, self.count);
         let Ok(pulled) = tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read).await else {

@@ -37,6 +37,17 @@ pub enum AutoCreation {
     Everything,
 }
 
+impl AutoCreation {
+    /// Returns whether a request may create the topic `name` if it is missing.
+    pub fn includes_topic(self, name: &str) -> bool {
+        match self {
+            Self::Nothing => false,
+            Self::ConsumerResources => raftmq_proto::names::is_broker_managed_topic(name),
+            Self::Everything => true,
+        }
+    }
+}
+
 /// The node that may execute a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Receiver {
@@ -248,9 +259,14 @@ impl RequestContext {
         Self::new(node, ClientKey::new(None, &node.config.broker_name()), String::new(), timeout)
     }
 
+    /// Returns the key of the client of the same user that reports `client_id`.
+    pub fn key_for(&self, client_id: &str) -> ClientKey {
+        ClientKey::new(self.access.user.as_deref(), client_id)
+    }
+
     /// Returns a copy for the client of the same user that reports `client_id`.
     pub fn with_client_id(&self, client_id: &str) -> Self {
-        let client_key = ClientKey::new(self.access.user.as_deref(), client_id);
+        let client_key = self.key_for(client_id);
         let response_permit = self.response_permit.for_client(&client_key);
         Self { client_key, response_permit, ..self.clone() }
     }

@@ -328,9 +328,7 @@ async fn handle_unconfirmed(
         let Resources { topic, group } = create::missing_resources(node, request.resources());
         // The futures are boxed, so that they do not enlarge the future of every request.
         if let Some(topic) = topic {
-            if request.auto_creation() == AutoCreation::ConsumerResources
-                && !names::is_broker_managed_topic(topic)
-            {
+            if !request.auto_creation().includes_topic(topic) {
                 return Err(RequestError::TopicNotFound(topic.to_owned()).into());
             }
             Box::pin(create::ensure_topic(node, &context.client_key, topic, None)).await?;

@@ -100,7 +100,7 @@ impl ApplyContext<'_> {
     fn is_in_queue(&self, ids: TopicQueue, offset: QueueOffset) -> bool {
         let topic = self.state.topic_including_deleted(ids.topic);
         let queue = topic.and_then(|topic| topic.queue(ids.queue));
-        queue.is_some_and(|queue| (queue.min..queue.max).contains(&offset))
+        queue.is_some_and(|queue| queue.contains(offset))
     }
 
     /// Returns the index entry at `offset`, taking this log entry's changes into account.

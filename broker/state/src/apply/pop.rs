@@ -131,7 +131,7 @@ impl ApplyContext<'_> {
         predicted.all(|(index, (offset, tag_hash))| {
             let offset = QueueOffset(*offset);
             let queue = topic.queue(queue_id).filter(|queue| queue.is_contiguous());
-            if !queue.is_some_and(|queue| (queue.min..queue.max).contains(&offset)) {
+            if !queue.is_some_and(|queue| queue.contains(offset)) {
                 return false;
             }
             let cached = self.state.index_cache.get(topic, queue_id, offset);
