@@ -15,7 +15,7 @@ use std::time::Duration;
 use lru::LruCache;
 use raftmq_env::time::Instant;
 use raftmq_proto::ClientKey;
-use raftmq_transport::BytesByOwner;
+use raftmq_transport::{BytesByOwner, Requester, Tenant, UserId};
 use tokio::sync::mpsc;
 
 use super::notify::QueuedNotification;
@@ -63,8 +63,9 @@ pub(super) fn host(address: &str) -> &str {
 }
 
 /// Returns the party whose share of the registry a client uses: its user, or else its host.
-pub(super) fn tenant(profile: &Profile) -> String {
-    profile.user.as_deref().unwrap_or_else(|| host(&profile.address)).to_owned()
+pub(super) fn tenant(profile: &Profile) -> Tenant {
+    let user = profile.user.as_deref().map(UserId::new);
+    Requester { connection: profile.address.parse().ok(), user }.tenant()
 }
 
 impl Client {
@@ -118,7 +119,7 @@ pub(super) struct ClientIndex {
     /// The clients by encoded `ClientKey`, evicted in least recently seen order.
     pub(super) by_id: LruCache<String, Client>,
     /// The memory usage per [`tenant`].
-    pub(super) profile_bytes: BytesByOwner<String>,
+    pub(super) profile_bytes: BytesByOwner<Tenant>,
     /// The memory budget for all clients.
     pub(super) bytes_max: usize,
     /// The remoting members of each consumer group that use client-side rebalancing.
@@ -161,7 +162,7 @@ fn client_bytes(id: &str, Client { profile, published_topics, .. }: &Client) -> 
 /// Returns whether the tenant of `client` may use `more` additional bytes. Its current usage counts
 /// twice, so that it leaves as much free for other tenants.
 pub(super) fn has_capacity(
-    usage: &BytesByOwner<String>,
+    usage: &BytesByOwner<Tenant>,
     bytes_max: usize,
     client: &Profile,
     more: usize,
