@@ -440,7 +440,7 @@ impl Session {
                 continue;
             }
             let ticket = sequencer.enqueue(&frame);
-            let deadline = Instant::now() + request_timeout(&self.service.config, frame.code);
+            let deadline = Instant::now() + request_timeout(self.service.config(), frame.code);
             self.spawn_request(frame, ticket, (permit, reservation), deadline, &responses);
         }
     }

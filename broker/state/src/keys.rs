@@ -60,6 +60,7 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, Topi
 use raftmq_proto::raftmq::Timer;
 use raftmq_proto::raftmq::metadata_entry::Kind;
 use raftmq_raft_store::LogIndex;
+use raftmq_raft_store::state::StateStore;
 
 use crate::IndexEntry;
 
@@ -183,6 +184,20 @@ pub(super) fn blocked_key(
 /// Extracts the queue offset from a key built by `blocked_key`.
 pub(super) fn blocked_key_offset(key: &[u8]) -> QueueOffset {
     offset_at(key, 21)
+}
+
+/// Calls `visit` with the message group hash and the offset of each blocked message of a queue.
+pub(super) fn scan_blocked(
+    store: &StateStore,
+    ids: GroupTopic,
+    queue_id: QueueId,
+    mut visit: impl FnMut(u64, QueueOffset),
+) {
+    let prefix = key(table::BLOCKED, (ids, queue_id));
+    store.scan(&prefix, &prefix_end(&prefix), |key, _| {
+        visit(u64_at(key, 13), blocked_key_offset(key));
+        true
+    });
 }
 
 pub(super) fn user_key(name: &str) -> Vec<u8> {

@@ -932,12 +932,8 @@ pub fn count_blocked_before(
     queue_id: QueueId,
     offset: QueueOffset,
 ) -> u64 {
-    let prefix = keys::key(table::BLOCKED, (ids, queue_id));
     let mut count = 0;
-    store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
-        count += u64::from(keys::blocked_key_offset(key) < offset);
-        true
-    });
+    keys::scan_blocked(store, ids, queue_id, |_, blocked| count += u64::from(blocked < offset));
     count
 }
 

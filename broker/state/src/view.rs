@@ -199,12 +199,9 @@ impl View<'_> {
             let deliveries = cursor.inflight.iter();
             let mut inflight: Vec<_> =
                 deliveries.map(|(offset, delivery)| (*offset, delivery.to_record())).collect();
-            let prefix = keys::key(table::BLOCKED, (ids, *queue_id));
-            self.store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
-                let message_group_hash = keys::u64_at(key, 13);
+            keys::scan_blocked(self.store, ids, *queue_id, |message_group_hash, offset| {
                 let record = wire::InflightRecord { message_group_hash, ..Default::default() };
-                inflight.push((keys::blocked_key_offset(key), record));
-                true
+                inflight.push((offset, record));
             });
             inflight.sort_unstable_by_key(|(offset, _)| *offset);
             let next_offset = cursor.next_offset;
