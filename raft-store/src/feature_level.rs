@@ -7,21 +7,41 @@
 
 use crate::types::{Membership, Node, NodeId};
 
+/// A node is below the feature level of its broker group.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "node {node_id} runs raftmq {version} at feature level {level}, but its broker group uses \
+     level {group_level}; start it with raftmq {group_version} or later and do not configure a \
+     lower feature_level"
+)]
+pub(crate) struct FeatureLevelError {
+    node_id: NodeId,
+    version: String,
+    level: u32,
+    group_version: String,
+    group_level: u32,
+}
+
 /// Returns the member that determines the group's feature level.
 pub(crate) fn lowest(membership: &Membership) -> Option<&Node> {
     membership.nodes().map(|(_, node)| node).min_by_key(|node| node.feature_level)
 }
 
 /// Rejects a node below the group's feature level, with a message that names both versions.
-pub(crate) fn check(membership: &Membership, node_id: NodeId, node: &Node) -> Result<(), String> {
+pub(crate) fn check(
+    membership: &Membership,
+    node_id: NodeId,
+    node: &Node,
+) -> Result<(), FeatureLevelError> {
     let Node { feature_level, version, .. } = node;
     match lowest(membership) {
-        Some(group) if group.feature_level > *feature_level => Err(format!(
-            "node {node_id} runs raftmq {version} at feature level {feature_level}, but its \
-             broker group uses level {}; start it with raftmq {} or later and do not configure a \
-             lower feature_level",
-            group.feature_level, group.version
-        )),
+        Some(group) if group.feature_level > *feature_level => Err(FeatureLevelError {
+            node_id,
+            version: version.clone(),
+            level: *feature_level,
+            group_version: group.version.clone(),
+            group_level: group.feature_level,
+        }),
         _ => Ok(()),
     }
 }
@@ -49,7 +69,8 @@ mod tests {
         // Node 3 is a learner, and its level counts too.
         assert_eq!(group_level(&group([3, 3, 2])), Some(2));
         assert_eq!(check(&group([3, 3, 2]), 4, &node(2, "0.2.0")), Ok(()));
-        let error = check(&group([3, 3, 3]), 4, &node(2, "0.2.0")).expect_err("too old");
+        let error =
+            check(&group([3, 3, 3]), 4, &node(2, "0.2.0")).expect_err("too old").to_string();
         for part in ["node 4 runs raftmq 0.2.0", "level 3", "start it with raftmq 0.3.1 or later"] {
             assert!(error.contains(part), "{error}");
         }

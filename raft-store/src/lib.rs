@@ -55,6 +55,7 @@
 mod ballast;
 pub mod commit_log;
 mod config;
+mod error;
 mod feature_level;
 mod files;
 mod group_id;
@@ -76,6 +77,7 @@ mod types;
 
 pub use commit_log::FlushMode;
 pub use config::RaftConfig;
+pub use error::{MemberError, ProbeError};
 pub use group_id::is_recovered_group;
 pub use log_index::LogIndex;
 pub use network::{broken_connection, connect_for_forwarding, is_refused, status_text};

@@ -154,7 +154,7 @@ impl Operator {
         // The old node counts towards the quorum until the last membership change is committed, so
         // wait for a quorum to confirm the leader before killing that node for good.
         let commit = |broker: Arc<SimulatedBroker>| async move {
-            broker.raft().confirm_leadership().await.map_err(anyhow::Error::msg)
+            broker.raft().confirm_leadership().await.map_err(anyhow::Error::new)
         };
         self.retry("reach the leader", async || self.request(cluster.leader(), commit).await).await;
         cluster.retire(old);
@@ -175,7 +175,7 @@ impl Operator {
         // restart. If all had to, only `raftmq cluster recover` could help.
         for node_id in cluster.ids() {
             let snapshot = self.request(Some(node_id), |broker| async move {
-                broker.raft().snapshot().await.map_err(anyhow::Error::msg)
+                broker.raft().snapshot().await.map_err(anyhow::Error::new)
             });
             if !snapshot.await.is_ok_and(|last| last > index) {
                 return;
@@ -465,7 +465,7 @@ impl Operator {
 /// Reads a backup from a node, as `raftmq backup create` does.
 async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
     let requested_at = raft.status().applied_index;
-    let mut guard = raft.begin_backup().await.map_err(anyhow::Error::msg)?;
+    let mut guard = raft.begin_backup().await?;
     let source = guard.next().await.context("the node offered no snapshot")??;
     let mut files = Vec::new();
     for file in &source.files {

@@ -7,21 +7,18 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::{peer_client, status_text};
+use crate::error::ProbeError;
 use crate::types::Node;
 
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size limit of a status response. It is small, because any server might be at the address.
 const STATUS_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) async fn fetch_status(address: &str) -> Result<wire::NodeStatusResponse, String> {
+pub(crate) async fn fetch_status(address: &str) -> Result<wire::NodeStatusResponse, ProbeError> {
     let status = request_status(address, STATUS_TIMEOUT).await;
     status.map_err(|error| match error.code() {
-        tonic::Code::Unimplemented => {
-            "the server there is not a peer port (peer_listen), but for example an admin or client \
-             port"
-                .to_owned()
-        }
-        _ => status_text(&error).to_owned(),
+        tonic::Code::Unimplemented => ProbeError::NotPeerPort,
+        _ => ProbeError::Failed(status_text(&error).to_owned()),
     })
 }
 
@@ -53,12 +50,18 @@ pub(crate) async fn fetch_statuses(
 }
 
 /// Requests the status at the address of `node`, and verifies that it comes from that node.
-pub(crate) async fn fetch_verified_status(node: &Node) -> Result<wire::NodeStatusResponse, String> {
+pub(crate) async fn fetch_verified_status(
+    node: &Node,
+) -> Result<wire::NodeStatusResponse, ProbeError> {
     let address = &node.peer_address;
     match fetch_status(address).await {
         Ok(status) if status.volume_id == node.volume_id => Ok(status),
-        Ok(status) => Err(format!("node {} responds at {address}", status.node_id)),
-        Err(error) => Err(format!("no response from {address}: {error}")),
+        Ok(status) => {
+            Err(ProbeError::OtherNode { node_id: status.node_id, address: address.clone() })
+        }
+        Err(error) => {
+            Err(ProbeError::NoResponse { address: address.clone(), cause: Box::new(error) })
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::Member;
+use crate::error::MemberError;
 use crate::node::server::snapshot::{ChunkStream, guarded_stream, spawn_stream};
 use crate::segments::{self, CHUNK_BYTES, FetchError, Sources};
 use crate::state::manifest::State;
@@ -16,11 +17,11 @@ impl Member {
     ///
     /// # Errors
     /// Fails if this node is not ready, for example because it lags, or if the snapshot times out.
-    pub async fn begin_backup(&self) -> Result<ChunkStream<wire::BackupSource>, String> {
+    pub async fn begin_backup(&self) -> Result<ChunkStream<wire::BackupSource>, MemberError> {
         // A backup of a lagging node would be stale, yet count as the newest backup.
         let not_ready = self.status().not_ready;
         if !not_ready.is_empty() {
-            return Err(not_ready);
+            return Err(MemberError::NotReady(not_ready));
         }
         let snapshot = self.fresh_snapshot().await?;
         let mut source = wire::BackupSource {
@@ -29,7 +30,7 @@ impl Member {
             broker_group_id: self.broker_group_id(),
             node_id: self.config.node_id,
             snapshot_id: snapshot.id(),
-            files: snapshot.list_files().map_err(|error| error.to_string())?,
+            files: snapshot.list_files()?,
             log_bytes: self.log.disk_bytes(),
             ..Default::default()
         };

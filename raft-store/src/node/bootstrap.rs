@@ -283,7 +283,9 @@ async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
                 rejection = Some(response.rejection.clone()).filter(|text| !text.is_empty());
                 handle_join_response(member, response).await;
             }
-            Err(error) => tracing::debug!(contact, error, "join request failed"),
+            Err(status) => {
+                tracing::debug!(contact, error = status.message(), "join request failed");
+            }
         }
     }
     member.problems.update(Problem::Membership, rejection);
@@ -308,8 +310,9 @@ fn join_request(member: &Member) -> wire::JoinRequest {
     }
 }
 
-async fn send_join_request(member: &Member, contact: &str) -> Result<wire::JoinResponse, String> {
-    let mut client = peer_client(contact).map_err(|error| error.to_string())?;
+async fn send_join_request(member: &Member, contact: &str) -> Result<wire::JoinResponse, Status> {
+    let mut client =
+        peer_client(contact).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut request = Box::pin(client.join(join_request(member)));
     let mut result = tokio::time::timeout(JOIN_NOTICE_DELAY, &mut request).await;
     if result.is_err() {
@@ -325,9 +328,8 @@ async fn send_join_request(member: &Member, contact: &str) -> Result<wire::JoinR
         result = tokio::time::timeout(JOIN_TIMEOUT - JOIN_NOTICE_DELAY, request).await;
     }
     match result {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err("request timed out".to_owned()),
+        Ok(response) => Ok(response?.into_inner()),
+        Err(_) => Err(Status::deadline_exceeded("request timed out")),
     }
 }
 

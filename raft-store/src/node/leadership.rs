@@ -14,6 +14,7 @@ use openraft::{ReadPolicy, ServerState};
 use tokio::sync::{oneshot, watch};
 
 use super::{Member, Metrics, match_index};
+use crate::error::MemberError;
 use crate::network::address_book::STOP_TIMEOUT;
 use crate::network::probe::fetch_verified_status;
 use crate::types::{self, NodeId, TypeConfig};
@@ -140,7 +141,7 @@ impl Member {
     ///
     /// # Errors
     /// Fails if no reachable voter can take over, or if the transfer times out.
-    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), String> {
+    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), MemberError> {
         // The application may append entries here, so compare the followers' logs only afterwards.
         prepare(self).await;
         let metrics = self.metrics();
@@ -151,27 +152,28 @@ impl Member {
         let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
         let target = match to {
             Some(target) if !voters.contains(&target) => {
-                return Err(format!("node {target} is not a voter of this broker group"));
+                return Err(MemberError::NotVoter(target));
             }
             Some(target) => {
                 // Probe the target: a live node may not have responded to a new leader yet.
                 let node = self.address_book.get(target).unwrap_or_default();
                 let status = Box::pin(fetch_verified_status(&node)).await;
-                status.map_err(|_| format!("node {target} is unreachable"))?;
+                status.map_err(|_| MemberError::Unreachable(target))?;
                 target
             }
             // The unreachable set includes this node, so it is never chosen.
             None => choose_successor(&voters, &self.address_book.unreachable(), |id| {
                 match_index(&metrics, id)
             })
-            .ok_or("no other voter is reachable")?,
+            .ok_or(MemberError::NoSuccessor)?,
         };
-        self.raft.trigger().transfer_leader(target).await.map_err(|error| error.to_string())?;
+        self.raft.trigger().transfer_leader(target).await.map_err(MemberError::raft)?;
         let wait = self.raft.wait(Some(TRANSFER_TIMEOUT));
         let has_moved = |metrics: &Metrics| metrics.current_leader.is_some_and(|id| id != own_id);
         let transferred = wait.metrics(has_moved, "another node is the leader").await;
-        transferred.map(drop).map_err(|_| {
-            format!("node {target} did not take over within {} s", TRANSFER_TIMEOUT.as_secs())
+        transferred.map(drop).map_err(|_| MemberError::TransferTimeout {
+            node_id: target,
+            timeout_s: TRANSFER_TIMEOUT.as_secs(),
         })
     }
 
@@ -180,13 +182,13 @@ impl Member {
     ///
     /// # Errors
     /// Fails if another node is about to stop, because the group could lose its quorum.
-    pub fn approve_stop(&self, node_id: NodeId) -> Result<(), String> {
+    pub fn approve_stop(&self, node_id: NodeId) -> Result<(), MemberError> {
         let mut stopping = self.stopping.lock();
         if let Some((other, since)) = *stopping
             && other != node_id
             && since.elapsed() < STOP_TIMEOUT
         {
-            return Err(format!("node {other} is about to stop"));
+            return Err(MemberError::OtherNodeStopping(other));
         }
         *stopping = Some((node_id, raftmq_env::time::Instant::now()));
         self.address_book.record_draining(node_id);

@@ -23,6 +23,7 @@ use tokio::sync::MutexGuard;
 
 use super::{Member, Metrics, match_index};
 use crate::commit_log::Identity;
+use crate::error::{MemberError, ProbeError};
 use crate::network::probe::{
     STATUS_TIMEOUT, accepts_connections, fetch_status, fetch_verified_status, is_empty_node,
     node_from_status, request_status,
@@ -59,7 +60,7 @@ pub enum ChangeError {
     Busy,
     /// The new node is unreachable at the given address, for the given reason.
     #[error("no node responds at {0}, which must be the peer port of the new node: {1}")]
-    Unreachable(String, String),
+    Unreachable(String, ProbeError),
     /// The change is not possible now, for the given reason: another node is being added or
     /// removed, the new node is not eligible, or the remaining voters could not form a quorum.
     #[error("{0}")]
@@ -235,7 +236,7 @@ impl Member {
         };
         let updated = updated_node(request, known);
         feature_level::check(stored.membership(), node_id, &updated)
-            .map_err(|reason| JoinError(Reason::Fatal, reason))?;
+            .map_err(|error| JoinError(Reason::Fatal, error.to_string()))?;
         let mut based_on = *stored.log_id();
         // A voter with a new volume is demoted before that volume is recorded. It is not removed,
         // so that it remains a member if this leader fails between the two changes.
@@ -536,7 +537,7 @@ pub(super) async fn reconcile(member: Arc<Member>) {
             Some(Step::TransferLeadership) => {
                 if let Err(error) = member.transfer_leader(None).await {
                     tracing::warn!(
-                        error,
+                        %error,
                         "failed to transfer leadership before leaving the \
                         broker group"
                     );
@@ -548,20 +549,24 @@ pub(super) async fn reconcile(member: Arc<Member>) {
 }
 
 /// Checks that a node is reachable and caught up, so that it can contribute to a quorum.
-async fn check_serving(member: &Member, metrics: &Metrics, node_id: NodeId) -> Result<(), String> {
-    let fetching = || Err(format!("node {node_id} is still fetching segments"));
+async fn check_serving(
+    member: &Member,
+    metrics: &Metrics,
+    node_id: NodeId,
+) -> Result<(), MemberError> {
+    let fetching = || Err(MemberError::Fetching(node_id));
     if node_id == member.config.node_id {
         return if member.segments.is_fetching() { fetching() } else { Ok(()) };
     }
     // Probe the node, which may have just died: a change that leaves no quorum cannot be undone.
     let node = member.address_book.get(node_id).unwrap_or_default();
     let status =
-        fetch_verified_status(&node).await.map_err(|_| format!("node {node_id} is unreachable"))?;
+        fetch_verified_status(&node).await.map_err(|_| MemberError::Unreachable(node_id))?;
     match lag(metrics, node_id) {
         // The node still lacks log segments, which hold the message bodies that a snapshot omits.
         _ if status.is_fetching => fetching(),
         (_, 0..=CAUGHT_UP_LAG_MAX) => Ok(()),
-        (_, lag) => Err(format!("node {node_id} lags by {lag} entries")),
+        (_, entry_count) => Err(MemberError::Lagging { node_id, entry_count }),
     }
 }
 
@@ -575,7 +580,8 @@ async fn check_quorum_without(
         metrics.membership_config.voter_ids().filter(|id| *id != node_id).collect();
     let checked = remaining.iter().map(|id| check_serving(member, metrics, *id));
     let checked = futures::future::join_all(checked).await;
-    let missing: Vec<String> = checked.into_iter().filter_map(Result::err).collect();
+    let missing: Vec<String> =
+        checked.into_iter().filter_map(Result::err).map(|error| error.to_string()).collect();
     let needed = remaining.len() / 2 + 1;
     let serving = remaining.len() - missing.len();
     if serving >= needed {

@@ -61,6 +61,7 @@ pub use self::server::framed::ForwardingServer;
 pub use self::status::MemberInfo;
 use crate::commit_log::{CommitLog, LogPosition, OpenError};
 use crate::config::RaftConfig;
+use crate::error::MemberError;
 use crate::log_store::LogStore;
 use crate::network::{AddressBook, Network, PEER_MESSAGE_BYTES_MAX};
 use crate::problems::Problems;
@@ -276,7 +277,7 @@ impl RaftGroup {
         // Check before loading the state, which may contain data that this version cannot read.
         let membership = shared.store.membership()?;
         feature_level::check(membership.membership(), config.node_id, &local_node)
-            .map_err(StartError::TooOld)?;
+            .map_err(|error| StartError::TooOld(error.to_string()))?;
         let exit_reason = Arc::new(OnceLock::new());
         let mut state_machine = StateMachine::new(shared.clone(), machine, snapshots.clone());
         state_machine.log = Some(log.clone());
@@ -573,12 +574,12 @@ impl Member {
     ///
     /// # Errors
     /// Fails if this node is not the leader, cannot reach a quorum, or Raft has stopped.
-    pub async fn confirm_leadership(&self) -> Result<(), String> {
+    pub async fn confirm_leadership(&self) -> Result<(), MemberError> {
         let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
         confirmed.map(drop).map_err(|error| match error {
             // The message of openraft's error lists every field of every member.
-            RaftError::APIError(_) => "no quorum confirmed this node's leadership".to_owned(),
-            RaftError::Fatal(fatal) => fatal.to_string(),
+            RaftError::APIError(_) => MemberError::NotConfirmed,
+            RaftError::Fatal(fatal) => MemberError::raft(fatal),
         })
     }
 
@@ -586,11 +587,11 @@ impl Member {
     ///
     /// # Errors
     /// Fails if Raft stops first.
-    pub async fn wait_for_index(&self, index: u64) -> Result<(), String> {
+    pub async fn wait_for_index(&self, index: u64) -> Result<(), MemberError> {
         // Raft's metrics would also wake the caller for every heartbeat.
         let mut progress = self.raft.watch_apply_progress();
         let applied = progress.wait_until(move |last| last.is_some_and(|id| id.index >= index));
-        applied.await.map(drop).map_err(|_| "raft has stopped".to_owned())
+        applied.await.map(drop).map_err(|_| MemberError::Stopped)
     }
 
     /// Transfers leadership if this node is the leader and there is another voter. Logs a failure.
@@ -599,7 +600,7 @@ impl Member {
             && let Err(error) = self.transfer_leader(None).await
         {
             // This is normal when all nodes of the broker group stop together.
-            tracing::info!(reason = error, "stopping without a leadership transfer");
+            tracing::info!(reason = %error, "stopping without a leadership transfer");
         }
     }
 
@@ -612,7 +613,7 @@ impl Member {
             return FatalError::Rejected(reason.clone());
         }
         let fatal = self.metrics().running_state.err().map(|fatal| fatal.to_string());
-        FatalError::Failed(fatal.unwrap_or_else(|| "raft has stopped".to_owned()))
+        FatalError::Failed(fatal.unwrap_or_else(|| MemberError::Stopped))
     }
 
     /// Runs `work`, and cancels it when Raft stops. A future on a blocking thread needs this: a

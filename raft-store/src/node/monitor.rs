@@ -86,7 +86,7 @@ async fn probe_peers(member: &Member) -> BTreeMap<Outage, String> {
     peers.remove(&member.config.node_id);
     let probes = peers.into_iter().map(|(node_id, node)| async move {
         let error = fetch_verified_status(&node).await.err()?;
-        Some((Outage::Peer(node_id, node.peer_address), error))
+        Some((Outage::Peer(node_id, node.peer_address), error.to_string()))
     });
     let unreachable = join_all(probes).await.into_iter().flatten();
     unreachable.chain([(Outage::Leader, String::new())]).collect()

@@ -1,6 +1,7 @@
 //! Log compaction (Raft thesis §5): deletes the segment files that the replicated list of segments
 //! (the manifest) no longer marks as local, after building a snapshot that covers them.
 
+use std::io;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
@@ -8,6 +9,7 @@ use raftmq_env::time::Instant;
 use raftmq_env::{fs, task};
 
 use super::{Member, Metrics, match_index, wait_until};
+use crate::error::MemberError;
 use crate::network::probe::fetch_status;
 use crate::state::manifest::State;
 use crate::types::TypeConfig;
@@ -49,25 +51,25 @@ impl Member {
     ///
     /// # Errors
     /// Fails if Raft has stopped or the snapshot is not complete within a minute.
-    pub async fn snapshot(&self) -> Result<u64, String> {
+    pub async fn snapshot(&self) -> Result<u64, MemberError> {
         let applied = self.applied().index();
         self.wait_for_snapshot(applied, Duration::from_secs(60)).await?;
         let covered = self.metrics().snapshot.map(|id| id.index);
-        let late = "the snapshot is not ready after a minute; the build continues";
-        covered.filter(|index| *index >= applied).ok_or_else(|| late.to_owned())
+        covered.filter(|index| *index >= applied).ok_or(MemberError::SnapshotTimeout)
     }
 
     /// Builds a snapshot of all applied entries, and returns it pinned, so that it is not deleted.
-    pub(super) async fn fresh_snapshot(&self) -> Result<crate::snapshot::SnapshotFiles, String> {
+    pub(super) async fn fresh_snapshot(
+        &self,
+    ) -> Result<crate::snapshot::SnapshotFiles, MemberError> {
         self.snapshot().await?;
         let snapshots = self.snapshots.clone();
         let newest = task::spawn_blocking(move || snapshots.pin_newest()).await;
-        let newest = newest.map_err(|error| error.to_string())?;
-        newest.ok_or_else(|| "the broker group has no entries yet".to_owned())
+        newest.map_err(io::Error::other)?.ok_or(MemberError::NoEntries)
     }
 
     /// Waits up to `timeout` for a snapshot that covers `index`, starting a build if necessary.
-    async fn wait_for_snapshot(&self, index: u64, timeout: Duration) -> Result<(), String> {
+    async fn wait_for_snapshot(&self, index: u64, timeout: Duration) -> Result<(), MemberError> {
         let covers = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= index);
         if !covers(&self.metrics()) {
             tokio::time::sleep(self.snapshots.pause()).await;
@@ -75,7 +77,7 @@ impl Member {
         // Builds are spaced out by a pause, during which another snapshot may have been completed.
         if !covers(&self.metrics()) {
             let raft = &self.raft;
-            raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
+            raft.trigger().snapshot().await.map_err(MemberError::raft)?;
             // The caller checks the result, so a timeout is not an error.
             let _ = raft.wait(Some(timeout)).metrics(covers, "snapshot built").await;
         }
@@ -85,7 +87,7 @@ impl Member {
     /// Purges the entries before `index` that a snapshot covers, waiting up to [`SNAPSHOT_TIMEOUT`]
     /// for one. Keeps the entries that advancing followers need, and those after a snapshot that is
     /// pinned by a reader. With `is_low_on_space`, followers and stalled readers are ignored.
-    async fn purge_before(&self, index: u64, is_low_on_space: bool) -> Result<(), String> {
+    async fn purge_before(&self, index: u64, is_low_on_space: bool) -> Result<(), MemberError> {
         let Member { log, snapshots, raft, .. } = self;
         let needed_from = || {
             let followers = if is_low_on_space { u64::MAX } else { self.needed_by_followers() };
@@ -99,7 +101,7 @@ impl Member {
         let covered = self.metrics().snapshot.map_or(0, |id| id.index + 1);
         let end = covered.min(needed_from());
         if end > log.first_unpurged_index() {
-            raft.trigger().purge_log(end - 1).await.map_err(|error| error.to_string())?;
+            raft.trigger().purge_log(end - 1).await.map_err(MemberError::raft)?;
             // Raft postpones the purge while replication reads the range. A later call of `reclaim`
             // then deletes the files.
             wait_until(Duration::from_millis(200), || log.first_unpurged_index() >= end).await;
@@ -113,7 +115,7 @@ impl Member {
     ///
     /// # Errors
     /// Fails if Raft has stopped or the log has failed.
-    pub async fn reclaim(&self, is_low_on_space: bool) -> Result<(), String> {
+    pub async fn reclaim(&self, is_low_on_space: bool) -> Result<(), MemberError> {
         self.purge_past_gaps().await?;
         let log = &self.log;
         let first_file = log.log_start_index();
@@ -145,7 +147,7 @@ impl Member {
 
     /// Purges past unavailable entries, which Raft cannot replicate, so that a follower that needs
     /// them receives a snapshot instead.
-    async fn purge_past_gaps(&self) -> Result<(), String> {
+    async fn purge_past_gaps(&self) -> Result<(), MemberError> {
         let raft_first = self.log.first_unpurged_index();
         self.start_repairs().await;
         let unavailable = self.segments.missing_end();
@@ -159,12 +161,16 @@ impl Member {
         self.purge_before(end.await.min(self.applied().next_index()), true).await
     }
 
-    async fn delete_files_before(&self, index: u64, is_low_on_space: bool) -> Result<(), String> {
+    async fn delete_files_before(
+        &self,
+        index: u64,
+        is_low_on_space: bool,
+    ) -> Result<(), MemberError> {
         let Member { log, snapshots, config, .. } = self;
         if log.closed_segments().first().is_some_and(|oldest| oldest.end <= index) {
             self.purge_before(index, is_low_on_space).await?;
             let end = index.min(log.first_unpurged_index());
-            log.delete_before(end).await.map_err(|error| error.to_string())?;
+            log.delete_before(end).await?;
         }
         let directory = config.directory.clone();
         let snapshots = snapshots.clone();
@@ -173,7 +179,7 @@ impl Member {
             snapshots.remove_unused()
         });
         // A join error means that the node is stopping.
-        cleanup.await.unwrap_or(Ok(())).map_err(|error| error.to_string())
+        Ok(cleanup.await.unwrap_or(Ok(()))?)
     }
 
     /// Records which followers have advanced. The leader calls this periodically.
@@ -228,12 +234,12 @@ impl Member {
             && let Some(leader) = self.address_book.get(types::vote_to_wire(&request.vote).node_id)
             && let Err(error) = Box::pin(self.delete_expired_on_leader(&leader.peer_address)).await
         {
-            tracing::warn!(error, "failed to free disk space for the replication backlog");
+            tracing::warn!(%error, "failed to free disk space for the replication backlog");
         }
     }
 
     /// Deletes the local files of applied entries that have expired on the leader at `address`.
-    async fn delete_expired_on_leader(&self, address: &str) -> Result<(), String> {
+    async fn delete_expired_on_leader(&self, address: &str) -> Result<(), MemberError> {
         let leader = fetch_status(address).await?;
         // Another node may have taken over the address.
         if !leader.is_leader() || leader.broker_group_id != self.broker_group_id() {

@@ -61,7 +61,7 @@ pub(super) async fn watch_disk(member: Arc<Member>) {
         tracing::error!(wait_ms, successor, "disk is slow or full; transferring leadership");
         metrics::counter!("raftmq_disk_stalls_total").increment(1);
         if let Err(error) = member.transfer_leader(Some(successor)).await {
-            tracing::error!(error, "failed to transfer leadership");
+            tracing::error!(%error, "failed to transfer leadership");
         }
     }
 }

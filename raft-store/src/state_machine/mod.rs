@@ -201,7 +201,7 @@ impl StateMachine {
         let Some((node_id, node, exit_reason)) = &self.local_node else { return Ok(()) };
         feature_level::check(membership, *node_id, node).map_err(|reason| {
             // Keep the first reason.
-            let _ = exit_reason.set(reason.clone());
+            let _ = exit_reason.set(reason.to_string());
             io::Error::other(reason)
         })
     }

@@ -21,7 +21,7 @@ pub async fn begin(
     if !request.at_leader && node.leading_term().is_some() {
         return Err(Status::unavailable(USE_A_FOLLOWER));
     }
-    node.raft.begin_backup().await.map_err(Status::unavailable)
+    node.raft.begin_backup().await.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 pub(crate) async fn read_file(

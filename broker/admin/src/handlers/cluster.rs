@@ -39,7 +39,7 @@ pub async fn status(
         };
         let (status, unreachable) = match status {
             Ok(status) => (Some(status), String::new()),
-            Err(error) => (None, error),
+            Err(error) => (None, error.to_string()),
         };
         let disk_bytes = status.as_ref().map_or(0, |status| status.disk_total_bytes);
         wire::MemberStatus {
@@ -92,7 +92,7 @@ pub async fn broker_groups(
         Ok(Some(listed)) => listed,
         Ok(None) if node.config.name_servers.is_empty() => wire::ListClusterResponse::default(),
         Ok(None) => incomplete("no name server lists the broker groups of the cluster".to_owned()),
-        Err(reason) => incomplete(reason),
+        Err(error) => incomplete(error.to_string()),
     };
     // A broker group that no name server lists may be running, because name servers can be down.
     let probes = node.with_remembered(listed.clone()).into_iter().map(|other| async move {
@@ -202,11 +202,16 @@ pub async fn transfer_leader(
 ) -> Result<wire::TransferLeaderResult, Status> {
     let wire::TransferLeaderCommand { to_node_id, from_node_id, is_stopping } = request;
     if is_stopping {
-        node.raft.approve_stop(from_node_id).map_err(Status::failed_precondition)?;
+        node.raft
+            .approve_stop(from_node_id)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
     }
     if from_node_id == 0 || from_node_id == node.config.node_id {
         let to = Some(to_node_id).filter(|to| *to != 0);
-        node.raft.transfer_leader(to).await.map_err(Status::failed_precondition)?;
+        node.raft
+            .transfer_leader(to)
+            .await
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
     }
     Ok(wire::TransferLeaderResult { leader_id: node.raft.status().leader_id })
 }
@@ -257,6 +262,7 @@ pub async fn snapshot(
     node: &Node,
     _: wire::TriggerSnapshotRequest,
 ) -> Result<wire::TriggerSnapshotResponse, Status> {
-    let snapshot_index = node.raft.snapshot().await.map_err(Status::unavailable)?;
+    let snapshot_index =
+        node.raft.snapshot().await.map_err(|error| Status::unavailable(error.to_string()))?;
     Ok(wire::TriggerSnapshotResponse { snapshot_index })
 }

@@ -62,7 +62,8 @@ pub async fn drain(
     let topics = run_blocking(node, move |node| Ok(movable_topics(node, is_cancelled))).await?;
     if !is_cancelled || !topics.is_empty() {
         let others = node.metadata_sync_targets().await;
-        let others = others.map_err(Status::failed_precondition)?.into_iter();
+        let others =
+            others.map_err(|error| Status::failed_precondition(error.to_string()))?.into_iter();
         let others: Vec<_> = others.filter(|other| !other.is_draining).collect();
         // Read the flag only now: the drain may have been cancelled during the request above.
         let is_draining = node.state.read().is_draining;
@@ -217,7 +218,9 @@ async fn move_topic(
         consumers: node.state.read().consumers(topic.id()),
         ..Default::default()
     };
-    metadata_sync::push(node, &target, definition).await.map_err(Status::unavailable)?;
+    metadata_sync::push(node, &target, definition)
+        .await
+        .map_err(|error| Status::unavailable(error.to_string()))?;
     record_topic_owner(node, topic.id(), target.broker_group_id).await
 }
 
@@ -244,7 +247,10 @@ async fn choose_target(
 ) -> Result<Option<wire::BrokerGroup>, Status> {
     let request =
         wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
-    let owners = node.other_broker_groups(request).await.map_err(Status::failed_precondition)?;
+    let owners = node
+        .other_broker_groups(request)
+        .await
+        .map_err(|error| Status::failed_precondition(error.to_string()))?;
     let rank =
         |other: &&wire::BrokerGroup| xxh3_64_with_seed(topic.as_bytes(), other.broker_group_id);
     Ok(owners.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))

@@ -517,7 +517,10 @@ impl AdminService {
             return Err(Status::unavailable("this node is rebuilding its state; use another node"));
         }
         if matches!(spec.target, Target::ConfirmedLeader | Target::HereIf(false)) {
-            node.raft.confirm_leadership().await.map_err(Status::unavailable)?;
+            node.raft
+                .confirm_leadership()
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
         }
         let mut response = Response::new((spec.handler)(node, request.into_inner(), permit).await?);
         if let Some((kind, name)) = spec.syncs.as_ref().filter(|_| !spec.is_preview) {

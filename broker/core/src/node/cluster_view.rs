@@ -15,7 +15,7 @@ use raftmq_proto::raftmq::discovery_client::DiscoveryClient;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::{names, v2};
-use raftmq_raft_store::status_text;
+use raftmq_raft_store::{ProbeError, ProposeError, status_text};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -32,6 +32,33 @@ const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
 /// after 3 s.
 const TOPIC_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The reason why this node cannot find another broker group, or exchange metadata with it.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterError {
+    /// Other broker groups exist, but this node cannot authenticate them.
+    #[error("with require_auth, communication between broker groups requires tls_ca")]
+    Untrusted,
+    /// No name server lists a leader for the broker group with this ID.
+    #[error("broker group {0:016x} has no leader")]
+    UnknownLeader(u64),
+    /// The broker group with this name is registered without a leader.
+    #[error("broker group {0} has no leader; start its nodes")]
+    Leaderless(String),
+    /// The leader of another broker group did not handle a request.
+    #[error("request to broker group {name} (leader at {address}) failed: {reason}")]
+    Request {
+        /// The name of the broker group.
+        name: String,
+        /// The peer address of its leader.
+        address: String,
+        /// The message of the failure.
+        reason: String,
+    },
+    /// The local broker group did not store the metadata.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
 
 type BrokerGroups = Arc<Vec<wire::BrokerGroup>>;
 
@@ -204,16 +231,19 @@ impl Node {
     /// Queries all name servers concurrently for what they know about this cluster.
     pub async fn name_server_statuses(&self) -> Vec<wire::NameServerStatus> {
         let statuses = self.config.name_servers.iter().map(|address| async move {
-            let status = self.name_server_status(address).await.unwrap_or_else(|unreachable| {
-                wire::NameServerStatus { unreachable, ..Default::default() }
+            let status = self.name_server_status(address).await.unwrap_or_else(|error| {
+                wire::NameServerStatus { unreachable: error.to_string(), ..Default::default() }
             });
             wire::NameServerStatus { address: address.clone(), ..status }
         });
         join_all(statuses).await
     }
 
-    async fn name_server_status(&self, address: &str) -> Result<wire::NameServerStatus, String> {
-        let channel = self.peers.name_server_channel(address).ok_or("the address is invalid")?;
+    async fn name_server_status(
+        &self,
+        address: &str,
+    ) -> Result<wire::NameServerStatus, ProbeError> {
+        let channel = self.peers.name_server_channel(address).ok_or(ProbeError::InvalidAddress)?;
         let cluster = &self.config.cluster;
         let started_at = Instant::now();
         let mut registry = NameServerClient::new(channel.clone());
@@ -223,8 +253,8 @@ impl Node {
             try_join(registry.list_cluster(request), discovery.discover(wire::DiscoverRequest {}));
         let (listed, discovered) = tokio::time::timeout(NAME_SERVER_TIMEOUT, responses)
             .await
-            .map_err(|_| format!("no response within {} ms", NAME_SERVER_TIMEOUT.as_millis()))?
-            .map_err(|status| status_text(&status).to_owned())?;
+            .map_err(|_| ProbeError::Timeout(NAME_SERVER_TIMEOUT))?
+            .map_err(|status| ProbeError::Failed(status_text(&status).to_owned()))?;
         let listed = listed.into_inner();
         let mut nodes = discovered.into_inner().nodes;
         nodes.retain(|node| node.cluster == *cluster);
@@ -295,7 +325,7 @@ impl Node {
     pub(crate) async fn other_broker_groups(
         &self,
         request: wire::ListClusterRequest,
-    ) -> Result<Vec<wire::BrokerGroup>, String> {
+    ) -> Result<Vec<wire::BrokerGroup>, ClusterError> {
         self.broker_groups(request).await.map(|(_, others)| others)
     }
 
@@ -307,7 +337,9 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::other_broker_groups`].
-    pub(crate) async fn metadata_sync_targets(&self) -> Result<Vec<wire::BrokerGroup>, String> {
+    pub(crate) async fn metadata_sync_targets(
+        &self,
+    ) -> Result<Vec<wire::BrokerGroup>, ClusterError> {
         let (own, others) = self.broker_groups(Default::default()).await?;
         let is_own = |own: wire::BrokerGroup| {
             // The broker group ID is not enough, because a group that was started from copied data
@@ -332,7 +364,7 @@ impl Node {
     async fn broker_groups(
         &self,
         request: wire::ListClusterRequest,
-    ) -> Result<(Option<wire::BrokerGroup>, Vec<wire::BrokerGroup>), String> {
+    ) -> Result<(Option<wire::BrokerGroup>, Vec<wire::BrokerGroup>), ClusterError> {
         let listed = self.first_usable_listing(request).await?.unwrap_or_default();
         let (mut own, others): (Vec<_>, Vec<_>) = listed
             .broker_groups
@@ -349,7 +381,7 @@ impl Node {
     pub(crate) async fn first_usable_listing(
         &self,
         request: wire::ListClusterRequest,
-    ) -> Result<Option<wire::ListClusterResponse>, String> {
+    ) -> Result<Option<wire::ListClusterResponse>, ClusterError> {
         for address in &self.config.name_servers {
             let Some(listed) = self.list_cluster(address, request.clone()).await else { continue };
             let is_own = |group: &wire::BrokerGroup| group.name == self.config.broker_group;
@@ -364,8 +396,7 @@ impl Node {
                 continue;
             }
             if has_others && !self.trusts_broker_groups() {
-                let text = "with require_auth, communication between broker groups requires tls_ca";
-                return Err(text.to_owned());
+                return Err(ClusterError::Untrusted);
             }
             return Ok(Some(listed));
         }
@@ -404,7 +435,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::other_broker_groups`].
-    pub(crate) async fn cached_broker_groups(&self) -> Result<BrokerGroups, String> {
+    pub(crate) async fn cached_broker_groups(&self) -> Result<BrokerGroups, ClusterError> {
         let cached = self.cluster_view.cached_groups.lock().clone();
         if let Some((fetched_at, groups)) = cached
             && fetched_at.elapsed() < GROUP_CACHE_TTL
@@ -417,14 +448,17 @@ impl Node {
     }
 
     /// Returns the peer address of the leader of another broker group.
-    pub(crate) async fn broker_group_leader(&self, broker_group_id: u64) -> Result<String, String> {
+    pub(crate) async fn broker_group_leader(
+        &self,
+        broker_group_id: u64,
+    ) -> Result<String, ClusterError> {
         let broker_groups = self.cached_broker_groups().await?;
         let broker_group =
             broker_groups.iter().find(|group| group.broker_group_id == broker_group_id);
         let address = broker_group.map(|group| group.leader_peer_address.clone());
         address
             .filter(|address| !address.is_empty())
-            .ok_or_else(|| format!("broker group {broker_group_id:016x} has no leader"))
+            .ok_or(ClusterError::UnknownLeader(broker_group_id))
     }
 
     /// Returns the ID of the broker group that a topic has moved to, if any. Waits while a move is
@@ -520,7 +554,7 @@ mod tests {
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };
         let request = wire::ListClusterRequest { ordered_topic: "t".into(), ..Default::default() };
-        assert_eq!(node.other_broker_groups(request).await, Ok(vec![other]));
+        assert_eq!(node.other_broker_groups(request).await.unwrap(), vec![other]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -549,7 +583,7 @@ mod tests {
         let address = hung_listener.local_addr().unwrap().to_string();
         for _ in 0..5 {
             let status = node.peers.peer_status(&address, Duration::from_millis(20)).await;
-            assert_eq!(status.unwrap_err(), "no response within 20 ms");
+            assert_eq!(status.unwrap_err().to_string(), "no response within 20 ms");
         }
     }
 
@@ -641,7 +675,7 @@ mod tests {
         let node = Node { config, ..node };
         node.wait_for_topic_listed("t").await;
         // The wait consumed the first two responses.
-        assert_eq!(node.other_broker_groups(Default::default()).await, Ok(vec![other]));
+        assert_eq!(node.other_broker_groups(Default::default()).await.unwrap(), vec![other]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

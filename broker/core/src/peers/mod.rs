@@ -16,7 +16,7 @@ use raftmq_proto::framed::Purpose;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
-use raftmq_raft_store::RaftHandle;
+use raftmq_raft_store::{ProbeError, RaftHandle, status_text};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -115,17 +115,17 @@ impl PeerPool {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<wire::NodeStatusResponse, String> {
-        let channel = self.channel(address).ok_or_else(|| "the address is invalid".to_owned())?;
+    ) -> Result<wire::NodeStatusResponse, ProbeError> {
+        let channel = self.channel(address).ok_or(ProbeError::InvalidAddress)?;
         let mut client = PeerClient::new(channel);
         let request = request_with_timeout(timeout, wire::NodeStatusRequest {});
         match tokio::time::timeout(timeout, client.node_status(request)).await {
             Ok(Ok(status)) => Ok(status.into_inner()),
             // The channel enforces the same timeout and reports `Cancelled` if it fires first.
             Ok(Err(status)) if status.code() != Code::Cancelled => {
-                Err(raftmq_raft_store::status_text(&status).to_owned())
+                Err(ProbeError::Failed(status_text(&status).to_owned()))
             }
-            Ok(Err(_)) | Err(_) => Err(format!("no response within {} ms", timeout.as_millis())),
+            Ok(Err(_)) | Err(_) => Err(ProbeError::Timeout(timeout)),
         }
     }
 

@@ -68,8 +68,10 @@ pub(super) async fn forward_to_broker_group(
     request: &dyn AnyRequest,
 ) -> Result<AnyResponse, HandleError> {
     let response = async {
-        let leader =
-            node.broker_group_leader(broker_group_id).await.map_err(Status::unavailable)?;
+        let leader = node
+            .broker_group_leader(broker_group_id)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let destination = Destination { peer_address: &leader, broker_group_id };
         forward(node, destination, context, request, request.encode_for_other_broker_group()?).await
     };

@@ -67,7 +67,10 @@ pub(super) async fn wait_until_applied(
     deadline: Instant,
 ) -> Result<(), RequestError> {
     let applied = tokio::time::timeout_at(deadline, node.raft.wait_for_index(index.get())).await;
-    applied.map_err(|_| timeout_error())?.map(drop).map_err(RequestError::Unavailable)
+    applied
+        .map_err(|_| timeout_error())?
+        .map(drop)
+        .map_err(|error| RequestError::Unavailable(error.to_string()))
 }
 
 fn timeout_error() -> RequestError {

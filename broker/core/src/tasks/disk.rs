@@ -93,7 +93,7 @@ async fn check_disks(node: &Node, last: &mut Option<FollowerDisks>) {
             // Skip the update, so that sends that still arrive can use the borrowed reserve until
             // the next check.
             Ok(()) => return,
-            Err(error) => tracing::warn!(error, "failed to transfer leadership"),
+            Err(error) => tracing::warn!(%error, "failed to transfer leadership"),
         }
     }
     node.disk_budget.update(fullest, finished_bytes);

@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::clock;
 use crate::node::Node;
+use crate::node::cluster_view::ClusterError;
 use crate::remote::{Destination, Protobuf};
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state::CommandReply;
@@ -87,7 +88,8 @@ async fn sync_periodically(node: &Node) {
             Some(_) => merged.sync(node).await,
             None => Ok(()),
         };
-        node.raft.problems.update(Problem::MetadataSync, outcome.err());
+        let description = outcome.err().map(|error| error.to_string());
+        node.raft.problems.update(Problem::MetadataSync, description);
     }
 }
 
@@ -142,14 +144,14 @@ async fn complete_return(node: &Node) {
     let mut alone_since = None;
     while node.leading_term().is_some() {
         let outcome = sync(node).await;
-        let is_alone = outcome == Ok(Discovery::NoOtherGroup);
+        let is_alone = matches!(outcome, Ok(Discovery::NoOtherGroup));
         alone_since = is_alone.then(|| alone_since.unwrap_or_else(Instant::now));
         let cause = match outcome {
             Ok(Discovery::OtherGroups) => return,
             _ if alone_since.is_some_and(|since| since.elapsed() >= DISCOVERY_TIME) => return,
             Ok(Discovery::NoOtherGroup) => None,
             Ok(Discovery::NoNameServer) => Some("no name server responds; start one".to_owned()),
-            Err(error) => Some(error),
+            Err(error) => Some(error.to_string()),
         };
         if let Some(cause) = cause.filter(|_| started_at.elapsed() >= OUTAGE_SYNC_TIMEOUT) {
             let text = format!(
@@ -195,7 +197,7 @@ struct MergedVersions {
 }
 
 impl MergedVersions {
-    async fn sync(&mut self, node: &Node) -> Result<(), String> {
+    async fn sync(&mut self, node: &Node) -> Result<(), ClusterError> {
         let local = node.state.read().catalog.version();
         if self.local != local.hash || self.remote.len() >= MERGED_VERSIONS_MAX {
             *self = Self { local: local.hash, remote: HashSet::new() };
@@ -214,7 +216,7 @@ impl MergedVersions {
         node: &Node,
         since_ms: u64,
         others: &[wire::BrokerGroup],
-    ) -> Result<(), String> {
+    ) -> Result<(), ClusterError> {
         let mut outcome = Ok(());
         for other in others {
             if other.definitions.is_none_or(|version| self.remote.contains(&version.hash)) {
@@ -255,7 +257,7 @@ pub enum Discovery {
 ///
 /// # Errors
 /// Returns an error if some groups differ and none of them responds, or if joining fails.
-pub async fn sync(node: &Node) -> Result<Discovery, String> {
+pub async fn sync(node: &Node) -> Result<Discovery, ClusterError> {
     let Some(listed) = node.query_name_servers().await else { return Ok(Discovery::NoNameServer) };
     let is_other = |name: &String| *name != node.config.broker_group;
     let has_others = listed.broker_groups.iter().any(|group| is_other(&group.name));
@@ -283,7 +285,7 @@ async fn record_other_groups(node: &Node) {
 /// A broker group without topics and consumer groups never creates a cluster, because the cluster
 /// may exist with all its groups down. A non-empty group joins only if the cluster `has_others` to
 /// pull from; otherwise its settings would overwrite theirs.
-async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), String> {
+async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), ClusterError> {
     let (local_id, is_empty) = {
         let state = node.state.read();
         (state.cluster_id, state.topics.is_empty() && state.groups.is_empty())
@@ -298,7 +300,7 @@ async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), String
     };
     if cluster_id != 0 {
         let command = Command::JoinCluster(wire::JoinCluster { cluster_id, ..Default::default() });
-        node.proposer.propose(&command).await.map_err(|error| error.to_string())?;
+        node.proposer.propose(&command).await?;
         let cluster_id = format!("{cluster_id:016x}");
         tracing::info!(cluster_id, "broker group joined the cluster");
     }
@@ -307,7 +309,7 @@ async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), String
 
 /// Pulls up to `CONCURRENT_PULLS_MAX` metadata versions that differ from the local one, each from
 /// the first broker group with that version that responds. Fails only if all these pulls fail.
-async fn pull_all(node: &Node, mut groups: Vec<wire::BrokerGroup>) -> Result<(), String> {
+async fn pull_all(node: &Node, mut groups: Vec<wire::BrokerGroup>) -> Result<(), ClusterError> {
     // Do not wait for broker groups that this node cannot trust.
     groups.retain(|group| group.name != node.config.broker_group && node.trusts_broker_groups());
     let local = node.state.read().catalog.version();
@@ -322,7 +324,7 @@ async fn pull_all(node: &Node, mut groups: Vec<wire::BrokerGroup>) -> Result<(),
     join_all(pulls).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
 }
 
-async fn pull_any(node: &Node, groups: Vec<wire::BrokerGroup>) -> Result<(), String> {
+async fn pull_any(node: &Node, groups: Vec<wire::BrokerGroup>) -> Result<(), ClusterError> {
     let mut failure = Ok(());
     for other in groups {
         match pull(node, &other, 0).await {
@@ -345,7 +347,7 @@ async fn pull(
     node: &Node,
     other: &wire::BrokerGroup,
     since_ms: u64,
-) -> Result<wire::DefinitionsVersion, String> {
+) -> Result<wire::DefinitionsVersion, ClusterError> {
     let leader = leader(other)?;
     let mut request = wire::ListMetadataRequest { since_ms, ..Default::default() };
     let mut first_version = None;
@@ -363,7 +365,7 @@ async fn pull(
         }
         let version = *first_version.get_or_insert(page.version.unwrap_or_default());
         let last = page.definitions.last().map(|last| (last.kind, last.name.clone()));
-        merge_all(node, &page.definitions).await.map_err(|error| error.to_string())?;
+        merge_all(node, &page.definitions).await?;
         match last {
             Some((kind, name)) if !page.is_last => {
                 (request.after_kind, request.after_name) = (kind, name);
@@ -409,7 +411,7 @@ pub async fn push(
     node: &Node,
     other: &wire::BrokerGroup,
     definition: wire::MetadataEntry,
-) -> Result<(), String> {
+) -> Result<(), ClusterError> {
     let result =
         node.call_peer(leader(other)?, &MergeMetadata(Protobuf(definition)), TIMEOUT).await;
     result.map_err(|status| request_error(other, status.message()))?;
@@ -417,16 +419,19 @@ pub async fn push(
     Ok(())
 }
 
-fn leader(other: &wire::BrokerGroup) -> Result<Destination<'_>, String> {
+fn leader(other: &wire::BrokerGroup) -> Result<Destination<'_>, ClusterError> {
     if other.leader_peer_address.is_empty() {
-        return Err(format!("broker group {} has no leader; start its nodes", other.name));
+        return Err(ClusterError::Leaderless(other.name.clone()));
     }
     Ok(Destination::leader_of(other))
 }
 
-fn request_error(other: &wire::BrokerGroup, reason: &str) -> String {
-    let wire::BrokerGroup { name, leader_peer_address, .. } = other;
-    format!("request to broker group {name} (leader at {leader_peer_address}) failed: {reason}")
+fn request_error(other: &wire::BrokerGroup, reason: &str) -> ClusterError {
+    ClusterError::Request {
+        name: other.name.clone(),
+        address: other.leader_peer_address.clone(),
+        reason: reason.to_owned(),
+    }
 }
 
 /// Merges the items that are newer than the local ones. Must run on the leader. Items of the same

@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Response, Status};
 
 use super::metadata_sync;
+use crate::node::cluster_view::ClusterError;
 use crate::node::{Node, cluster_view};
 use crate::peers::request_with_timeout;
 
@@ -36,6 +37,22 @@ const TTL: Duration = Duration::from_secs(8);
 /// The pause, per existing topic and at most `HEARTBEAT_INTERVAL` in total, before a topic change
 /// triggers another registration. The pause scales because the whole topic list is sent.
 const PAUSE_PER_TOPIC: Duration = Duration::from_micros(50);
+
+/// The reason why a route is not registered with a name server.
+#[derive(Debug, thiserror::Error)]
+enum RegistrationError {
+    #[error("invalid address")]
+    InvalidAddress,
+    #[error("this node is shutting down")]
+    ShuttingDown,
+    #[error(transparent)]
+    Sync(#[from] ClusterError),
+    #[error("{}", describe_error(.0))]
+    Request(Box<Status>),
+    /// The name server rejected the route for this reason.
+    #[error("{0}")]
+    Rejected(String),
+}
 
 /// Sends heartbeats to `name_server` until `stop` is cancelled.
 pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
@@ -106,7 +123,7 @@ async fn register(
     node: &Node,
     name_server: &str,
     was_accepted: &mut Option<bool>,
-) -> Result<(), String> {
+) -> Result<(), RegistrationError> {
     if !node.wait_for_sync().await {
         return Ok(());
     }
@@ -114,7 +131,7 @@ async fn register(
         Box::pin(metadata_sync::sync(node)).await?;
     }
     let client = node.peers.name_server_client(name_server);
-    let mut client = client.ok_or_else(|| "invalid address".to_owned())?;
+    let mut client = client.ok_or(RegistrationError::InvalidAddress)?;
     let previous = *was_accepted;
     let with_previous_result = |route| GroupRoute {
         was_rejected: previous == Some(false),
@@ -124,21 +141,27 @@ async fn register(
     let mut response =
         send_route(&mut client, with_previous_result(node.route_without_topics())).await?;
     if response.needs_topics {
-        let route = node.route().await.ok_or_else(|| "this node is shutting down".to_owned())?;
+        let route = node.route().await.ok_or(RegistrationError::ShuttingDown)?;
         response = send_route(&mut client, with_previous_result(route)).await?;
     }
     *was_accepted = Some(response.rejection.is_empty());
-    if response.rejection.is_empty() { Ok(()) } else { Err(response.rejection) }
+    if response.rejection.is_empty() {
+        Ok(())
+    } else {
+        Err(RegistrationError::Rejected(response.rejection))
+    }
 }
 
 async fn send_route(
     client: &mut NameServerClient<Channel>,
     route: GroupRoute,
-) -> Result<RegisterResponse, String> {
+) -> Result<RegisterResponse, RegistrationError> {
     let request = RegisterRequest { route: Some(route), ttl_ms: TTL.as_millis() as u64 };
     let response =
         client.register(request_with_timeout(cluster_view::NAME_SERVER_TIMEOUT, request)).await;
-    response.map(Response::into_inner).map_err(|status| describe_error(&status))
+    response
+        .map(Response::into_inner)
+        .map_err(|status| RegistrationError::Request(Box::new(status)))
 }
 
 /// Describes a failed request. Adds a hint to errors that may indicate a wrong port, such as the

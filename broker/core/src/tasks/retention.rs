@@ -93,7 +93,7 @@ pub async fn run(node: Node, stop: CancellationToken) {
             expire_segments(&node).await;
         }
         if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
-            tracing::warn!(error, "failed to delete expired segments");
+            tracing::warn!(%error, "failed to delete expired segments");
         }
         node.raft.problems.update(Problem::TieredStorage, node.raft.tier_failure());
     }

@@ -16,6 +16,7 @@
 //!
 //! The `raft-store` crate implements the uploads, reads and deletions.
 
+use std::io;
 use std::time::Duration;
 
 use raftmq_env::time::Instant;
@@ -68,9 +69,8 @@ async fn run_rounds(node: &Node) {
         for result in [upload_due_segments(node, cursor).await, delete_expired(node).await] {
             if let Err(error) = result {
                 tracing::warn!(
-                    error,
-                    "failed to update tiered storage; retrying in the next round"
-                );
+                %error, "failed to update tiered storage; retrying in the next round"
+                                );
             }
         }
         // Scan after the uploads: the remains of a previous leader's interrupted upload are not
@@ -85,7 +85,7 @@ async fn run_rounds(node: &Node) {
 }
 
 /// Uploads the segments that are due, starting at log index `from`.
-async fn upload_due_segments(node: &Node, from: u64) -> Result<(), String> {
+async fn upload_due_segments(node: &Node, from: u64) -> io::Result<()> {
     let due = node.spawn_blocking(move |node| due_segments(node, from)).await.unwrap_or_default();
     let mut inherited = due.iter().filter(|segment| segment.state() == State::Remote).count();
     for segment in due {
@@ -93,7 +93,7 @@ async fn upload_due_segments(node: &Node, from: u64) -> Result<(), String> {
             let entries = LogIndex(segment.first_index)..LogIndex(segment.next_index);
             retention::relocate(node, entries, segment.bytes / RELOCATE_DIVISOR, false).await;
         }
-        let uploaded = node.raft.upload(&segment).await.map_err(|error| error.to_string())?;
+        let uploaded = node.raft.upload(&segment).await?;
         update(node, wire::UpdateManifest { uploaded, ..Default::default() }).await?;
         if segment.state() == State::Remote {
             inherited -= 1;
@@ -155,7 +155,7 @@ fn due_segments(node: &Node, from: u64) -> Vec<SegmentRecord> {
 }
 
 /// Deletes the objects of expired segments, and then their rows in the manifest.
-async fn delete_expired(node: &Node) -> Result<(), String> {
+async fn delete_expired(node: &Node) -> io::Result<()> {
     let expired = node.raft.query_state(|store| {
         let mut expired = Vec::new();
         store.manifest().scan(0, |segment| {
@@ -167,11 +167,11 @@ async fn delete_expired(node: &Node) -> Result<(), String> {
     });
     let expired = expired.await;
     let Some(forget_before) = expired.last().map(|last| last.next_index) else { return Ok(()) };
-    node.raft.delete_objects(&expired).await.map_err(|error| error.to_string())?;
+    node.raft.delete_objects(&expired).await?;
     update(node, wire::UpdateManifest { forget_before, ..Default::default() }).await
 }
 
-async fn update(node: &Node, update: wire::UpdateManifest) -> Result<(), String> {
+async fn update(node: &Node, update: wire::UpdateManifest) -> io::Result<()> {
     let applied = node.proposer.propose(&Command::UpdateManifest(update)).await;
-    applied.map(drop).map_err(|error| error.to_string())
+    applied.map(drop).map_err(io::Error::other)
 }

@@ -142,7 +142,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
     for attempt in 0.. {
         // This is a no-op unless the node is the leader.
         if let Err(error) = member.transfer_leader(None).await {
-            tracing::warn!(error, "failed to transfer leadership from a quarantined node");
+            tracing::warn!(%error, "failed to transfer leadership from a quarantined node");
         }
         // The membership may have changed since the comparison, so try the current members too.
         let sources = [sources, &peer_addresses(member)].concat();
@@ -230,7 +230,7 @@ impl Member {
             return Err(Status::unavailable(text));
         }
         let snapshot = self.fresh_snapshot().await;
-        let snapshot = snapshot.map_err(Status::unavailable)?;
+        let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
         let offer = snapshot.offer(self.config.local_peer_address()).with_checksum();
         Ok(guarded_stream(snapshot, offer))
     }
