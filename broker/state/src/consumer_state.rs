@@ -126,6 +126,11 @@ impl ReadySet {
         if let Some(sequence) = self.by_position.remove(position) {
             self.by_sequence.remove(&sequence);
         }
+        assert_eq!(
+            self.by_position.len(),
+            self.by_sequence.len(),
+            "both orders must list the same ready messages"
+        );
     }
 
     /// Iterates over the positions, ordered by queue ID and offset.
@@ -185,13 +190,21 @@ impl LiteConsumerState {
         let client_id = existing.unwrap_or_else(|| client_id.into());
         let is_new = self.members.entry(client_id.clone()).or_default().insert(queue_id);
         self.subscription_count += usize::from(is_new);
-        self.subscribers.entry(queue_id).or_default().insert(client_id);
+        let is_new_subscriber = self.subscribers.entry(queue_id).or_default().insert(client_id);
+        assert_eq!(
+            is_new, is_new_subscriber,
+            "both maps must list the subscriptions of lite topic {queue_id}"
+        );
     }
 
     fn unsubscribe(&mut self, client_id: &str, queue_id: QueueId) {
         let was_subscribed = remove_from_index(&mut self.members, client_id, &queue_id);
         self.subscription_count -= usize::from(was_subscribed);
-        remove_from_index(&mut self.subscribers, &queue_id, client_id);
+        let was_subscriber = remove_from_index(&mut self.subscribers, &queue_id, client_id);
+        assert_eq!(
+            was_subscribed, was_subscriber,
+            "both maps must list the subscriptions of lite topic {queue_id}"
+        );
     }
 }
 
@@ -287,7 +300,8 @@ impl QueueCursor {
             let deadlines = self.deadlines_by_filter.entry(record.filter_hash).or_default();
             deadlines.insert((record.visible_at_ms, offset));
         }
-        self.inflight.insert(offset, delivery);
+        let previous = self.inflight.insert(offset, delivery);
+        assert!(previous.is_none(), "offset {offset} must have only one delivery: {previous:?}");
     }
 
     /// Removes the delivery at `offset` and its index entries.
@@ -300,6 +314,13 @@ impl QueueCursor {
             remove_from_index(&mut self.deadlines_by_filter, &record.filter_hash, &position);
         }
         remove_from_index(&mut self.message_groups, &delivery.message_group_hash(), &offset);
+        assert!(
+            self.deferred_count + self.retried_count <= self.inflight.len(),
+            "the {} deferred and {} retried messages must be among the {} deliveries",
+            self.deferred_count,
+            self.retried_count,
+            self.inflight.len()
+        );
         Some(delivery)
     }
 }

@@ -473,6 +473,11 @@ impl CommitLog {
                 view.tail_bytes -= frame.bytes.len();
             }
             view.last = last.or(view.meta.purged);
+            debug_assert_eq!(
+                view.tail_bytes,
+                view.tail.iter().map(|frame| frame.bytes.len()).sum::<usize>(),
+                "the size of the cached entries must be exact after truncating at {from_index}"
+            );
         }
         self.perform(move |writer| writer.truncate(from_index)).await?;
         // All earlier appends have completed, and no later append has started.

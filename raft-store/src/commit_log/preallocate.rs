@@ -93,6 +93,10 @@ impl Preallocator {
             return Ok(());
         }
         let end = (frames_end + ahead).next_multiple_of(PAGE_BYTES);
+        assert!(
+            frames_end <= zeros_end && zeros_end <= end,
+            "new zeros at {zeros_end}..{end} must follow the frames, which end at {frames_end}"
+        );
         match write_zeros(&active.file, zeros_end..end) {
             Ok(()) => active.zeros_end.store(end, Ordering::Relaxed),
             Err(error) if is_disk_full(&error) => (),

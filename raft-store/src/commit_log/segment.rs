@@ -175,6 +175,11 @@ impl Segment {
     pub(super) fn truncate(&self, index: u64) -> Result<(), ReadError> {
         let _guard = self.truncate_lock.write();
         assert!(index <= self.next_index(), "truncating at {index} would extend the segment");
+        assert!(
+            index >= self.first_index,
+            "truncating at {index} must not reach before segment {}",
+            self.first_index
+        );
         let offset = self.offset_of(index)?;
         self.set_len(offset)?;
         let mut extent = self.extent.write();

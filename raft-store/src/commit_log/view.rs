@@ -41,6 +41,13 @@ pub(super) struct TailFrame {
 
 impl View {
     pub(super) fn push(&mut self, position: LogPosition, bytes: Bytes) {
+        if let Some(newest) = self.tail.back() {
+            assert_eq!(
+                position.index,
+                newest.position.index + 1,
+                "cached entries must be consecutive"
+            );
+        }
         self.tail_bytes += bytes.len();
         self.tail.push_back(TailFrame { position, bytes });
         self.last = Some(position);

@@ -158,6 +158,12 @@ impl Writer {
         let mut rest = frames;
         while let Some((first, _)) = rest.first() {
             let segment = self.active(first.index)?;
+            assert!(
+                segment.accepts(first.index),
+                "entry {} must directly follow the frames of unsealed segment {}",
+                first.index,
+                segment.first_index
+            );
             let seal = rest.iter().position(|(_, frame)| format::frame_seals(frame));
             let (now, later) = rest.split_at(seal.map_or(rest.len(), |seal| seal + 1));
             self.shared.retry_on_disk_full(|| {
@@ -187,7 +193,16 @@ impl Writer {
         // Record the segment before its first frame, so that recovery detects a missing file.
         self.shared.view.write().meta.newest_segment = Some(index);
         self.store_meta()?;
-        self.shared.view.write().active = Some(segment.clone());
+        assert_eq!(
+            self.stored.newest_segment,
+            Some(index),
+            "a segment must be recorded durably before it receives frames"
+        );
+        let previous = self.shared.view.write().active.replace(segment.clone());
+        assert!(
+            previous.is_none(),
+            "the active segment must be closed before segment {index} starts"
+        );
         Ok(segment)
     }
 
@@ -258,6 +273,11 @@ impl Writer {
             self.appends_per_flush.record(self.waiting.len() as f64);
             self.shared.flushed_next.send_replace(last.index + 1);
         }
+        assert!(
+            !is_sync || !self.unsynced,
+            "appends must be flushed before they complete, but {} are not",
+            self.waiting.len()
+        );
         self.complete_appends(|| Ok(()));
         frames.clear();
         self.unwritten = frames;
@@ -297,6 +317,11 @@ impl Writer {
 
     /// Removes all entries from `from_index` on. A segment that is cut short becomes active.
     pub(super) fn truncate(&mut self, from_index: u64) -> io::Result<()> {
+        assert!(
+            self.waiting.is_empty() && self.unwritten.is_empty(),
+            "earlier appends must complete before truncating at {from_index}, but {} are pending",
+            self.waiting.len()
+        );
         self.shared.set_written_next(from_index);
         // Reset the recorded durable offset even with no active segment: it may be in a closed one.
         self.shared.retry_on_disk_full(|| self.checkpoint.reset())?;
@@ -337,6 +362,11 @@ impl Writer {
         self.shared.set_written_next(position.index + 1);
         // Persist this last: after a crash before this point, startup then repeats the reset.
         self.shared.view.write().meta.purged = Some(position);
+        assert!(
+            self.shared.active().is_none(),
+            "the entry after the gap at {} must start a new segment",
+            position.index
+        );
         self.record_newest_segment()
     }
 

@@ -73,6 +73,10 @@ impl Batch {
     /// Removes the range `from..to`, which must contain no keys other than `keys`, using point
     /// deletes. The state hash changes exactly as with [`Self::delete_range`].
     pub fn delete_range_by_keys(&mut self, from: &[u8], to: &[u8], keys: &[Vec<u8>]) {
+        debug_assert!(
+            keys.iter().all(|key| from <= &key[..] && &key[..] < to),
+            "the deleted keys must be in the hashed range {from:?}..{to:?}"
+        );
         self.update_hash(Operation::DeleteRange, from, to);
         keys.iter().for_each(|key| self.delete_unhashed(key));
     }

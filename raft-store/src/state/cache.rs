@@ -87,6 +87,12 @@ impl Cache {
     pub(super) fn write(&self, batch: &Batch) -> usize {
         let active = &mut self.0.write().active;
         batch.writes().for_each(|(operation, key, value)| active.write(operation, key, value));
+        assert_eq!(
+            active.is_empty(),
+            active.bytes == 0,
+            "only an empty layer may use no memory; it counts {} bytes",
+            active.bytes
+        );
         active.bytes
     }
 
@@ -109,6 +115,11 @@ impl Cache {
         self.write_frozen(db)?;
         {
             let mut layers = self.0.write();
+            assert!(
+                layers.frozen.is_empty() && layers.appended.is_none(),
+                "the frozen layer must be written before it is replaced; it has {} bytes",
+                layers.frozen.bytes
+            );
             layers.frozen = Arc::new(std::mem::take(&mut layers.active));
         }
         self.write_frozen(db)
@@ -128,13 +139,20 @@ impl Cache {
             };
             let appended = Arc::new(frozen.appends().map(whole).collect::<BTreeMap<_, _>>());
             let mut layers = self.0.write();
-            (layers.appended, layers.epoch) = (Some(appended.clone()), layers.epoch + 1);
+            layers.appended = Some(appended.clone());
+            layers.epoch += 1;
             appended
         });
         db.write(frozen.to_batch(&appended))?;
         // The local references outlive the guard, so the memory is freed without the lock.
         let mut layers = self.0.write();
-        (layers.frozen, layers.appended) = (Arc::default(), None);
+        assert!(
+            Arc::ptr_eq(&layers.frozen, &frozen),
+            "checkpoints must not overlap, but the frozen layer of epoch {} was replaced",
+            layers.epoch
+        );
+        layers.frozen = Arc::default();
+        layers.appended = None;
         Ok(())
     }
 
@@ -165,6 +183,10 @@ impl Cache {
         while &from[..] < to {
             let step = self.0.read().step(&from, to, keys_max);
             let end = step.end.clone();
+            assert!(
+                from < end && &end[..] <= to,
+                "a scan step must advance within its range: {from:?}..{end:?}, limit {to:?}"
+            );
             match self.scan_step(db, &from, step, visit) {
                 Some(true) => (from, keys_max) = (end, STEP_KEYS_MAX.min(keys_max * 4)),
                 Some(false) => return,

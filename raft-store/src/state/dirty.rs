@@ -97,6 +97,10 @@ impl Layer {
             self.keys.insert(Key::from_slice(key), change);
             return;
         };
+        debug_assert!(
+            operation != Operation::Insert || matches!(change, Change::Delete),
+            "an inserted key must not exist: {key:?}"
+        );
         self.bytes -= change.bytes();
         match (operation, &mut *change) {
             (Operation::Delete, Change::Insert(_)) => {
@@ -131,6 +135,11 @@ impl Layer {
             self.bytes -= ENTRY_OVERHEAD_BYTES + start.len() + end.len();
             (from, to) = (from.min(start), to.max(end));
         }
+        debug_assert!(
+            self.deleted_range(&from).is_none()
+                && self.next_deleted(&from).is_none_or(|next| *next > to),
+            "deleted ranges must not overlap: {from:?}..{to:?}"
+        );
         self.bytes += ENTRY_OVERHEAD_BYTES + from.len() + to.len();
         self.deleted.insert(from, to);
     }
@@ -175,16 +184,26 @@ impl Layer {
         for (from, to) in &self.deleted {
             batch.delete_range(from, to);
         }
-        let mut appended = appended.values();
+        let mut appended = appended.iter();
         for (key, change) in &self.keys {
             match change {
                 Change::Put(value) | Change::Insert(value) => batch.put(key, value),
                 Change::Append(_) => {
-                    batch.put(key, appended.next().expect("every append is resolved"));
+                    let (resolved, value) = appended.next().expect("every append is resolved");
+                    assert_eq!(
+                        resolved, key,
+                        "an append must be resolved with the value of its own key"
+                    );
+                    debug_assert!(
+                        self.deleted_range(key).is_none(),
+                        "an append must not extend a deleted value: {key:?}"
+                    );
+                    batch.put(key, value);
                 }
                 Change::Delete => batch.delete(key),
             }
         }
+        assert_eq!(appended.len(), 0, "all resolved appends must belong to this layer");
         batch
     }
 }

@@ -186,6 +186,11 @@ impl EarlyPops {
                 }
                 let pop = tails.assign(key.0, request, time_ms, changes_max)?;
                 let pop = command::encode(&Command::Pop(pop));
+                assert!(
+                    pop.changes <= changes_max,
+                    "an early pop of {} messages must fit into the remaining {changes_max} changes",
+                    pop.changes
+                );
                 changes_max -= pop.changes;
                 Some((*key, pop))
             });

@@ -166,8 +166,10 @@ impl LiteSelector {
         // Submit under the lock, so that a lite topic is busy exactly while its pop is pending.
         let pending = selection.submit(request, slot);
         let requester = || HashSet::from([request.client_id.to_owned()]);
-        let queue_ids = pending.reservation.queue_ids.iter();
-        members.busy.extend(queue_ids.map(|queue_id| (*queue_id, requester())));
+        for queue_id in &pending.reservation.queue_ids {
+            let previous = members.busy.insert(*queue_id, requester());
+            assert!(previous.is_none(), "lite topic {queue_id} must have at most one pending pop");
+        }
         SelectOutcome::Submitted(pending)
     }
 

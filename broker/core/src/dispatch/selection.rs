@@ -197,6 +197,15 @@ impl Selection {
         queues.sort_by_key(|queue| queue.queue_id);
         // A message group must be delivered in queue order.
         queues.iter_mut().for_each(|queue| queue.again.sort_unstable());
+        assert!(!queues.is_empty(), "a pop must cover a queue of {:?}", request.ids);
+        for queue in &queues {
+            let passed = queue.from_offset..queue.next_offset;
+            assert!(passed.start <= passed.end, "a pop must not move the cursor back: {queue:?}");
+            debug_assert!(
+                queue.taken.iter().chain(&queue.held).all(|offset| passed.contains(offset)),
+                "the cursor must pass all new messages of a pop: {queue:?}"
+            );
+        }
         let redeliveries = queues.iter().flat_map(|queue| {
             queue.again.iter().map(|offset| (queue.queue_id(), QueueOffset(*offset)))
         });

@@ -375,11 +375,18 @@ async fn run(
             () = wait_until(hold_until), if is_holding => (),
         }
         let batch = batcher.next_batch(Instant::now());
+        assert!(!batch.proposals.is_empty(), "an entry must have a command");
+        assert!(counted < INFLIGHT_ENTRIES_MAX, "no entry may start while {counted} are in flight");
         proposed += batch.urgent_count;
         last_count = if batcher.inflight_max == 1 { batch.urgent_count } else { 0 };
         is_oldest_minor |= inflight.is_empty() && batch.is_minor();
         let extend = (counted == 0 && batch.has_sends && !batch.is_large()).then_some(&extend);
-        last_ms = clock::not_before(state.time_ms().max(last_ms));
+        let earliest_ms = state.time_ms().max(last_ms);
+        last_ms = clock::not_before(earliest_ms);
+        assert!(
+            last_ms >= earliest_ms,
+            "entry timestamps must not decrease from {earliest_ms} to {last_ms}"
+        );
         inflight.push(Box::pin(propose(&raft, last_ms, batch, extend, clients.clone()).await));
     }
     join_all(inflight).await;
@@ -437,6 +444,11 @@ impl FairQueue {
         let Some(((start, _), next)) = self.backlog.pop_first() else {
             return self.receiver.try_recv().ok();
         };
+        assert!(
+            start >= self.virtual_time,
+            "the virtual time must not decrease from {} to {start}, which would reorder pops",
+            self.virtual_time
+        );
         self.virtual_time = start;
         Some(next)
     }
@@ -489,6 +501,13 @@ impl Batch {
         self.has_other_than_progress |= !command.is_progress();
         self.urgent_count += u64::from(proposal.is_urgent);
         self.proposals.push(proposal);
+        assert!(
+            self.proposals.len() == 1
+                || self.size <= ENTRY_BYTES_MAX && self.changes <= ENTRY_CHANGES_MAX,
+            "only a single command may exceed the limits of an entry: {} bytes, {} changes",
+            self.size,
+            self.changes
+        );
     }
 
     fn is_full(&self) -> bool {
@@ -579,6 +598,7 @@ impl Batcher {
             if !self.batch.fits(&proposal.command) {
                 // No command is overwritten: an earlier one has either been taken below, or has
                 // made the proposer end the previous batch, so that `first` fits.
+                assert!(self.overflow.is_none(), "only one command may wait for the next entry");
                 self.overflow = Some(proposal);
                 break true;
             }
@@ -627,7 +647,13 @@ async fn propose(
     let (mut commands, mut replies): (Vec<_>, Vec<_>) =
         proposals.map(|Queued { command, reply, .. }| (command, reply)).unzip();
     if let Some(extend) = extend {
+        let mut changes = batch.changes;
         for (command, reply) in extend(&commands, time_ms, ENTRY_CHANGES_MAX - batch.changes) {
+            changes += command.changes;
+            assert!(
+                changes <= ENTRY_CHANGES_MAX,
+                "an extended entry must stay within its limit, but it has {changes} changes"
+            );
             commands.push(command);
             replies.push(reply);
         }
@@ -672,7 +698,7 @@ fn downcast_replies(reply: Reply, count: usize) -> Vec<CommandReply> {
     let replies = reply.0.and_then(|reply| reply.downcast::<Vec<CommandReply>>().ok());
     match replies {
         Some(replies) if replies.len() == count => *replies,
-        _ => panic!("unexpected reply to an entry of {count} commands"),
+        _ => panic!("the state machine must return one reply for each of {count} commands"),
     }
 }
 

@@ -233,12 +233,8 @@ pub(super) async fn ensure_group(
 
 async fn create(node: &Node, kind: &str, name: &str, command: Command) -> Result<(), HandleError> {
     let version = wire::MetadataVersion { id: new_id(), ..AUTO_CREATED_VERSION };
-    match node
-        .proposer
-        .propose(&Command::Versioned(Box::new(command), version))
-        .await?
-        .into_result()
-    {
+    let command = Command::Versioned(Box::new(command), version);
+    match node.proposer.propose(&command).await?.into_result() {
         // A concurrent request created it first.
         Err(ApplyError::Exists(_)) => (),
         Err(error) => return Err(error.into()),

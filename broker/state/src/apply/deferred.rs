@@ -62,7 +62,13 @@ impl ApplyContext<'_> {
         });
         delete_keys(self.batch, trimmed.iter().copied().map(key), key(offset + 1)..key(min));
         let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
-        cursor.blocked_count -= trimmed.len() as u64 + u64::from(next.is_some());
+        let count = trimmed.len() as u64 + u64::from(next.is_some());
+        assert!(
+            count <= cursor.blocked_count,
+            "a cursor must count its blocked messages: found {count} of {} in {ids:?}",
+            cursor.blocked_count
+        );
+        cursor.blocked_count -= count;
         if let Some(next) = next {
             self.unset(key(next));
             self.put_delivery(ids, queue_id, next, Delivery::Deferred { message_group_hash });

@@ -25,7 +25,8 @@ impl ApplyContext<'_> {
         self.state.next_group_id = GroupId(record.id + 1);
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
         self.state.group_ids.insert(record.name.clone(), record.id());
-        self.state.groups.insert(record.id(), record.clone());
+        let previous = self.state.groups.insert(record.id(), record.clone());
+        assert!(previous.is_none(), "consumer group IDs must not be reused: {}", record.id);
         self.bump_revision();
         Ok(CommandReply::Group(record))
     }

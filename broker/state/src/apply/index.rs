@@ -33,7 +33,12 @@ impl IndexWrites {
     ) -> bool {
         let slot = self.appended.entry(ids);
         let is_first = matches!(slot, Entry::Vacant(_));
-        slot.or_default().push((offset, entry));
+        let entries = slot.or_default();
+        assert!(
+            entries.last().is_none_or(|(last, _)| *last < offset),
+            "the offsets of a queue must increase: offset {offset} in {ids:?}"
+        );
+        entries.push((offset, entry));
         is_first
     }
 

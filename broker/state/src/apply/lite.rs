@@ -75,6 +75,10 @@ impl ApplyContext<'_> {
             }
             self.init_lite_cursor(ids, queue_id, command.start.as_ref());
             self.state.consumer_states.subscribe_lite(ids, &command.client_id, queue_id);
+            assert!(
+                !exclusive || self.state.consumer_state(ids).lite.subscriber_count(queue_id) <= 1,
+                "exclusive lite topic {queue_id} of {ids:?} must have at most one subscriber"
+            );
             let key = keys::lite_subscription_key(ids, queue_id, &command.client_id);
             self.batch.put(&key, &[]);
             self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));

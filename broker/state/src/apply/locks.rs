@@ -58,6 +58,12 @@ impl ApplyContext<'_> {
     }
 
     fn put_lock(&mut self, ids: GroupTopic, queue_id: QueueId, lock: wire::LockRecord) {
+        if let Some(previous) = self.state.consumer_state(ids).locks.get(&queue_id) {
+            assert!(
+                previous.client_id == lock.client_id || previous.until_ms <= self.time_ms,
+                "a lock must expire before another client gets it: {previous:?}, {lock:?}"
+            );
+        }
         self.batch.put(&keys::key(table::LOCK, (ids, queue_id)), &lock.encode_to_vec());
         self.state.consumer_state(ids).locks.insert(queue_id, lock);
     }

@@ -176,7 +176,14 @@ impl Apply for Applier {
                 None => Some(command),
             };
             let Some(command) = command else { continue };
-            replies.push(context.apply_versioned(command).unwrap_or_else(CommandReply::Rejected));
+            let state_hash = context.batch.state_hash();
+            let result = context.apply_versioned(command);
+            debug_assert!(
+                result.is_ok() || context.batch.state_hash() == state_hash,
+                "a rejected command must write nothing: {result:?} in entry {}",
+                position.index
+            );
+            replies.push(result.unwrap_or_else(CommandReply::Rejected));
         }
         context.collect_garbage();
         context.finish();
@@ -523,6 +530,12 @@ impl ApplyContext<'_> {
             self.index,
             "index entries must be enqueued in log order"
         );
+        assert_eq!(entry.stored_ms, self.time_ms, "index entries must be enqueued in time order");
+        assert!(
+            entry.log_index <= self.index,
+            "a record must be in the log before entry {} enqueues it: {entry:?}",
+            self.index
+        );
         // Delayed messages that become due are enqueued even in a deleted topic, because an
         // operator may restore the topic.
         let topic = self.state.topic_including_deleted_mut(topic_id)?;
@@ -577,6 +590,12 @@ impl ApplyContext<'_> {
     }
 
     fn bump_revision(&mut self) {
+        assert!(
+            self.state.revision <= self.index.get(),
+            "the metadata revision must not decrease from {} to {}",
+            self.state.revision,
+            self.index
+        );
         self.state.revision = self.index.get();
         self.batch.put(&[table::COUNTERS], &self.state.encode_counters());
     }

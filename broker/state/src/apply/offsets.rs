@@ -16,8 +16,7 @@ impl ApplyContext<'_> {
     pub(super) fn set_offsets(&mut self, command: &wire::SetOffsets) -> ApplyResult {
         let ids = command.ids();
         for (queue_id, offset) in clamp_offsets(self.state, ids, &command.queues)? {
-            let consumer_state = self.state.consumer_states.get(&ids);
-            let last_reset = consumer_state.and_then(|consumer| consumer.cursor(queue_id)?.reset);
+            let last_reset = self.state.cursor(ids, queue_id).and_then(|cursor| cursor.reset);
             if let Some((reset, known_index)) = last_reset.zip(command.reset_index)
                 && reset.index.get() > known_index
             {
@@ -109,7 +108,11 @@ impl ApplyContext<'_> {
             value.extend_from_slice(&index.get().to_be_bytes());
         }
         if let Some(reset) = cursor.reset {
-            assert!(cursor.last_reset_index >= Some(reset.index));
+            assert!(
+                cursor.last_reset_index >= Some(reset.index),
+                "the last reset {:?} must not precede the operator's reset {reset:?}",
+                cursor.last_reset_index
+            );
             value.extend_from_slice(&reset.index.get().to_be_bytes());
             value.extend_from_slice(&reset.offset.get().to_be_bytes());
             value.push(u8::from(reset.is_pending));

@@ -124,9 +124,8 @@ impl ApplyContext<'_> {
     /// has. A send may have been rejected or deduplicated, or other messages may have been enqueued
     /// before it.
     fn is_as_predicted(&self, topic_id: TopicId, part: &wire::QueuePop) -> bool {
-        let (Some(topic), queue_id) = (self.state.topics.get(&topic_id), part.queue_id()) else {
-            return false;
-        };
+        let Some(topic) = self.state.topics.get(&topic_id) else { return false };
+        let queue_id = part.queue_id();
         let mut predicted = iter::zip(&part.taken, &part.predicted_tags).enumerate();
         predicted.all(|(index, (offset, tag_hash))| {
             let offset = QueueOffset(*offset);
@@ -210,6 +209,10 @@ impl ApplyContext<'_> {
     ) {
         let attempt = record.attempt;
         let nonce = record.nonce;
+        assert!(
+            attempt > 0,
+            "delivery attempts must start at 1: offset {offset} in queue {queue_id} of {ids:?}"
+        );
         popped.push(Popped { queue_id, offset, attempt, nonce });
         let previous = self.state.consumer_state(ids).delivery(queue_id, offset);
         let was_deferred = previous.is_some_and(Delivery::is_deferred);

@@ -293,6 +293,10 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn put_queue(&mut self, topic_id: TopicId, queue_id: QueueId, queue: Queue) {
+        assert!(
+            queue.min <= queue.max,
+            "queue {queue_id} of topic {topic_id} must not end before it starts: {queue:?}"
+        );
         let mut value = queue.min.get().to_be_bytes().to_vec();
         value.extend_from_slice(&queue.max.get().to_be_bytes());
         value.push(queue.has_holes.into());
@@ -323,6 +327,10 @@ impl ApplyContext<'_> {
             let consumer_state = self.state.consumer_state(ids);
             let left =
                 consumer_state.cursor(queue_id).map_or(0, crate::QueueCursor::unconsumed_count);
+            debug_assert!(
+                consumer_state.cursor(queue_id).is_none_or(|cursor| cursor.commit_offset() >= min),
+                "a cursor must not stay below trim offset {min} in queue {queue_id} of {ids:?}"
+            );
             let count = unconsumed.saturating_sub(left);
             consumer_state.add_expired(self.term, count, self.time_ms);
         }

@@ -81,6 +81,11 @@ impl ApplyContext<'_> {
         self.state.next_due_ms = timers.get(due).map_or(u64::MAX, |timer| timer.due_ms);
         let mut fired = FiredTimers::default();
         for timer in &timers[..due] {
+            assert!(
+                timer.due_ms <= self.time_ms,
+                "a timer must not fire early: {timer:?} at {}",
+                self.time_ms
+            );
             let Some(record) = self.timer_record(timer) else { continue };
             let entry = IndexEntry::decode(&record.entry);
             self.remove_timer(timer, &entry);

@@ -137,6 +137,16 @@ impl ApplyContext<'_> {
             settings: Some(record.settings().completed()),
             ..record
         };
+        assert!(
+            self.state.topic_including_deleted(record.id()).is_none(),
+            "topic IDs must not be reused: {}",
+            record.id
+        );
+        assert!(
+            !self.state.topic_ids.contains_key(&record.name),
+            "topic names must be unique: {}",
+            record.name
+        );
         self.state.next_topic_id = TopicId(record.id + 1);
         self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
         self.state.insert_topic(record.clone());
@@ -186,7 +196,8 @@ impl ApplyContext<'_> {
         if record.settings().compacted() {
             self.state.compacted.insert(id);
         }
-        self.state.topics.insert(id, topic);
+        let live = self.state.topics.insert(id, topic);
+        assert!(live.is_none(), "topic {id} must not be both live and deleted");
         self.state.consumer_states.unhide_topic(id);
         self.trim_restored(id);
         self.bump_revision();
@@ -197,6 +208,7 @@ impl ApplyContext<'_> {
     /// purged.
     pub(super) fn purge_topic(&mut self, id: TopicId) -> CommandReply {
         let Some(topic) = self.state.deleted_topics.remove(&id) else { return CommandReply::Done };
+        assert!(!self.state.topics.contains_key(&id), "live topic {id} must not be purged");
         let queues = || topic.queues_from(QueueId(0));
         self.batch.delete(&keys::key(table::TOPIC, id));
         if topic.moved_to != 0 {

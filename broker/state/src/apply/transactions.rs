@@ -27,6 +27,10 @@ impl ApplyContext<'_> {
         message: &NewMessage,
     ) {
         let transaction_id = &message.message_id;
+        debug_assert!(
+            !self.is_transaction_pending(topic_id, transaction_id),
+            "a half message must not replace another one: {transaction_id:?}"
+        );
         let timer = self.schedule_check(topic_id, check_ms, &entry, transaction_id);
         let half = wire::HalfMessageRecord {
             queue_id: message.queue_id.get(),
@@ -82,15 +86,21 @@ impl ApplyContext<'_> {
             let ended = self.find_outcome(topic_id, transaction_id).ok_or_else(not_found)?;
             return Ok(CommandReply::TransactionEnded(ended));
         };
+        let is_commit = command.resolution == i32::from(TransactionResolution::Commit);
+        let queue_id = half.queue_id();
+        // This check precedes all writes, because a rejected command must change nothing.
+        if is_commit && crate::is_lite(queue_id) && self.state.queue(topic_id, queue_id).is_none() {
+            return Err(ApplyError::LiteTopicGone);
+        }
         let entry = IndexEntry::decode(&half.entry);
         if let Some(timer) = &half.timer {
             self.remove_timer(timer, &entry);
         }
         let mut ended =
             wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
-        if command.resolution == i32::from(TransactionResolution::Commit) {
+        if is_commit {
             let entry = self.requeued(entry);
-            let sent = self.enqueue(topic_id, half.queue_id(), entry, &half.key_hashes);
+            let sent = self.enqueue(topic_id, queue_id, entry, &half.key_hashes);
             let sent = sent.ok_or(ApplyError::TopicNotFound)?;
             self.record_message_id(topic_id, transaction_id, &sent);
             ended.set_outcome(Outcome::Committed);

@@ -257,9 +257,20 @@ impl Reservations {
 
     /// Advances the scan positions, so that the next selection resumes where `selection` stopped.
     pub(super) fn advance(&mut self, selection: &Selection, request: &SelectQuery<'_>) {
-        let queues = selection.queues.values();
-        for queue in queues.filter(|queue| queue.next_offset > queue.from_offset) {
-            self.queues[queue.queue_id().index()].next = queue.next_offset();
+        for queue in selection.queues.values() {
+            assert!(
+                !self.is_busy(request, queue.queue_id()),
+                "a FIFO group must have at most one pending pop per queue: {queue:?}"
+            );
+            if queue.next_offset > queue.from_offset {
+                let reservation = &mut self.queues[queue.queue_id().index()];
+                assert!(
+                    !reservation.stale && reservation.next == queue.from_offset(),
+                    "a pop must start at the valid end {} of the reserved offsets: {queue:?}",
+                    reservation.next
+                );
+                reservation.next = queue.next_offset();
+            }
         }
         self.first_queue = (self.first_queue + 1) % self.queues.len().max(1);
         if let Some(next) = selection.expired_from {
@@ -284,6 +295,11 @@ impl Reservations {
     pub(super) fn begin(&mut self, pop: &Reservation) {
         self.redeliveries.extend(&pop.redeliveries);
         if pop.attempt_hash != 0 {
+            debug_assert!(
+                !self.attempts.contains(&pop.attempt_hash),
+                "attempt {:x} must have at most one pending pop",
+                pop.attempt_hash
+            );
             self.attempts.push(pop.attempt_hash);
         }
         for queue_id in &pop.queue_ids {
@@ -303,10 +319,16 @@ impl Reservations {
         // An attempt id has at most one pending pop.
         self.attempts.retain(|hash| *hash != pop.attempt_hash);
         for queue_id in &pop.queue_ids {
-            self.queues[queue_id.index()].pending_pops -= 1;
+            let queue = &mut self.queues[queue_id.index()];
+            assert!(queue.pending_pops > 0, "a completed pop must be pending in queue {queue_id}");
+            queue.pending_pops -= 1;
         }
         for queue_id in &pop.advanced_queue_ids {
             let queue = &mut self.queues[queue_id.index()];
+            assert!(
+                queue.advancing_pops > 0,
+                "a completed pop must have reserved offsets in queue {queue_id}"
+            );
             queue.advancing_pops -= 1;
             queue.stale |= !matched;
         }
