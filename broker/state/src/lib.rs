@@ -30,6 +30,7 @@ pub mod acl;
 mod apply;
 pub mod command;
 mod consumer_state;
+mod consumer_states;
 mod counter;
 mod delivery;
 mod index_cache;
@@ -63,9 +64,8 @@ pub use self::apply::{
     TransactionCheck, TrimBudget, TrimCandidate, WakeFn, has_expired_messages, prefetch_candidates,
     trim_candidates, trim_candidates_by_index,
 };
-pub use self::consumer_state::{
-    ConsumerState, ConsumerStates, Counts, CursorReset, QueueCursor, RENEWAL_LEAD_MS,
-};
+pub use self::consumer_state::{ConsumerState, CursorReset, QueueCursor, RENEWAL_LEAD_MS};
+pub use self::consumer_states::{ConsumerStates, Counts};
 pub use self::counter::MessageCounter;
 pub use self::delivery::{Delivery, Inflight, PopContext, RENEWAL_MS};
 pub use self::index_cache::TailIndexCache;
@@ -366,7 +366,8 @@ impl State {
         self.topics.get(&topic_id)?.queue(queue_id)
     }
 
-    fn cursor(&self, ids: GroupTopic, queue_id: QueueId) -> Option<&QueueCursor> {
+    /// Returns the cursor of a consumer group in a queue, if the group has started to consume it.
+    pub fn cursor(&self, ids: GroupTopic, queue_id: QueueId) -> Option<&QueueCursor> {
         self.consumer_states.get(&ids)?.cursor(queue_id)
     }
 

@@ -348,9 +348,8 @@ impl Scan<'_> {
     /// Returns the log index of the group's last reset or rewind in the queue of position `index`.
     fn last_reset(&self, index: usize, group_id: GroupId) -> Option<LogIndex> {
         let position = &self.history.positions[index];
-        let state = self.node.state.read();
-        let consumer = state.consumer_states.get(&GroupTopic::new(group_id, position.topic_id))?;
-        consumer.cursor(position.queue_id)?.last_reset_index
+        let ids = GroupTopic::new(group_id, position.topic_id);
+        self.node.state.read().cursor(ids, position.queue_id)?.last_reset_index
     }
 
     /// Returns whether the rest of the log cannot add to the history.

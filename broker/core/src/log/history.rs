@@ -635,16 +635,9 @@ mod tests {
         let copy = |message_id: &str| {
             let message = wire::Message { message_id: message_id.to_owned(), ..Default::default() };
             NewMessage {
-                queue_id: QueueId(0),
-                tag_hash: 0,
-                message_group_hash: 0,
-                key_hashes: Vec::new(),
-                visibility: Visibility::Immediate,
                 message_id: "2-0-5-0".into(),
-                id_rule: command::IdRule::Unique,
-                expansion_bytes: 0,
                 record: Record::new(message).bytes().clone(),
-                record_offset: 0,
+                ..NewMessage::default()
             }
         };
         assert!(!history().send_back(IDS.group, &copy("2-0-5-0")));
