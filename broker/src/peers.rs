@@ -8,6 +8,8 @@ use raftmq_raft_store::PeerRoutes;
 /// Returns the request types that a node accepts from other nodes.
 pub(crate) fn requests() -> RequestRegistry {
     let mut registry = service::core_requests();
+    raftmq_admin::shared_ids::register_requests(&mut registry);
+    raftmq_remoting::register_requests(&mut registry);
     raftmq_console::register_requests(&mut registry);
     registry
 }

@@ -3,6 +3,7 @@
 //! - [`service`] authorizes a request, routes it to the responsible node or to several broker
 //!   groups, and writes the audit log.
 //! - [`handlers`] executes it, with one module for each kind of resource.
+//! - [`shared_ids`] asks all nodes for the client IDs that several processes use.
 //! - [`health`] derives the problems of a broker group from the statuses of its nodes.
 //! - [`replica`] reads this node's state for a protocol that has its own admin responses.
 
@@ -12,3 +13,4 @@ pub mod replica;
 #[cfg(test)]
 mod scale_test;
 pub mod service;
+pub mod shared_ids;

@@ -15,6 +15,7 @@
 //! |---|---|---|
 //! | service | `service` | authorizes requests and routes them to the leader |
 //! | handlers | `api_types`, `tasks`, `produce`, `consume` | messaging logic |
+//! | compatibility | `compat` | rules for remoting clients, which the handlers apply |
 //! | context | `remote`, `request`, `gauges`, `node` | what a handler receives, and requests to other nodes |
 //! | components | `clients`, `peers`, `dispatch`, `admission`, `metrics` | node-local state |
 //! | base | `error`, `config`, `log` | errors, settings, and batching of commands into entries |
@@ -22,6 +23,7 @@
 pub mod admission;
 pub mod api_types;
 pub mod clients;
+pub mod compat;
 pub mod config;
 pub mod consume;
 pub mod dispatch;

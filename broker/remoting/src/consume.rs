@@ -23,17 +23,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::codes::{RemotingError, bad_request};
+use crate::connection_table::QueueKey;
+use crate::locks::{LockConnection, LockQueues};
 use crate::message::ClientLocation;
 use crate::physical_offset::PhysicalOffset;
 use crate::readers::ReaderKey;
 use crate::request::ClientRequest;
+use crate::send_back::SendBack;
 use crate::session::Session;
 use crate::{codes, message};
-use raftmq_core::clients::connections::QueueKey;
 use raftmq_core::clients::{ConsumeFrom, FilterLookup, TopicFilter};
 use raftmq_core::consume::{
-    CommitOffset, GetOffset, LockConnection, LockQueues, Position, Pull, Pulled, QueryOffset,
-    QueuedMessage, SendBack,
+    CommitOffset, GetOffset, Position, Pull, Pulled, QueryOffset, QueuedMessage,
 };
 use raftmq_core::log::Record;
 use raftmq_core::request::compression::{self, Conversion};
@@ -587,11 +588,7 @@ pub(super) fn record_anonymous_read(request: &ClientRequest<'_>) {
         let group = request.field("consumerGroup");
         let topic = request.field("topic");
         let key = QueueKey::new(group, topic, queue.queue_id());
-        request
-            .service()
-            .node
-            .connections
-            .record_anonymous_read(request.session.connection_id, key);
+        request.session.connections.record_anonymous_read(request.session.connection_id, key);
     }
 }
 

@@ -18,6 +18,9 @@
 //! `produce`, `consume`, `pop`, `members`, `route` and `admin`. A handler receives a
 //! `ClientRequest`, and returns a response or a `RemotingError` with a RocketMQ response code.
 //!
+//! `locks`, `send_back`, `reserve_sends` and `connection_queries` define the requests between nodes
+//! that only this protocol needs. Their handlers run on the receiving node, usually the leader.
+//!
 //! # Concurrency
 //!
 //! Each connection has one task that reads requests and writes responses. Requests run in separate
@@ -29,8 +32,11 @@
 mod admin;
 mod codes;
 mod connection;
+mod connection_queries;
+mod connection_table;
 mod consume;
 mod held;
+mod locks;
 mod members;
 mod message;
 mod ordering;
@@ -40,7 +46,9 @@ mod pop;
 mod produce;
 mod readers;
 mod request;
+mod reserve_sends;
 mod route;
+mod send_back;
 mod session;
 
 use raftmq_transport::{Connection, Listener};
@@ -52,10 +60,19 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::codes::RemotingError;
-use raftmq_core::service::Service;
+use raftmq_core::service::{RequestRegistry, Service};
 
 /// The maximum number of connections that the gRPC port has passed on and that are not served yet.
 const PENDING_CONNECTIONS_MAX: usize = 64;
+
+/// Registers the request types that only this front end sends to other nodes.
+pub fn register_requests(registry: &mut RequestRegistry) {
+    registry.register::<connection_queries::ConnectionQuery>();
+    registry.register::<locks::LockQueues>();
+    registry.register::<locks::ReleaseLocks>();
+    registry.register::<reserve_sends::ReserveSends>();
+    registry.register::<send_back::SendBack>();
+}
 
 /// Creates the channel through which the gRPC port passes on connections that use the remoting
 /// protocol.

@@ -216,11 +216,9 @@ pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, Remo
     groups.keys().for_each(|group| request.session.record_joined(group));
     let names: Vec<String> = groups.keys().cloned().collect();
     register(request, &heartbeat.client_id, groups, producer_groups)?;
-    let Session { connection_id, address_strings: [address, _], broker_index, .. } =
-        request.session;
-    let port = (address.as_str(), *broker_index);
+    let Session { connections, connection_id, broker_index, .. } = request.session;
     let client_key = request.caller.key_for(&heartbeat.client_id);
-    request.service().node.connections.identify(*connection_id, port, &client_key, names.iter());
+    connections.identify(*connection_id, *broker_index, &client_key, names.iter());
     Ok(request.response(codes::SUCCESS))
 }
 

@@ -17,7 +17,8 @@ use raftmq_proto::raftmq::Encoding;
 use raftmq_proto::remoting::{properties, record};
 use raftmq_proto::{ClientKey, names, raftmq as wire};
 
-use raftmq_core::consume::{DELAY_LEVEL_SECS, QueuedMessage, delay_for_level};
+use crate::send_back::{DELAY_LEVEL_SECS, delay_for_level};
+use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message;
 use raftmq_core::produce::message::{PRODUCER_GROUP, SHARDING_KEY, message_type};

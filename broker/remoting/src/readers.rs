@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use raftmq_core::consume::{Progress, Reader};
+use raftmq_core::compat::{Progress, Reader};
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ids::{QueueId, TopicId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

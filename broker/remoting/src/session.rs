@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raftmq_core::clients::connections::{ConnectionId, Outlet};
-use raftmq_core::clients::notification::{ClientQueryResponse, Notification, Responder};
+use raftmq_admin::shared_ids::SharedIdFinder;
+use raftmq_core::clients::notification::{ClientQueryResponse, Notification};
 use raftmq_core::clients::{Profile, QueuedNotification};
 use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
@@ -22,10 +22,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::codes;
+use crate::connection_queries::local_shared_ids;
+use crate::connection_table::{ConnectionId, ConnectionTable, Outlet};
 use crate::held::HeldSends;
 use crate::permissions::request_name;
 use crate::readers::Readers;
+use crate::{codes, locks};
 
 /// The maximum size of `joined_groups`. An offset commit from a former member of a group must not
 /// rewind that group, but one from an admin tool may. For groups beyond this limit, a former member
@@ -84,7 +86,9 @@ pub(super) struct Session {
     pub(super) is_java: AtomicBool,
     /// A token that is cancelled when the client disconnects.
     pub(super) disconnected: CancellationToken,
-    /// The ID of the connection in the node's connection table.
+    /// The open connections of this node.
+    pub(super) connections: Arc<ConnectionTable>,
+    /// The ID of this connection in `connections`.
     pub(super) connection_id: ConnectionId,
     /// The consumer groups in which the client has acquired queue locks on this connection.
     locked_groups: Mutex<BTreeSet<String>>,
@@ -132,8 +136,11 @@ impl Session {
         let (client, joined_groups, is_java, disconnected) = Default::default();
         let outlet =
             Outlet { address: address_strings[0].clone(), notifications: notifications.clone() };
+        let connections = service.extension::<ConnectionTable>();
+        service.extension::<SharedIdFinder>().install(local_shared_ids);
         Self {
-            connection_id: service.node.connections.open(outlet),
+            connection_id: connections.open(outlet),
+            connections,
             locked_groups: Mutex::default(),
             held_sends: HeldSends::new(service.memory_limits()),
             readers: Readers::new(service.tracked_queue_permits()),
@@ -236,13 +243,10 @@ impl Session {
     /// Passes a response from the client to the task that waits for it.
     pub(super) fn handle_client_response(&self, frame: &Frame) {
         if frame.body.len() <= CLIENT_RESPONSE_BYTES_MAX {
-            let client_key = self.client.lock().as_ref().map(|identity| identity.id.to_string());
-            let responders = client_key.map(Responder::Client).into_iter();
-            let responders = responders.chain([Responder::Connection(self.connection_id)]);
             let body = String::from_utf8_lossy(&frame.body).into_owned();
             let response =
                 ClientQueryResponse { code: frame.code, remark: frame.remark.clone(), body };
-            self.service.complete_query(responders.collect(), frame.opaque, response);
+            self.service.complete_query(&self.notifications, frame.opaque, response);
         }
     }
 
@@ -344,7 +348,7 @@ impl Session {
 
     /// Records that no further request will be read. Earlier requests may still be in progress.
     pub(super) fn end_of_requests(&self) {
-        self.service.node.connections.close(self.connection_id);
+        self.connections.close(self.connection_id);
     }
 
     /// Schedules the release of the connection's queue locks, after the client closed it at
@@ -352,7 +356,7 @@ impl Session {
     pub(super) fn release_locks_later(&self, caller: &RequestContext, closed_at: Instant) {
         let groups = std::mem::take(&mut *self.locked_groups.lock());
         if !groups.is_empty() {
-            self.service.release_locks_later(caller, self.connection_id, groups, closed_at);
+            locks::release_later(&self.service, caller, self.connection_id, groups, closed_at);
         }
     }
 

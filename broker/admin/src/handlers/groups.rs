@@ -13,6 +13,7 @@ use super::{
     group_not_found, impact, invalid_argument, log_time_ms, or_not_found, propose_metadata_change,
     run_blocking, validate_limit,
 };
+use crate::shared_ids::shared_client_ids;
 use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
 use raftmq_state as state;
@@ -158,7 +159,7 @@ pub async fn list(
     if !request.local {
         node.refresh_remote_consumers().await;
     }
-    let shared = node.shared_client_ids(None).await.into_iter().map(|id| wire::SharedClientId {
+    let shared = shared_client_ids(node, None).await.into_iter().map(|id| wire::SharedClientId {
         group: id.group,
         client_id: ClientKey::id_of(&id.client_id).to_owned(),
         process_addresses: id.addresses,
@@ -170,7 +171,7 @@ pub async fn list(
         Ok(wire::ListGroupsResponse {
             groups,
             lags: lags(node),
-            filter_conflicts: raftmq_core::consume::filter_conflicts(node),
+            filter_conflicts: raftmq_core::compat::filter_conflicts(node),
             shared_client_ids,
             ..Default::default()
         })
@@ -230,7 +231,7 @@ pub async fn describe(
     let (progress, has_remote_backlog) = progress.await?;
     let clients = node.clients.clients_in_group(name);
     let may_share = clients.iter().any(|(_, client)| client.profile.options.may_share_id);
-    let shared = if may_share { node.shared_client_ids(Some(name)).await } else { Vec::new() };
+    let shared = if may_share { shared_client_ids(node, Some(name)).await } else { Vec::new() };
     let shared: BTreeMap<_, _> =
         shared.into_iter().map(|id| (id.client_id, id.addresses)).collect();
     let clients = node.state.flat_map_in_steps(&clients, |state, (client_id, client)| {

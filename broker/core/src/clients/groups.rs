@@ -137,7 +137,7 @@ impl ClientRegistry {
     }
 
     /// Queues a membership change notification for the members of `groups`.
-    pub(crate) fn mark_changed(&self, mut groups: BTreeSet<String>) {
+    pub fn mark_changed(&self, mut groups: BTreeSet<String>) {
         // Only groups that use client-side rebalancing need the notification.
         groups.retain(|group| self.uses_client_rebalance(group));
         if !groups.is_empty() {

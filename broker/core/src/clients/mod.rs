@@ -12,7 +12,6 @@
 //!
 //! One mutex guards the whole registry, so large listings are copied in batches.
 
-pub mod connections;
 mod filters;
 mod groups;
 mod index;
@@ -30,12 +29,12 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 pub use self::filters::{FILTERS_MAX, FilterLookup};
 use self::index::{Client, ClientIndex, has_capacity, host, index_entry_bytes, tenant};
-use self::notification::ClientQueryResponse;
 pub(crate) use self::notify::CLIENT_QUERY_TIMEOUT;
+use self::notify::PendingQuery;
 pub use self::notify::QueuedNotification;
 use self::profile::ConnectionLabels;
 pub(crate) use self::profile::key_hash;
@@ -75,9 +74,8 @@ pub struct ClientRegistry {
     /// The consumer groups whose members have not been notified of a membership change yet.
     changed: watch::Sender<BTreeSet<String>>,
     client_lists: watch::Sender<ClientListProgress>,
-    /// The response channels of pending client queries, by responder and query number.
-    pending_queries:
-        Mutex<HashMap<(notification::Responder, i32), oneshot::Sender<ClientQueryResponse>>>,
+    /// The client queries that await a response, by query number.
+    pending_queries: Mutex<HashMap<i32, PendingQuery>>,
 }
 
 /// The nodes that have sent their complete client list to the leader of `term`.

@@ -62,15 +62,6 @@ pub struct ClientQuery {
     pub body: Vec<u8>,
 }
 
-/// The party whose response completes a [`ClientQuery`].
-#[derive(Debug, PartialEq, Eq, Hash)]
-pub enum Responder {
-    /// Any connection of the client with this ID.
-    Client(String),
-    /// One remoting connection.
-    Connection(super::connections::ConnectionId),
-}
-
 /// A remoting client's response to a [`ClientQuery`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClientQueryResponse {

@@ -8,12 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::connections::{ConnectionId, Outlet};
 use super::{ClientRegistry, Profile};
 use crate::admission::memory::ResponsePermit;
-use crate::clients::notification::{
-    ClientQuery, ClientQueryResponse, Notification, Recipient, Responder,
-};
+use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
 use crate::log::clock;
 
 /// The timeout for a client's response to a query. Admin tools time out after 5 s.
@@ -24,6 +21,13 @@ pub type QueuedNotification = (Notification, Arc<ResponsePermit>);
 
 /// A notification target: client ID, client address and stream.
 type Target = (String, String, mpsc::Sender<QueuedNotification>);
+
+/// A query that awaits the client's response.
+pub(super) struct PendingQuery {
+    /// The stream on which the query was sent. Only its connection may respond.
+    stream: mpsc::Sender<QueuedNotification>,
+    response: oneshot::Sender<ClientQueryResponse>,
+}
 
 /// The maximum number of producers of a topic or group that are tried for one notification.
 const CANDIDATES_MAX: usize = 16;
@@ -97,23 +101,22 @@ impl ClientRegistry {
         question: ClientQuery,
     ) -> Option<ClientQueryResponse> {
         let target = self.streams(recipient, 0, |_| true).pop()?;
-        self.send_query(Responder::Client(target.0.clone()), target, question).await
+        self.send_query(target, question).await
     }
 
-    /// Like [`Self::query`], but uses one connection, which need not have sent a heartbeat.
-    pub(crate) async fn query_connection(
+    /// Like [`Self::query`], but uses the stream of the connection from `address`, which need not
+    /// belong to a registered client.
+    pub async fn query_stream(
         &self,
-        id: ConnectionId,
-        Outlet { address, notifications }: Outlet,
+        address: String,
+        stream: mpsc::Sender<QueuedNotification>,
         question: ClientQuery,
     ) -> Option<ClientQueryResponse> {
-        let target = (address.clone(), address, notifications);
-        self.send_query(Responder::Connection(id), target, question).await
+        self.send_query((address.clone(), address, stream), question).await
     }
 
     async fn send_query(
         &self,
-        responder: Responder,
         target: Target,
         question: ClientQuery,
     ) -> Option<ClientQueryResponse> {
@@ -122,8 +125,8 @@ impl ClientRegistry {
         {
             let mut pending = self.pending_queries.lock();
             // Remove queries that were cancelled or have timed out.
-            pending.retain(|_, sender| !sender.is_closed());
-            pending.insert((responder, number), sender);
+            pending.retain(|_, query| !query.response.is_closed());
+            pending.insert(number, PendingQuery { stream: target.2.clone(), response: sender });
         }
         if !self.try_enqueue(&target, Notification::Question { number, question }) {
             return None;
@@ -131,19 +134,19 @@ impl ClientRegistry {
         tokio::time::timeout(CLIENT_QUERY_TIMEOUT, receiver).await.ok()?.ok()
     }
 
-    /// Completes the pending query `number` if it was sent to one of `responders`.
+    /// Completes the pending query `number` if it was sent on `stream`.
     pub fn complete_query(
         &self,
-        responders: impl IntoIterator<Item = Responder>,
+        stream: &mpsc::Sender<QueuedNotification>,
         number: i32,
         response: ClientQueryResponse,
     ) {
         let mut pending = self.pending_queries.lock();
-        let mut responders = responders.into_iter();
-        if let Some(sender) = responders.find_map(|responder| pending.remove(&(responder, number)))
+        if pending.get(&number).is_some_and(|query| query.stream.same_channel(stream))
+            && let Some(query) = pending.remove(&number)
         {
             // An error means that the query was cancelled or has timed out.
-            let _ = sender.send(response);
+            let _ = query.response.send(response);
         }
     }
 

@@ -202,7 +202,8 @@ impl BrokerRequest for ClientTermination {
     }
 }
 
-pub(crate) fn count_dead_letter(node: &Node, ids: GroupTopic) {
+/// Counts a message that a consumer group has dead-lettered in the metrics.
+pub fn count_dead_letter(node: &Node, ids: GroupTopic) {
     node.counters.add(SeriesKey::consumed(ids), &[("rocketmq_send_to_dlq_messages_total", 1)]);
 }
 

@@ -5,8 +5,7 @@
 //! - With [`Receive`] (pop), the broker assigns messages to the members of a group and tracks each
 //!   delivery until it is acknowledged ([`Ack`]) or dead-lettered.
 //! - With [`Pull`], the broker only reads. The consumer tracks its offset and commits it
-//!   ([`CommitOffset`]), locks queues for ordered consumption ([`LockQueues`]), and sends failed
-//!   messages back for a retry ([`SendBack`]).
+//!   ([`CommitOffset`]).
 //!
 //! Each request type implements `BrokerRequest` and is handled asynchronously on the leader; only
 //! pulls of a backlog can be read on a follower. Changes to consumer state are replicated through
@@ -16,16 +15,11 @@
 //! The `dispatch` module decides which messages a receive request gets.
 
 pub(crate) mod ack;
+mod internal_topic;
 pub mod lite_topics;
-mod locks;
 mod offsets;
 mod pull;
-mod queue;
-mod reader;
 mod receive;
-mod send_back;
-mod shared_filters;
-mod start;
 #[cfg(test)]
 mod state_budget_test;
 
@@ -35,28 +29,24 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_raft_store::commit_log::ReadError;
 use serde::{Deserialize, Serialize};
 
-pub use self::ack::{Ack, ChangeInvisible, ClientTermination, ForwardToDeadLetter};
+pub use self::ack::{
+    Ack, ChangeInvisible, ClientTermination, ForwardToDeadLetter, count_dead_letter,
+};
+pub use self::internal_topic::ensure_internal_topic;
 pub use self::lite_topics::SubscribeLite;
-pub(crate) use self::locks::ReleaseLocks;
-pub use self::locks::{LockConnection, LockQueues};
 pub(crate) use self::offsets::flush_buffered_commits;
 pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::ReportPull;
 pub use self::pull::{Pull, Pulled};
-pub use self::reader::{Epoch, Progress, Reader};
 #[cfg(test)]
 pub(crate) use self::receive::tests::{fill, recreate_topic};
 pub use self::receive::{Delivered, Receive, confirm_response};
 pub(crate) use self::receive::{confirm_deliveries, record_forwarded_deliveries};
-pub(crate) use self::send_back::ensure_internal_topic;
-pub use self::send_back::{DELAY_LEVEL_SECS, SendBack, delay_for_level};
-pub(crate) use self::shared_filters::{awaited_filters, filter_conflicts};
-pub(crate) use self::start::{GetFirstStoreTime, GetSubscriptionTime};
 use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{RequestContext, RequestError, Restriction};
-use raftmq_state::{ApplyError, ConsumerState, IndexEntry, State};
+use raftmq_state::{ApplyError, IndexEntry, State};
 
 /// The time that a long-polling request reserves before its deadline for the response to reach the
 /// client.
@@ -90,11 +80,6 @@ impl QueuedMessage {
         let is_dead_letter = entry.dead_letter;
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
     }
-}
-
-/// Returns a consumer group's progress in a topic, if it has consumed from the topic.
-fn find_consumer<'a>(state: &'a State, group: &str, topic: &str) -> Option<&'a ConsumerState> {
-    state.consumer_states.get(&GroupTopic::new(state.group(group)?.id(), state.topic(topic)?.id()))
 }
 
 /// Checks that the consumer group is not paused and that the topic is readable.

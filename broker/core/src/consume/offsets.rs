@@ -7,15 +7,14 @@ use raftmq_raft_store::state::StateStore;
 use raftmq_raft_store::{LogIndex, ProposeError};
 use serde::{Deserialize, Serialize};
 
-use super::find_consumer;
-use super::queue::{ResolvedQueue, find_queue};
-use super::reader::{GroupPosition, Reader};
-use super::start::starts_at_first;
 use crate::admission::state::{CURSOR_BYTES, Item};
 use crate::clients::ConsumeFrom;
+use crate::compat::reader::{GroupPosition, Reader};
+use crate::compat::start::starts_at_first;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::log::clock;
 use crate::node::Node;
+use crate::request::queue::{ResolvedQueue, find_consumer, find_queue};
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state as state;
 use raftmq_state::Queue;

@@ -21,18 +21,20 @@ use raftmq_raft_store::{Leadership, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::queue::{ResolvedQueue, find_queue, resolve_queue};
-use super::reader::{Epoch, GroupPosition, Progress, Reader};
 use super::receive::THROTTLE_PAUSE_MIN;
-use super::shared_filters::{OtherFilters, awaited_filters, live_subscriptions, store_filters};
 use super::{
-    QueuedMessage, check_unrestricted, find_consumer, long_poll_timeout, map_read_error, offsets,
+    QueuedMessage, check_unrestricted, long_poll_timeout, map_read_error, offsets,
     record_delivery_metrics,
 };
 use crate::admission::memory::ResponsePermit;
+use crate::compat::reader::{Epoch, GroupPosition, Progress, Reader};
+use crate::compat::shared_filters::{
+    OtherFilters, awaited_filters, live_subscriptions, store_filters,
+};
 use crate::dispatch::{Dispatcher, evaluate_all, is_quick};
 use crate::log::Record;
 use crate::node::Node;
+use crate::request::queue::{ResolvedQueue, find_consumer, find_queue, resolve_queue};
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, RequestContext, RequestError, Resources,
 };

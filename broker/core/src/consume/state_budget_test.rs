@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use raftmq_filter::Filter;
-use raftmq_proto::ids::{GroupId, QueueId, TopicId};
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_state::command::{Command, NewMessage};
 
 use super::lite_topics::{SubscribeLite, queue_ids};
-use super::locks::{LockConnection, LockQueues};
 use super::offsets::CommitOffset;
 use super::receive::Receive;
 use super::receive::tests::fill;
 use crate::admission::state::Item;
-use crate::clients::connections::ConnectionId;
 use crate::node::Node;
 use crate::node::test_util::single_node_fixture;
 use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, handle};
@@ -150,18 +148,7 @@ async fn user_at_its_share_of_the_state_adds_nothing_and_stops_nobody_else() {
         has_joined: false,
         reader: None,
     };
-    let lock = |caller: &RequestContext| LockQueues {
-        group: "g31".to_owned(),
-        client_id: caller.client_key.to_string(),
-        connection: LockConnection {
-            node_id: 1,
-            broker_index: None,
-            id: ConnectionId(1),
-            request_number: 1,
-        },
-        queues: vec![("t".to_owned(), QueueId(0))],
-        release: false,
-    };
+    let locked = GroupTopic::new(node.group_id("g31").unwrap(), node.topic_id("t").unwrap());
     let names = (0..10).map(|number| format!("sent{number}")).collect();
     let limit = Some(Limit::StateBytes { max_bytes });
     for (caller, expected) in [(&greedy, limit), (&other, None)] {
@@ -170,8 +157,9 @@ async fn user_at_its_share_of_the_state_adds_nothing_and_stops_nobody_else() {
         assert_eq!(exceeded(subscribe_lite(32, 1).handle(&node, caller).await), expected);
         let created = queue_ids(&node, &caller.client_key, TopicId(2), &names).await;
         assert_eq!(exceeded(created), expected);
-        assert_eq!(lock(caller).handle(&node, caller).await.unwrap(), [expected.is_none()]);
-        let added = if expected.is_none() { 4 } else { 0 };
+        let reserved = node.reserve_client_records(&caller.client_key, locked, 1);
+        assert_eq!(reserved.is_ok(), expected.is_none());
+        let added = if expected.is_none() { 3 } else { 0 };
         assert_eq!(node.state.consumer_state_ids().len(), 24 + added);
     }
 

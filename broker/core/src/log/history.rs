@@ -40,7 +40,7 @@ impl QueuePosition {
 
 /// Returns the deduplication ID of the copy that is stored when a pull consumer sends back the
 /// message at a position. It is also the only link from the copy to that message.
-pub(crate) fn sent_back_id(
+pub fn sent_back_id(
     (topic_id, queue_id, offset): (TopicId, QueueId, QueueOffset),
     reset_at: LogIndex,
 ) -> String {

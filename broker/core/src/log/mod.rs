@@ -13,4 +13,5 @@ pub(crate) mod history;
 pub mod proposer;
 mod record;
 
+pub use self::history::sent_back_id;
 pub use self::record::Record;

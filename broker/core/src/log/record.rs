@@ -66,11 +66,12 @@ impl Record {
 
     /// Returns the memory in bytes that the decoded and decompressed message needs in addition to
     /// [`Self::bytes`]. The index entry of the message stores this number.
-    pub(crate) fn expansion_bytes(&self) -> u32 {
+    pub fn expansion_bytes(&self) -> u32 {
         self.uncompressed_bytes.saturating_add(self.decoded_bytes() as u32)
     }
 
-    pub(crate) fn into_message(self) -> wire::Message {
+    /// Returns the decoded message, and drops its encoding.
+    pub fn into_message(self) -> wire::Message {
         *self.message
     }
 }

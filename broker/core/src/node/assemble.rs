@@ -58,7 +58,6 @@ pub async fn assemble(
         pull_commits: Arc::default(),
         unnoticed_resets: Arc::default(),
         last_slow_read: Arc::default(),
-        connections: Arc::default(),
         inferred_retries: Arc::new(raftmq_env::sync::Mutex::new(lru::LruCache::unbounded())),
         rate_limiter: Arc::default(),
         throughput: Arc::default(),

@@ -12,6 +12,7 @@ pub(crate) mod broker_groups;
 pub(crate) mod cluster_view;
 mod extensions;
 pub(crate) mod remote_consumers;
+mod reservations;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 
@@ -46,7 +47,6 @@ use crate::admission::memory::MemoryBudget;
 use crate::admission::rate::RateLimiter;
 use crate::admission::workers::Workers;
 use crate::clients::ClientRegistry;
-use crate::clients::connections::ConnectionTable;
 use crate::config::Config;
 use crate::dispatch::Dispatchers;
 use crate::dispatch::pulls::{PullCommitBuffer, UnnoticedResets, WaitingPulls};
@@ -109,8 +109,6 @@ pub struct Node {
     pub(crate) unnoticed_resets: Arc<UnnoticedResets>,
     /// The last time that this node, as a follower, took too long to read messages for a pull.
     pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
-    /// The open connections of this node's remoting clients.
-    pub connections: Arc<ConnectionTable>,
     /// The send ID of each retry that this node has inferred as the leader, by the send ID of the
     /// stored message.
     pub(crate) inferred_retries: Arc<Mutex<lru::LruCache<u64, u64>>>,

@@ -1,7 +1,6 @@
 //! Request handlers for producers, independent of the wire protocol.
 //!
 //! - [`SendMessages`] validates messages, assigns them to queues and stores them in order.
-//! - [`ReserveSends`] charges remoting sends to the rate limit of their topic.
 //! - [`EndTransaction`] commits or rolls back a transactional (half) message.
 //! - [`Recall`] cancels a delayed message before it is delivered.
 //!
@@ -12,14 +11,10 @@
 
 pub mod message;
 mod recall;
-mod reserve;
-mod retries;
 mod send;
-mod store;
 pub(crate) mod transaction;
 
 pub use self::recall::Recall;
-pub use self::reserve::ReserveSends;
 pub(crate) use self::send::choose_queue;
 pub use self::send::{SendMessages, SendOptions, Stored};
 pub use self::transaction::EndTransaction;

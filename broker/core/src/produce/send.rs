@@ -20,12 +20,13 @@ use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::{names, raftmq as wire};
 use serde::{Deserialize, Serialize};
 
-use super::store::store;
-use super::{message, retries};
+use super::message;
+use crate::compat::send_retries;
 use crate::consume::lite_topics;
 use crate::log::{Record, clock};
 use crate::metrics::SeriesKey;
 use crate::node::Node;
+use crate::request::store::store;
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, InvalidLabel, InvalidMessage, Limit, RequestContext,
     RequestError, Resources, Restriction, handle, has_control_chars, validate_label,
@@ -185,7 +186,7 @@ impl BrokerRequest for SendMessages {
         if !rest.is_empty() {
             new_ids.resize(sent.len(), String::new());
             let records = &self.messages[sent.len()..];
-            let storing = retries::store_rest(node, topic_id, records, rest, started);
+            let storing = send_retries::store_rest(node, topic_id, records, rest, started);
             for (outcome, new_id) in Box::pin(storing).await? {
                 sent.push(outcome);
                 new_ids.push(new_id);

@@ -7,7 +7,7 @@
 //!
 //! The generic functions only encode and decode, so that the rest is compiled once.
 
-pub(crate) mod connections;
+pub(crate) mod listing;
 pub(crate) mod notify;
 
 use std::time::Duration;

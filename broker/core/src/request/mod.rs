@@ -8,6 +8,8 @@
 
 pub mod compression;
 pub mod handle;
+pub(crate) mod queue;
+pub(crate) mod store;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};

@@ -9,9 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Service;
-use crate::clients::notification::{
-    ClientQuery, ClientQueryResponse, Notification, Recipient, Responder,
-};
+use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
 use crate::clients::{ConsumeFrom, FilterLookup, Profile, QueuedNotification, TopicFilter};
 use crate::consume;
 use crate::request::{RequestContext, RequestError};
@@ -143,13 +141,13 @@ impl Service {
         self.node.query_client(recipient, query).await
     }
 
-    /// Completes the pending query `number` if it was sent to one of `responders`.
+    /// Completes the pending query `number` if it was sent on `stream`.
     pub fn complete_query(
         &self,
-        responders: Vec<Responder>,
+        stream: &mpsc::Sender<QueuedNotification>,
         number: i32,
         response: ClientQueryResponse,
     ) {
-        self.node.clients.complete_query(responders, number, response);
+        self.node.clients.complete_query(stream, number, response);
     }
 }

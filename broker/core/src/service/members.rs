@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Service, execute_with_retry};
 use crate::clients::{FilterLookup, Profile};
+use crate::compat::shared_filters::awaited_filters;
 use crate::consume;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
@@ -552,8 +553,7 @@ impl BrokerRequest for GetGroupFilter {
         Ok(match node.clients.pull_filter(&caller.client_key, group, topic, *version) {
             // After a restart, the caller may be a member whose filter is not registered yet.
             FilterLookup::Inferred(filter)
-                if filter.version != *version
-                    && consume::awaited_filters(node, group, topic).len() > 1 =>
+                if filter.version != *version && awaited_filters(node, group, topic).len() > 1 =>
             {
                 FilterLookup::Undetermined
             }

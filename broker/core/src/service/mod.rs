@@ -17,9 +17,9 @@ mod authorization;
 mod budgets;
 mod clients;
 pub(crate) mod create;
+mod deferred;
 pub mod discovery;
 mod forward;
-mod locks;
 mod lookup;
 pub mod members;
 mod peer_port;
@@ -95,6 +95,11 @@ impl Service {
             pending_registrations: Arc::default(),
             read_leases: Arc::default(),
         }
+    }
+
+    /// Returns the state of type `T` that a front end keeps on this node. See [`Node::extension`].
+    pub fn extension<T: std::any::Any + Default + Send + Sync>(&self) -> Arc<T> {
+        self.node.extension()
     }
 
     /// Authorizes and validates a request, then executes it on the leader.

@@ -17,9 +17,10 @@ use super::create::AutoCreate;
 use super::forward::serve_connection;
 use super::registry::RequestRegistry;
 use super::{discovery, members, read_index, throughput};
+use crate::compat::start;
 use crate::node::Node;
 use crate::peers::BrokerGroupCheck;
-use crate::remote::{connections, notify};
+use crate::remote::{listing, notify};
 use crate::tasks::metadata_sync;
 use crate::{consume, produce};
 
@@ -30,7 +31,6 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<produce::SendMessages>();
     registry.register::<produce::EndTransaction>();
     registry.register::<produce::Recall>();
-    registry.register::<produce::ReserveSends>();
     registry.register::<consume::Receive>();
     registry.register::<consume::Ack>();
     registry.register::<consume::ChangeInvisible>();
@@ -42,11 +42,8 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<consume::GetOffset>();
     registry.register::<consume::CommitOffset>();
     registry.register::<consume::QueryOffset>();
-    registry.register::<consume::GetFirstStoreTime>();
-    registry.register::<consume::GetSubscriptionTime>();
-    registry.register::<consume::SendBack>();
-    registry.register::<consume::LockQueues>();
-    registry.register::<consume::ReleaseLocks>();
+    registry.register::<start::GetFirstStoreTime>();
+    registry.register::<start::GetSubscriptionTime>();
     registry.register::<members::RegisterClient>();
     registry.register::<members::ClientListComplete>();
     registry.register::<members::ListMembers>();
@@ -60,7 +57,7 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<notify::Notify>();
     registry.register::<notify::QueryClient>();
     registry.register::<notify::NotifyMembers>();
-    registry.register::<connections::ConnectionQuery>();
+    registry.register::<listing::ListClients>();
     registry.register::<metadata_sync::ListMetadata>();
     registry.register::<metadata_sync::MergeMetadata>();
     registry

@@ -18,7 +18,8 @@ use raftmq_proto::ids::TopicId;
 use tokio::time::Instant;
 
 use super::{Service, forward};
-use crate::consume::{GetFirstStoreTime, GetSubscriptionTime, Pull, Pulled, ReportPull};
+use crate::compat::start::{GetFirstStoreTime, GetSubscriptionTime};
+use crate::consume::{Pull, Pulled, ReportPull};
 use crate::request::{BrokerRequest, RequestContext, RequestError};
 
 /// The duration of a read lease. Checking with the leader on every pull would cost a catching-up

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::{MINUTE, RemotingError, TargetBroker, groups};
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
-use raftmq_core::consume::DELAY_LEVEL_SECS;
+use crate::send_back::DELAY_LEVEL_SECS;
 use raftmq_core::log::clock;
 use raftmq_core::request::RequestError;
 use raftmq_core::service::throughput::{FlowStats, GetThroughput};

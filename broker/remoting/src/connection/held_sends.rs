@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
-use raftmq_core::produce::ReserveSends;
 use raftmq_core::request::{Limit, RequestError};
 use raftmq_proto::remoting::Frame;
 use tokio::sync::mpsc;
@@ -25,6 +24,7 @@ use crate::codes::RemotingError;
 use crate::held::{HeldSend, Reservations};
 use crate::ordering::Ticket;
 use crate::produce;
+use crate::reserve_sends::ReserveSends;
 use crate::session::Session;
 
 /// Passes sends to the task of their topic, whose limit is `rate_max` messages per second. Rejects

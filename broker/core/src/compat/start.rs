@@ -13,10 +13,10 @@ use raftmq_state as state;
 use raftmq_state::Queue;
 use serde::{Deserialize, Serialize};
 
-use super::queue::{ResolvedQueue, find_queue};
 use crate::clients::ConsumeFrom;
 use crate::log::clock;
 use crate::node::Node;
+use crate::request::queue::{ResolvedQueue, find_queue};
 use crate::request::{BrokerRequest, HandleError, RequestContext, Resources};
 
 /// The age of its first message up to which a queue is young.
@@ -38,7 +38,7 @@ fn young_since_ms(
 
 /// Returns for each of `queues` whether a group without an offset reads it from its oldest message,
 /// whichever position the client would choose. `start` is that position, if it is known.
-pub(super) async fn starts_at_first(
+pub(crate) async fn starts_at_first(
     node: &Node,
     ids: GroupTopic,
     start: Option<ConsumeFrom>,

@@ -16,10 +16,10 @@ use raftmq_proto::raftmq as wire;
 use raftmq_state::command::Command;
 use raftmq_transport::Requester;
 
-use super::find_consumer;
 use crate::clients::{FILTERS_MAX, TopicFilter};
 use crate::node::Node;
 use crate::request::HandleError;
+use crate::request::queue::find_consumer;
 
 /// The time after a restart within which every live member sends a heartbeat. Clients send one
 /// every 30 s.
@@ -37,7 +37,7 @@ fn to_subscription(filter: TopicFilter) -> wire::Subscription {
 }
 
 /// Returns the filters of the live members that share the queues, or nothing if they are all equal.
-pub(super) fn live_subscriptions(node: &Node, group: &str, topic: &str) -> Vec<wire::Subscription> {
+pub(crate) fn live_subscriptions(node: &Node, group: &str, topic: &str) -> Vec<wire::Subscription> {
     node.clients.differing_filters(group, topic).into_iter().map(to_subscription).collect()
 }
 
@@ -58,14 +58,14 @@ pub(crate) fn awaited_filters(node: &Node, group: &str, topic: &str) -> Vec<wire
 /// The filters whose messages a pull must not skip. A waiting pull parses them again only if they
 /// have changed.
 #[derive(Default)]
-pub(super) struct OtherFilters {
+pub(crate) struct OtherFilters {
     subscriptions: Vec<wire::Subscription>,
     parsed: Vec<Filter>,
 }
 
 impl OtherFilters {
     /// Replaces the filters with those of the `live` and `awaited` members, other than `own`.
-    pub(super) async fn update(
+    pub(crate) async fn update(
         &mut self,
         node: &Node,
         requester: Requester,
@@ -94,14 +94,14 @@ impl OtherFilters {
         *self = Self { subscriptions, parsed };
     }
 
-    pub(super) fn as_slice(&self) -> &[Filter] {
+    pub(crate) fn as_slice(&self) -> &[Filter] {
         &self.parsed
     }
 }
 
 /// Makes the group's stored subscriptions equal to the differing filters of its live members.
 /// `known` is the caller's list of these filters, which may be incomplete after an election.
-pub(super) async fn store_filters(
+pub(crate) async fn store_filters(
     node: &Node,
     client_key: &str,
     ids: GroupTopic,
@@ -152,7 +152,7 @@ pub(super) async fn store_filters(
 
 /// Returns the topics for which the remoting members of a group have different filters. This scans
 /// all members, so it must run on a blocking thread.
-pub(crate) fn filter_conflicts(node: &Node) -> Vec<wire::FilterConflict> {
+pub fn filter_conflicts(node: &Node) -> Vec<wire::FilterConflict> {
     let conflict = |(group, topic): (String, String)| {
         let subscriptions = live_subscriptions(node, &group, &topic);
         let filters = subscriptions.iter().filter_map(Filter::from_subscription);

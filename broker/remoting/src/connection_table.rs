@@ -2,7 +2,7 @@
 //!
 //! The client registry knows clients by their IDs, which several processes may share. A process has
 //! at most one connection to each port of a node, so connections tell such processes apart. The
-//! leader queries this table (`remote::connections`) before it moves or releases a queue lock.
+//! leader queries this table (`connection_queries`) before it moves or releases a queue lock.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::notify::QueuedNotification;
+use raftmq_core::clients::QueuedNotification;
 
 /// The time after which the queue locks of a process that has closed its connections are released.
 /// It exceeds `ANONYMOUS_READ_TTL`, so that the last requests of a dead process do not count.
-pub const LOCK_RELEASE_DELAY: Duration = Duration::from_millis(5_500);
+pub(super) const LOCK_RELEASE_DELAY: Duration = Duration::from_millis(5_500);
 /// The time for which a request on a connection without a heartbeat counts as a sign of life even if
 /// that connection has closed. Consumers repeat a failed pull after 3 s, and by default commit
 /// their offsets every 5 s.
@@ -35,15 +35,15 @@ const PROCESSES_MAX: usize = 16;
 /// The ID of a connection. IDs start at a random value, so that they are unique across nodes and
 /// restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ConnectionId(pub(crate) u64);
+pub(super) struct ConnectionId(pub(super) u64);
 
 /// A hash that identifies a queue as consumed by one consumer group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct QueueKey(u64);
+pub(super) struct QueueKey(u64);
 
 impl QueueKey {
     /// Returns the key of a queue of `topic` for the consumer group `group`.
-    pub fn new(group: &str, topic: &str, queue_id: QueueId) -> Self {
+    pub(super) fn new(group: &str, topic: &str, queue_id: QueueId) -> Self {
         let seed = xxh3_64_with_seed(group.as_bytes(), queue_id.get().into());
         Self(xxh3_64_with_seed(topic.as_bytes(), seed))
     }
@@ -55,35 +55,39 @@ type ClientPort = (String, Option<u32>);
 
 /// The means to send a request to the client behind a connection.
 #[derive(Clone)]
-pub struct Outlet {
+pub(super) struct Outlet {
     /// The client's `ip:port`.
-    pub address: String,
+    pub(super) address: String,
     /// The connection's queue of notifications.
-    pub notifications: mpsc::Sender<QueuedNotification>,
+    pub(super) notifications: mpsc::Sender<QueuedNotification>,
 }
 
 /// The identity in the latest heartbeat on a connection.
 struct Identity {
     client_port: ClientPort,
-    address: String,
     /// The hashes of the names of the consumer groups.
     groups: BTreeSet<u64>,
 }
 
+/// An open connection.
+struct Entry {
+    outlet: Outlet,
+    /// `None` until the connection has sent a heartbeat.
+    identity: Option<Identity>,
+}
+
 #[derive(Default)]
 struct Open {
-    /// Each open connection, with its identity once it has sent a heartbeat.
-    by_id: HashMap<ConnectionId, Option<Identity>>,
+    by_id: HashMap<ConnectionId, Entry>,
     by_client_port: HashMap<ClientPort, BTreeSet<ConnectionId>>,
-    outlets: HashMap<ConnectionId, Outlet>,
     /// The keys of `by_client_port` that have several connections.
     shared: BTreeSet<ClientPort>,
 }
 
 impl Open {
-    /// Removes a connection and returns whether it was open.
-    fn remove(&mut self, id: ConnectionId) -> bool {
-        let Some(identity) = self.by_id.remove(&id) else { return false };
+    /// Removes a connection, and returns its outlet if it was open.
+    fn remove(&mut self, id: ConnectionId) -> Option<Outlet> {
+        let Entry { outlet, identity } = self.by_id.remove(&id)?;
         if let Some(Identity { client_port, .. }) = identity
             && let Some(ids) = self.by_client_port.get_mut(&client_port)
         {
@@ -95,12 +99,12 @@ impl Open {
                 self.by_client_port.remove(&client_port);
             }
         }
-        true
+        Some(outlet)
     }
 }
 
 /// The remoting connections of this node.
-pub struct ConnectionTable {
+pub(super) struct ConnectionTable {
     next_id: AtomicU64,
     open: Mutex<Open>,
     /// The connection and time of the last pull or offset commit for each queue that arrived
@@ -120,74 +124,70 @@ impl Default for ConnectionTable {
 
 impl ConnectionTable {
     /// Adds a new connection and returns its ID.
-    pub fn open(&self, outlet: Outlet) -> ConnectionId {
+    pub(super) fn open(&self, outlet: Outlet) -> ConnectionId {
         let id = ConnectionId(self.next_id.fetch_add(1, Ordering::Relaxed));
-        let mut open = self.open.lock();
-        open.by_id.insert(id, None);
-        open.outlets.insert(id, outlet);
+        self.open.lock().by_id.insert(id, Entry { outlet, identity: None });
         id
     }
 
     /// Removes a connection.
-    pub fn close(&self, id: ConnectionId) {
-        let mut open = self.open.lock();
-        open.remove(id);
-        open.outlets.remove(&id);
+    pub(super) fn close(&self, id: ConnectionId) {
+        self.open.lock().remove(id);
     }
 
     /// Returns `None` if the connection is closed.
-    pub(crate) fn outlet(&self, id: ConnectionId) -> Option<Outlet> {
-        self.open.lock().outlets.get(&id).cloned()
+    pub(super) fn outlet(&self, id: ConnectionId) -> Option<Outlet> {
+        self.open.lock().by_id.get(&id).map(|entry| entry.outlet.clone())
     }
 
-    pub(crate) fn is_open(&self, id: ConnectionId) -> bool {
+    pub(super) fn is_open(&self, id: ConnectionId) -> bool {
         self.open.lock().by_id.contains_key(&id)
     }
 
-    /// Records the client ID and the consumer groups that a heartbeat reported on the connection
-    /// from `address` to the port of the broker name `broker_index`.
-    pub fn identify<'a>(
+    /// Records the client ID and the consumer groups that a heartbeat reported on a connection to the
+    /// port of the broker name `broker_index`.
+    pub(super) fn identify<'a>(
         &self,
         id: ConnectionId,
-        (address, broker_index): (&str, Option<u32>),
+        broker_index: Option<u32>,
         client_id: &str,
         groups: impl Iterator<Item = &'a String>,
     ) {
         let groups = groups.take(GROUPS_MAX).map(|group| xxh3_64(group.as_bytes())).collect();
         let client_port = (client_id.to_owned(), broker_index);
         let mut open = self.open.lock();
-        if !open.remove(id) {
-            return;
-        }
+        let Some(outlet) = open.remove(id) else { return };
         let ids = open.by_client_port.entry(client_port.clone()).or_default();
         ids.insert(id);
         if ids.len() > 1 {
             open.shared.insert(client_port.clone());
         }
-        open.by_id.insert(id, Some(Identity { client_port, address: address.to_owned(), groups }));
+        open.by_id.insert(id, Entry { outlet, identity: Some(Identity { client_port, groups }) });
     }
 
     /// Returns up to `count_max` client IDs that have several connections to one port, each with
     /// the index of that port's broker name.
-    pub(crate) fn shared_client_ids(&self, count_max: usize) -> Vec<ClientPort> {
+    pub(super) fn shared_client_ids(&self, count_max: usize) -> Vec<ClientPort> {
         self.open.lock().shared.iter().take(count_max).cloned().collect()
     }
 
     /// Returns the address of each connection with this client ID and port whose heartbeat lists
     /// `group`.
-    pub(crate) fn process_addresses(&self, client_port: &ClientPort, group: &str) -> Vec<String> {
+    pub(super) fn process_addresses(&self, client_port: &ClientPort, group: &str) -> Vec<String> {
         let open = self.open.lock();
         let group = xxh3_64(group.as_bytes());
         let ids = open.by_client_port.get(client_port).into_iter().flatten().take(PROCESSES_MAX);
-        let identities = ids.filter_map(|id| open.by_id.get(id)?.as_ref());
-        let members = identities.filter(|identity| identity.groups.contains(&group));
-        members.map(|identity| identity.address.clone()).collect()
+        let address_of_member = |id: &ConnectionId| {
+            let Entry { outlet, identity } = open.by_id.get(id)?;
+            identity.as_ref()?.groups.contains(&group).then(|| outlet.address.clone())
+        };
+        ids.filter_map(address_of_member).collect()
     }
 
     /// Records a pull or offset commit on a connection that has not sent a heartbeat. These
     /// requests contain no client ID, and a client that has reconnected may send its next heartbeat
     /// only 30 s later.
-    pub fn record_anonymous_read(&self, id: ConnectionId, queue: QueueKey) {
+    pub(super) fn record_anonymous_read(&self, id: ConnectionId, queue: QueueKey) {
         let mut reads = self.anonymous_reads.lock();
         reads.put(queue, (id, Instant::now()));
         if reads.len() > ANONYMOUS_READS_MAX {
@@ -197,14 +197,15 @@ impl ConnectionTable {
 
     /// Returns whether an unidentified client has consumed from one of the queues, either recently
     /// or on a connection that is still open. Its next request may be a long poll away.
-    pub(crate) fn has_anonymous_reader(&self, queues: &[QueueKey]) -> bool {
+    pub(super) fn has_anonymous_reader(&self, queues: &[QueueKey]) -> bool {
         let reads: Vec<(ConnectionId, Instant)> = {
             let reads = self.anonymous_reads.lock();
             queues.iter().filter_map(|queue| reads.peek(queue).copied()).collect()
         };
         let open = self.open.lock();
         reads.iter().any(|(id, read_at)| {
-            read_at.elapsed() < ANONYMOUS_READ_TTL || matches!(open.by_id.get(id), Some(None))
+            read_at.elapsed() < ANONYMOUS_READ_TTL
+                || open.by_id.get(id).is_some_and(|entry| entry.identity.is_none())
         })
     }
 }
@@ -219,7 +220,7 @@ mod tests {
         let connect = |address: &str, broker_index, group: &str| {
             let notifications = mpsc::channel(1).0;
             let id = table.open(Outlet { address: address.to_owned(), notifications });
-            table.identify(id, (address, Some(broker_index)), "c", [group.to_owned()].iter());
+            table.identify(id, Some(broker_index), "c", [group.to_owned()].iter());
             id
         };
         let first = connect("a:1", 0, "g");
@@ -232,7 +233,7 @@ mod tests {
         table.close(second);
         table.close(other_group);
         // A heartbeat may still be in progress when its connection closes.
-        table.identify(second, ("b:1", Some(0)), "c", ["g".to_owned()].iter());
+        table.identify(second, Some(0), "c", ["g".to_owned()].iter());
         assert!(table.shared_client_ids(9).is_empty());
         assert!(table.is_open(first) && !table.is_open(second));
     }

@@ -5,12 +5,12 @@ use raftmq_raft_store::ProposeError;
 use raftmq_state::command::{self, Command, NewMessage};
 use raftmq_state::{ApplyError, Sent};
 
+use crate::error::HandleError;
 use crate::node::Node;
-use crate::request::HandleError;
 
 /// Proposes the messages. Returns the results of those that the command covered, and the remaining
 /// messages, of which the first has violated [`command::IdRule::MustBeNew`].
-pub(super) async fn store(
+pub(crate) async fn store(
     node: &Node,
     topic_id: TopicId,
     messages: Vec<NewMessage>,

@@ -1,19 +1,19 @@
-//! Resolves the queue that a pull or offset request names.
+//! Resolves the queue and the consumer state that a pull or offset request names.
 
-use raftmq_proto::ids::{QueueId, TopicId};
-use raftmq_state::{Queue, State};
+use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
+use raftmq_state::{ConsumerState, Queue, State};
 
+use crate::error::RequestError;
 use crate::node::Node;
-use crate::request::RequestError;
 
 /// A queue that was resolved from its topic name and queue id.
-pub(super) struct ResolvedQueue {
-    pub(super) topic_id: TopicId,
-    pub(super) queue_id: QueueId,
-    pub(super) queue: Queue,
+pub(crate) struct ResolvedQueue {
+    pub(crate) topic_id: TopicId,
+    pub(crate) queue_id: QueueId,
+    pub(crate) queue: Queue,
 }
 
-pub(super) fn find_queue(
+pub(crate) fn find_queue(
     node: &Node,
     topic: &str,
     queue_id: i64,
@@ -22,7 +22,7 @@ pub(super) fn find_queue(
 }
 
 /// Like [`find_queue`], for a caller that holds the state lock.
-pub(super) fn resolve_queue(
+pub(crate) fn resolve_queue(
     state: &State,
     topic: &str,
     queue_id: i64,
@@ -34,4 +34,13 @@ pub(super) fn resolve_queue(
         RequestError::NoQueue { topic: topic.to_owned(), queue_id, last }
     })?;
     Ok(ResolvedQueue { topic_id: found.record.id(), queue_id: QueueId(queue_id as u32), queue })
+}
+
+/// Returns a consumer group's progress in a topic, if it has consumed from the topic.
+pub(crate) fn find_consumer<'a>(
+    state: &'a State,
+    group: &str,
+    topic: &str,
+) -> Option<&'a ConsumerState> {
+    state.consumer_states.get(&GroupTopic::new(state.group(group)?.id(), state.topic(topic)?.id()))
 }

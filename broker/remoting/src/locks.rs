@@ -16,11 +16,13 @@ use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
-use crate::admission::state::{CLIENT_RECORD_BYTES, Item};
-use crate::clients::connections::{ConnectionId, QueueKey};
-use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use crate::connection_queries::{consumer_start, is_connection_open, is_consumer_active};
+use crate::connection_table::{ConnectionId, LOCK_RELEASE_DELAY, QueueKey};
+use raftmq_core::node::Node;
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use raftmq_core::service::Service;
 
 /// The lifetime of a queue lock. A client treats a lock as lost and stops consuming 30 s after the
 /// last renewal, so no other client may get the queue before then. The remaining time allows for
@@ -34,33 +36,39 @@ const QUEUES_MAX: usize = 256;
 /// the queues of one broker name per request, which it normally holds through one connection.
 const PREVIOUS_CONNECTIONS_MAX: usize = 16;
 
+/// The timeout for releasing the locks of a closed connection, which outlasts a leader election.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A queue of a lock request, with its position in that request.
+type NumberedQueue = (usize, wire::QueueId);
+
 /// The connection on which a lock request arrived.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct LockConnection {
+pub(super) struct LockConnection {
     /// The node that accepted the connection.
-    pub node_id: u64,
+    pub(super) node_id: u64,
     /// The index of the broker name whose port accepted the connection, or `None` for the port that
     /// is shared with gRPC.
-    pub broker_index: Option<u32>,
+    pub(super) broker_index: Option<u32>,
     /// The ID of the connection.
-    pub id: ConnectionId,
+    pub(super) id: ConnectionId,
     /// The number (`opaque`) of the request. Clients count their requests per process.
-    pub request_number: i32,
+    pub(super) request_number: i32,
 }
 
 /// A request to acquire, renew or release a client's exclusive locks on queues.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct LockQueues {
+pub(super) struct LockQueues {
     /// The consumer group. A lock excludes only other clients of the same group.
-    pub group: String,
+    pub(super) group: String,
     /// The encoded `ClientKey` of the requesting user and the ID that the request reports.
-    pub client_id: String,
+    pub(super) client_id: String,
     /// The connection on which the request arrived.
-    pub connection: LockConnection,
+    pub(super) connection: LockConnection,
     /// The topic name and queue id of each queue.
-    pub queues: Vec<(String, QueueId)>,
+    pub(super) queues: Vec<(String, QueueId)>,
     /// Whether to release the locks instead of acquiring or renewing them.
-    pub release: bool,
+    pub(super) release: bool,
 }
 
 #[tonic::async_trait]
@@ -84,28 +92,30 @@ impl BrokerRequest for LockQueues {
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Vec<bool>, HandleError> {
         node.clients.touch(&self.client_id);
         let group_id = node.group_id(&self.group)?;
-        let mut queues: Vec<wire::QueueId> = {
+        // A queue that is removed from this list is not locked. The others are unaffected.
+        let mut queues: Vec<NumberedQueue> = {
             let state = node.state.read();
-            let id = |(topic, queue_id): &(String, QueueId)| wire::QueueId {
-                // An unknown topic gets the unused id 0, so that only its own locks fail.
-                topic_id: state.topic(topic).map_or(0, |topic| topic.record.id),
-                queue_id: queue_id.get(),
-            };
-            self.queues.iter().map(id).collect()
+            let known = self.queues.iter().enumerate().filter_map(|(index, (topic, queue_id))| {
+                let topic_id = state.topic(topic)?.record.id;
+                Some((index, wire::QueueId { topic_id, queue_id: queue_id.get() }))
+            });
+            known.collect()
         };
         if !self.release {
             self.reserve_locks(node, group_id, &mut queues);
         }
         let mut previous_connection_ids = Vec::new();
+        let mut rejected = BTreeSet::new();
         for (held_on, held, process) in self.other_connections(node, group_id, &queues).await {
             match process {
                 Process::Same => previous_connection_ids.push(held_on.0),
                 Process::Other => (),
-                // These locks fail like those of an unknown topic. Proposing them would mark them
-                // as contested, and the holder could then not move them with its next request.
-                Process::Unknown => held.into_iter().for_each(|index| queues[index].topic_id = 0),
+                // Proposing these locks would mark them as contested, and the holder could then not
+                // move them with its next request.
+                Process::Unknown => rejected.extend(held),
             }
         }
+        queues.retain(|(index, _)| !rejected.contains(index));
         let LockConnection { node_id, broker_index, id, request_number } = self.connection;
         let command = wire::LockQueues {
             group_id: group_id.get(),
@@ -120,7 +130,13 @@ impl BrokerRequest for LockQueues {
             }),
             previous_connection_ids,
         };
-        propose(node, &command, &queues).await
+        let (indexes, queues): (Vec<usize>, Vec<wire::QueueId>) = queues.into_iter().unzip();
+        let results = propose(node, &command, &queues).await?;
+        let mut locked = vec![false; self.queues.len()];
+        for (index, is_locked) in indexes.into_iter().zip(results) {
+            locked[index] = is_locked;
+        }
+        Ok(locked)
     }
 }
 
@@ -134,10 +150,10 @@ enum Process {
 }
 
 impl LockQueues {
-    /// Reserves the memory for the locks that have no record yet. Those that exceed the budget fail
-    /// like the locks of an unknown topic, so that the client can still renew the others.
-    fn reserve_locks(&self, node: &Node, group_id: GroupId, queues: &mut [wire::QueueId]) {
-        let mut new = node.state.flat_map_in_steps(queues, |state, queue| {
+    /// Reserves the memory for the locks that have no record yet. Those that exceed the budget are
+    /// removed from `queues`, so that the client can still renew the others.
+    fn reserve_locks(&self, node: &Node, group_id: GroupId, queues: &mut Vec<NumberedQueue>) {
+        let mut new = node.state.flat_map_in_steps(queues.as_slice(), |state, (_, queue)| {
             let ids = GroupTopic::new(group_id, queue.topic_id());
             let queue_id = queue.queue_id();
             state.topics.get(&ids.topic)?.queue(queue_id)?;
@@ -147,20 +163,15 @@ impl LockQueues {
         });
         new.sort_unstable();
         new.dedup();
-        let mut refused = BTreeSet::new();
+        let mut rejected = BTreeSet::new();
         for locks in new.chunk_by(|one, other| one.0 == other.0) {
-            let item = Item::Consumer(locks[0].0);
-            let bytes = locks.len() * CLIENT_RECORD_BYTES;
-            if node.memory.state.reserve(&node.state.read(), &self.client_id, item, bytes).is_err()
-            {
-                refused.extend(locks.iter().copied());
+            if node.reserve_client_records(&self.client_id, locks[0].0, locks.len()).is_err() {
+                rejected.extend(locks.iter().copied());
             }
         }
-        for queue in queues {
-            if refused.contains(&(GroupTopic::new(group_id, queue.topic_id()), queue.queue_id())) {
-                queue.topic_id = 0;
-            }
-        }
+        queues.retain(|(_, queue)| {
+            !rejected.contains(&(GroupTopic::new(group_id, queue.topic_id()), queue.queue_id()))
+        });
     }
 
     /// Compares the sender of this request with the process behind `held_on`, the connection of a
@@ -174,7 +185,7 @@ impl LockQueues {
         let holder_id = ConnectionId(held_on.id);
         let is_same_port =
             (own.node_id, own.broker_index) == (held_on.node_id, held_on.broker_index);
-        match node.is_connection_open(held_on.node_id, holder_id).await {
+        match is_connection_open(node, held_on.node_id, holder_id).await {
             Some(true) => (),
             Some(false) => return Process::Same,
             None => return Process::Unknown,
@@ -182,7 +193,7 @@ impl LockQueues {
         if is_same_port || own.request_number.wrapping_sub(held_on.request_number) < 0 {
             return Process::Other;
         }
-        let start = |connection| node.consumer_start(connection, &self.client_id, &self.group);
+        let start = |connection| consumer_start(node, connection, &self.client_id, &self.group);
         match tokio::join!(start((own.node_id, own.id)), start((held_on.node_id, holder_id))) {
             (Some(own), Some(holder)) if own == holder => Process::Same,
             (Some(_), Some(_)) => Process::Other,
@@ -191,15 +202,14 @@ impl LockQueues {
     }
 
     /// Returns the other connections through which the client ID holds locks that could move, each
-    /// with the positions of those locks in `queues`.
+    /// with the positions of those locks in the request.
     async fn other_connections(
         &self,
         node: &Node,
         group_id: GroupId,
-        queues: &[wire::QueueId],
+        queues: &[NumberedQueue],
     ) -> Vec<(ConnectionId, Vec<usize>, Process)> {
-        let numbered: Vec<_> = queues.iter().enumerate().collect();
-        let locks = node.state.flat_map_in_steps(&numbered, |state, (index, queue)| {
+        let locks = node.state.flat_map_in_steps(queues, |state, (index, queue)| {
             let consumer =
                 state.consumer_states.get(&GroupTopic::new(group_id, queue.topic_id()))?;
             let lock = consumer.locks.get(&queue.queue_id())?;
@@ -235,12 +245,26 @@ async fn propose(
     Ok(locked)
 }
 
+/// Releases the locks that a connection holds in `groups`, unless its client returns within
+/// [`LOCK_RELEASE_DELAY`] of `closed_at`. Call this only if the client closed the connection. If the
+/// release fails, the locks expire as usual.
+pub(super) fn release_later(
+    service: &Service,
+    caller: &RequestContext,
+    connection_id: ConnectionId,
+    groups: BTreeSet<String>,
+    closed_at: Instant,
+) {
+    let requests = groups.into_iter().map(|group| ReleaseLocks { group, connection_id }).collect();
+    service.call_later(caller, closed_at + LOCK_RELEASE_DELAY, RELEASE_TIMEOUT, requests);
+}
+
 /// A request to release the locks of a connection that its client closed a few seconds ago. It has
 /// no effect if the client has returned or the consumer group keeps its locks.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ReleaseLocks {
-    pub(crate) group: String,
-    pub(crate) connection_id: ConnectionId,
+pub(super) struct ReleaseLocks {
+    pub(super) group: String,
+    pub(super) connection_id: ConnectionId,
 }
 
 #[tonic::async_trait]
@@ -266,7 +290,7 @@ impl BrokerRequest for ReleaseLocks {
         for (client_id, queues) in self.locks_by_client(node)? {
             let (queues, keys): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
             // If a node does not respond, retry. If it stays silent, the locks expire as usual.
-            let is_active = node.is_consumer_active(&client_id, keys).await;
+            let is_active = is_consumer_active(node, &client_id, keys).await;
             if is_active.ok_or(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))? {
                 continue;
             }

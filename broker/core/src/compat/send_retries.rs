@@ -19,10 +19,10 @@ use raftmq_env::time::Instant;
 use raftmq_proto::ids::TopicId;
 use raftmq_raft_store::state::StateStore;
 
-use super::store::store;
 use crate::log::{Record, clock};
 use crate::node::Node;
 use crate::request::HandleError;
+use crate::request::store::store;
 use raftmq_state as state;
 use raftmq_state::command::{IdRule, NewMessage};
 use raftmq_state::key_index::DedupEntry;
@@ -65,7 +65,7 @@ struct StoredSend {
 /// Stores `messages` in order, except for retries, and returns the outcome of each. `records` has
 /// the record of each message. The ID of the first message must be known to the state machine,
 /// according to a command that the caller proposed after `started`.
-pub(super) async fn store_rest(
+pub(crate) async fn store_rest(
     node: &Node,
     topic_id: TopicId,
     records: &[Record],

@@ -7,28 +7,26 @@
 
 use std::time::Duration;
 
-use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
-use raftmq_proto::raftmq::MessageType;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 
-use super::ack::count_dead_letter;
-use crate::log::history::sent_back_id;
-use crate::log::{Record, clock};
-use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use raftmq_core::consume::{count_dead_letter, ensure_internal_topic};
+use raftmq_core::log::{Record, clock, sent_back_id};
+use raftmq_core::node::Node;
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use raftmq_state::command;
 use raftmq_state::command::{Command, NewMessage, Visibility};
-use raftmq_state::{ApplyError, command};
 
 /// The delays in seconds that remoting clients select by level, starting at level 1. These are the
 /// defaults of RocketMQ's `messageDelayLevel`.
-pub const DELAY_LEVEL_SECS: [u64; 18] =
+pub(super) const DELAY_LEVEL_SECS: [u64; 18] =
     [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
 
 /// Returns the delay of `level`, which must be at least 1. A level beyond the last one gets the
 /// longest delay.
-pub fn delay_for_level(level: usize) -> Duration {
+pub(super) fn delay_for_level(level: usize) -> Duration {
     Duration::from_secs(DELAY_LEVEL_SECS[level.min(DELAY_LEVEL_SECS.len()) - 1])
 }
 
@@ -38,21 +36,21 @@ const FIRST_LEVEL: usize = 3;
 /// A request to retry or dead-letter a message. It is idempotent unless the leader changes between
 /// attempts.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct SendBack {
+pub(super) struct SendBack {
     /// The consumer group that failed to process the message.
-    pub group: String,
+    pub(super) group: String,
     /// The topic from which the message was consumed.
-    pub topic: String,
+    pub(super) topic: String,
     /// The ID of the queue in `topic` that holds the message.
-    pub queue_id: QueueId,
+    pub(super) queue_id: QueueId,
     /// The offset of the message in that queue.
-    pub offset: QueueOffset,
+    pub(super) offset: QueueOffset,
     /// The retry delay as a level in [`DELAY_LEVEL_SECS`]. With 0, the delay grows with the retry
     /// count. A negative level dead-letters the message.
-    pub delay_level: i32,
+    pub(super) delay_level: i32,
     /// The number of retries after which the message is dead-lettered. `None` uses the group's
     /// limit.
-    pub retries_max: Option<u32>,
+    pub(super) retries_max: Option<u32>,
 }
 
 #[tonic::async_trait]
@@ -110,7 +108,7 @@ impl BrokerRequest for SendBack {
         let message_id = sent_back_id((topic_id, self.queue_id, self.offset), reset_at).into();
         let record = Record::new(wire::Message { retries, ..message });
         let _copy_memory = node.memory.reserve_decoded(requester, record.bytes().len())?;
-        let _reservation = node.disk_budget.reserve(&[record.bytes().len()])?;
+        let _reservation = node.reserve_disk(&[record.bytes().len()])?;
         let command = Command::Send(command::Send {
             topic_id: target_topic_id,
             messages: vec![NewMessage {
@@ -138,32 +136,6 @@ impl SendBack {
     fn delay(&self, retries: u32) -> Option<Duration> {
         let level = usize::try_from(self.delay_level).ok()?;
         Some(delay_for_level(if level == 0 { FIRST_LEVEL + retries as usize } else { level }))
-    }
-}
-
-/// Returns the id of a topic whose name is reserved for the broker, such as a retry or dead-letter
-/// topic, and creates the topic if necessary. Must run on the leader.
-///
-/// # Errors
-/// Returns `HandleError::Rejected` if the creation is rejected, or `HandleError::RetryOnLeader` if
-/// the proposal fails, in which case the topic may have been created.
-pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<TopicId, HandleError> {
-    if let Ok(topic_id) = node.topic_id(name) {
-        return Ok(topic_id);
-    }
-    let command = wire::CreateTopic {
-        name: name.to_owned(),
-        queue_count: 1,
-        settings: Some(wire::TopicSettings {
-            message_types: vec![MessageType::Normal.into()],
-            ..Default::default()
-        }),
-    };
-    match node.proposer.execute(command).await? {
-        Ok(topic) => Ok(topic.id()),
-        // A concurrent request created the topic first.
-        Err(ApplyError::Exists(_)) => Ok(node.topic_id(name)?),
-        Err(rejection) => Err(rejection.into()),
     }
 }
 

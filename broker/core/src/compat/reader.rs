@@ -15,9 +15,9 @@ use raftmq_raft_store::LogIndex;
 use raftmq_state::CursorReset;
 use serde::{Deserialize, Serialize};
 
-use super::queue::ResolvedQueue;
 use crate::log::clock;
 use crate::node::Node;
+use crate::request::queue::ResolvedQueue;
 
 /// The time after a topic was recreated in which a new connection of a broadcasting consumer counts
 /// as outdated. These consumers commit no offsets that would show their epoch, so the time also
@@ -44,7 +44,7 @@ pub struct Progress {
 
 impl Progress {
     /// Returns the progress of a single pull.
-    pub(super) fn new(epoch: Epoch, first: QueueOffset, end: QueueOffset) -> Self {
+    pub(crate) fn new(epoch: Epoch, first: QueueOffset, end: QueueOffset) -> Self {
         Self { epoch, first, end }
     }
 }
@@ -77,9 +77,9 @@ impl Reader {
 }
 
 /// A consumer group's position in a queue, according to the replicated state.
-pub(super) struct GroupPosition {
-    pub(super) ids: GroupTopic,
-    pub(super) epoch: Epoch,
+pub(crate) struct GroupPosition {
+    pub(crate) ids: GroupTopic,
+    pub(crate) epoch: Epoch,
     /// The committed offset, if the group has one.
     committed: Option<QueueOffset>,
     /// The offset of the oldest retained message.
@@ -88,7 +88,7 @@ pub(super) struct GroupPosition {
 }
 
 impl GroupPosition {
-    pub(super) fn new(node: &Node, group_id: GroupId, found: &ResolvedQueue) -> Self {
+    pub(crate) fn new(node: &Node, group_id: GroupId, found: &ResolvedQueue) -> Self {
         let ids = GroupTopic::new(group_id, found.topic_id);
         let state = node.state.read();
         let cursor =
@@ -105,23 +105,23 @@ impl GroupPosition {
     }
 
     /// Returns the offset to which an outdated consumer is moved.
-    pub(super) fn resume_offset(&self) -> QueueOffset {
+    pub(crate) fn resume_offset(&self) -> QueueOffset {
         self.committed.unwrap_or_default().max(self.min)
     }
 
     /// Returns the log index of the last reset, or 0 if there was none.
-    pub(super) fn reset_index(&self) -> LogIndex {
+    pub(crate) fn reset_index(&self) -> LogIndex {
         self.epoch.reset_index
     }
 
     /// Returns the log index of the reset that no consumer has confirmed yet, if there is one.
-    pub(super) fn pending_reset(&self) -> Option<LogIndex> {
+    pub(crate) fn pending_reset(&self) -> Option<LogIndex> {
         self.reset.filter(|reset| reset.is_pending).map(|reset| reset.index)
     }
 
     /// Returns whether a pull from `offset` that commits `commit` must be moved to
     /// [`Self::resume_offset`].
-    pub(super) fn must_move(
+    pub(crate) fn must_move(
         &self,
         node: &Node,
         reader: &Reader,
@@ -143,7 +143,7 @@ impl GroupPosition {
     /// A consumer that was moved repeats its old commit for a while: a lite pull consumer does so
     /// until it has polled a new message. The first commit that changes the offset in an epoch must
     /// therefore lie within what the consumer has pulled.
-    pub(super) fn accepts_commit(&self, node: &Node, reader: &Reader, offset: QueueOffset) -> bool {
+    pub(crate) fn accepts_commit(&self, node: &Node, reader: &Reader, offset: QueueOffset) -> bool {
         if self.committed == Some(offset) {
             return true;
         }
@@ -158,7 +158,7 @@ impl GroupPosition {
     }
 
     /// Returns whether the offsets of `epoch` have become invalid.
-    pub(super) fn supersedes(&self, epoch: Epoch) -> bool {
+    pub(crate) fn supersedes(&self, epoch: Epoch) -> bool {
         // The reset index decreases if the group is recreated, which invalidates no offset.
         epoch.topic_id != self.epoch.topic_id || epoch.reset_index < self.epoch.reset_index
     }

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::node::Node;
-use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources};
+use raftmq_core::node::Node;
+use raftmq_core::request::{
+    BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources,
+};
 
 /// The maximum time for which a send waits. Remoting clients time out after 3 s.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -14,13 +16,13 @@ const STORE_TIME: Duration = Duration::from_millis(400);
 
 /// A request to charge sends to the rate limit of their topic. The node that received the sends
 /// holds each of them for the returned time, and then stores it with
-/// [`SendMessages`](super::SendMessages). A retry of this request charges the sends again.
+/// `SendMessages`. A retry of this request charges the sends again.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ReserveSends {
+pub(super) struct ReserveSends {
     /// The topic of all sends.
-    pub topic: String,
+    pub(super) topic: String,
     /// The number of messages in each send, in arrival order.
-    pub counts: Vec<usize>,
+    pub(super) counts: Vec<usize>,
 }
 
 #[tonic::async_trait]
@@ -51,7 +53,7 @@ impl BrokerRequest for ReserveSends {
         let wait_max = WAIT_MAX.min(context.remaining().saturating_sub(STORE_TIME));
         let max = topic.settings().send_rate_max();
         let reserve = |count: &usize| {
-            let wait = node.rate_limiter.reserve_send(topic.id(), max, *count, wait_max);
+            let wait = node.reserve_send_rate(topic.id(), max, *count, wait_max);
             let limit = || Limit::SendRate { topic: self.topic.clone(), max };
             wait.ok_or_else(|| RequestError::over_limit(limit()))
         };

@@ -1,0 +1,19 @@
+//! The rules that exist only for clients of the remoting protocol, and that the shared handlers
+//! apply when a request asks for them.
+//!
+//! - `reader` decides whether the offsets that a consumer keeps in its memory are still valid.
+//! - `start` chooses the offset at which a consumer starts in a queue.
+//! - `shared_filters` protects the messages of members that share queues but not filters.
+//! - `send_retries` distinguishes retries from new messages that reuse a message ID.
+//!
+//! No other module of this crate tests a client's protocol or language. A front end states the
+//! behaviour that it needs in the fields of a request or in `ClientOptions`. Request types that only
+//! remoting clients use are in the `raftmq-remoting` crate.
+
+pub(crate) mod reader;
+pub(crate) mod send_retries;
+pub(crate) mod shared_filters;
+pub(crate) mod start;
+
+pub use self::reader::{Epoch, Progress, Reader};
+pub use self::shared_filters::filter_conflicts;

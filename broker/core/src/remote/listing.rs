@@ -1,0 +1,71 @@
+//! Lists the clients that are connected to each node of the broker group.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::Destination;
+use crate::clients::listing::{ClientFilter, ClientPage};
+use crate::node::Node;
+use crate::request::{BrokerRequest, HandleError, Receiver, RequestContext, Resources};
+
+/// The timeout for a node to list its clients.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a node that the leader cannot reach.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A request for a page of the clients that are connected to the receiving node.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListClients(ClientFilter);
+
+#[tonic::async_trait]
+impl BrokerRequest for ListClients {
+    const NAME: &'static str = "list-local-clients";
+    const RECEIVER: Receiver = Receiver::AnyNode;
+    /// The page, or `None` if the node is stopping.
+    type Response = Option<ClientPage>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        Ok(node.list_local_clients(self.0.clone()).await)
+    }
+}
+
+impl Node {
+    async fn list_local_clients(&self, filter: ClientFilter) -> Option<ClientPage> {
+        let list = move |node: &Self| node.clients.list(&filter, |group| node.topics_of(group));
+        Box::pin(self.spawn_blocking(list)).await
+    }
+
+    /// Returns the topics in which a consumer group has offsets.
+    fn topics_of(&self, group: &str) -> Vec<String> {
+        let all: Vec<_> = {
+            let state = self.state.read();
+            let Some(group) = state.group(group) else { return Vec::new() };
+            state.consumer_states.ids_for_group(group.id()).collect()
+        };
+        self.state.flat_map_in_steps(&all, |state, ids| {
+            Some(state.topics.get(&ids.topic)?.record.name.clone())
+        })
+    }
+
+    /// Returns the ID of each member with the page of its clients that `filter` selects, or with
+    /// `None` if it does not respond.
+    pub async fn list_clients(&self, filter: ClientFilter) -> Vec<(u64, Option<ClientPage>)> {
+        let request = &ListClients(filter);
+        let pages = self.raft.members().into_iter().map(|member| async move {
+            if member.node_id == self.config.node_id {
+                return (member.node_id, self.list_local_clients(request.0.clone()).await);
+            }
+            let timeout = if member.unreachable { UNREACHABLE_TIMEOUT } else { LISTING_TIMEOUT };
+            let destination = Destination::member(self, &member.peer_address);
+            let page = self.call_peer(destination, request, timeout).await;
+            (member.node_id, page.ok().flatten())
+        });
+        join_all(pages).await
+    }
+}
