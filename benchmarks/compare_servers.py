@@ -183,7 +183,7 @@ class RaftMq(Server):
 
     def status(self, client):
         queues = json.loads(self.admin("topic", "describe", client.topic))["queues"]
-        leader = json.loads(self.admin("cluster", "status"))[0]["leader_id"]
+        leader = json.loads(self.admin("cluster", "status"))["leader_id"]
         return {"stored": sum(queue["message_count"] for queue in queues), "leader": str(leader)}
 
     def index_bytes(self):

@@ -228,8 +228,8 @@ def backups():
 
 def outage(server):
     def troubles():
-        status = json.loads(attempt("cluster", "status")[0] or "[]")
-        return " ".join(node["warnings"] for group in status for node in group["members"])
+        status = json.loads(attempt("cluster", "status")[0] or "{}")
+        return " ".join(node["status"]["warnings"] for node in status.get("members", []) if "status" in node)
 
     kill(server)
     load = POOL.submit(steady, "while the store is down", 4)

@@ -283,10 +283,10 @@ json() { python3 -c "import json, sys; it = json.loads(sys.stdin.readline()); pr
 k() { kubectl --namespace "$namespace" "$@"; }
 helm() { command "${HELM:-helm}" --namespace "$namespace" "$@"; }
 raftmq() { k exec admin -- raftmq "$@"; }
-leader() { raftmq cluster status --output json | json 'it[0]["leader_id"]'; }
+leader() { raftmq cluster status --output json | json 'it["leader_id"]'; }
 voters() {
     raftmq cluster status --output json |
-        json '*(m["node_id"] for m in it[0]["members"] if m["membership"] == "voter" and not m["warnings"])'
+        json '*(m["node_id"] for m in it["members"] if "status" in m and m["status"]["membership"] == "VOTER" and not m["status"]["warnings"])'
 }
 has_messages() {
     raftmq topic describe "$1" --broker-group "$2" --output json | json 'any(q["max_offset"] for q in it["queues"])' | grep True

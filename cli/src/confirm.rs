@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use crate::exit::{Exit, Failure};
 use crate::output::{self, Format, OutputArgs};
+use crate::response::ResponseJson;
 
 /// The `--execute` option of every destructive command.
 #[derive(Args, Clone, Copy, Debug, Default)]
@@ -40,6 +41,17 @@ impl ConfirmArgs {
         self.ask(question)
     }
 
+    /// Like [`Self::confirm`], for a preview that is an admin response.
+    pub fn confirm_response<M: prost::Name>(
+        self,
+        output: OutputArgs,
+        preview: &M,
+        text: String,
+        question: &str,
+    ) -> Result<(), Failure> {
+        self.confirm(output, &ResponseJson::new(preview), |_| text, question)
+    }
+
     /// Succeeds if the command may continue. The caller has already shown the preview.
     pub fn ask(self, question: &str) -> Result<(), Failure> {
         if self.execute {
@@ -60,28 +72,9 @@ impl ConfirmArgs {
     }
 }
 
-/// The broker groups that a preview does not include.
-#[derive(Default, Serialize)]
-pub struct MissingView(Vec<MissingItem>);
-
-#[derive(Serialize)]
-struct MissingItem {
-    name: String,
-    reason: String,
-}
-
-impl From<&[MissingBrokerGroup]> for MissingView {
-    fn from(missing: &[MissingBrokerGroup]) -> Self {
-        let item = |MissingBrokerGroup { name, reason }| MissingItem { name, reason };
-        Self(missing.iter().cloned().map(item).collect())
-    }
-}
-
-impl MissingView {
-    /// Returns one line for each broker group.
-    pub fn text(&self) -> String {
-        output::lines(self.0.iter().map(|MissingItem { name, reason }| {
-            format!("warning: these counts do not include broker group {name}: {reason}")
-        }))
-    }
+/// Returns one line for each broker group that a preview does not include.
+pub fn missing_text(missing: &[MissingBrokerGroup]) -> String {
+    output::lines(missing.iter().map(|MissingBrokerGroup { name, reason }| {
+        format!("warning: these counts do not include broker group {name}: {reason}")
+    }))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
-use std::{fmt, io, mem};
+use std::{fmt, io};
 
 use raftmq_client::{AdminError, RpcError, SendError, probe, remoting};
 use raftmq_proto::raftmq::MissingBrokerGroup;
@@ -76,11 +76,17 @@ pub fn record_missing(MissingBrokerGroup { name, reason }: MissingBrokerGroup) {
     MISSING.lock().unwrap_or_else(PoisonError::into_inner).insert(name, reason);
 }
 
+/// Returns the broker groups that [`record_missing`] has recorded.
+pub fn recorded_missing() -> Vec<MissingBrokerGroup> {
+    let recorded = MISSING.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    recorded.into_iter().map(|(name, reason)| MissingBrokerGroup { name, reason }).collect()
+}
+
 /// Fails like [`Failure::check_complete`] if [`record_missing`] has been called.
 pub fn check_missing() -> Result<(), Failure> {
-    let recorded = mem::take(&mut *MISSING.lock().unwrap_or_else(PoisonError::into_inner));
-    let missing = |(name, reason)| MissingBrokerGroup { name, reason };
-    Failure::check_complete(&recorded.into_iter().map(missing).collect::<Vec<_>>())
+    let missing = recorded_missing();
+    MISSING.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    Failure::check_complete(&missing)
 }
 
 /// A non-zero exit code.

@@ -11,6 +11,7 @@
 //! - `config` merges flags, environment variables and the TOML file into a server configuration.
 //! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
 //!   to standard error. `escaping` keeps the text that they quote from controlling the terminal.
+//! - `response` gives an admin response the JSON form that it has in the HTTP API.
 //! - `exit` defines `Failure`, the error type of every command, and the exit codes.
 //!
 //! Doc comments on clap types are the `--help` text.
@@ -38,6 +39,7 @@ mod recorder;
 mod reference_test;
 #[cfg(test)]
 mod repository;
+mod response;
 mod status;
 mod stop;
 mod systemd;

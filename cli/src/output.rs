@@ -22,6 +22,7 @@ use crate::escaping::escape_each_line;
 pub use crate::escaping::{escape, lines};
 use crate::exit::Failure;
 use crate::logging;
+use crate::response::ResponseJson;
 
 /// The `--help` heading for options that many commands share.
 pub const COMMON_OPTIONS: &str = "Common options";
@@ -59,6 +60,15 @@ impl OutputArgs {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         print(&self.render(value, text)?)
+    }
+
+    /// Prints an admin response as the HTTP API returns it, or as formatted by `text`.
+    pub fn print_response<M: prost::Name>(
+        self,
+        response: &M,
+        text: impl FnOnce(&M) -> String,
+    ) -> Result<(), Failure> {
+        self.print(&ResponseJson::new(response), |_| text(response))
     }
 
     /// Prints like `print`, but continues if the reader has closed standard output. Use it in

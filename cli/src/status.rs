@@ -9,10 +9,9 @@ use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    AbsentNode, BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ListBrokerGroupsRequest,
-    MissingBrokerGroup, QueueProgress,
+    AbsentNode, BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ConsumerLag,
+    ListBrokerGroupsRequest, MissingBrokerGroup,
 };
-use serde::Serialize;
 use tracing::warn;
 
 use crate::exit::{Exit, Failure};
@@ -233,72 +232,18 @@ pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
     format!("broker group {name} has no leader: {unreachable_nodes}, and {reason}")
 }
 
-/// The messages that a consumer group has not consumed yet.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct LagView {
-    /// The sum of `ready_count`, `inflight_count` and `held_count`.
-    pub lag_count: u64,
-    pub ready_count: u64,
-    pub inflight_count: u64,
-    /// The in-flight messages that have been delivered more than once.
-    pub retry_count: u64,
-    /// The deferred messages: those that were skipped for now, because an earlier message of their
-    /// message group is unconsumed or because they match only another consumer's filter.
-    pub held_count: u64,
-    /// The age of the oldest unconsumed message, in milliseconds.
-    pub lag_ms: u64,
-}
-
-impl From<&QueueProgress> for LagView {
-    fn from(queue: &QueueProgress) -> Self {
-        Self {
-            lag_count: queue.ready_count + queue.inflight_count + queue.held_count,
-            ready_count: queue.ready_count,
-            inflight_count: queue.inflight_count,
-            retry_count: queue.retry_count,
-            held_count: queue.held_count,
-            lag_ms: queue.lag_ms,
-        }
-    }
-}
-
-impl LagView {
-    /// Sums the lag over `queues`.
-    pub fn total(queues: &[QueueProgress]) -> Self {
-        queues.iter().map(Self::from).fold(Self::default(), Self::combine)
-    }
-
-    pub fn text(&self) -> String {
-        match self.lag_count {
-            0 => "no backlog".to_owned(),
-            count => format!(
-                "{} behind: {} ready, {} in flight ({} redelivered), {} deferred; \
-                 the oldest is {} old",
-                output::plural(count, "message"),
-                self.ready_count,
-                self.inflight_count,
-                self.retry_count,
-                self.held_count,
-                self.age()
-            ),
-        }
-    }
-
-    pub fn combine(self, other: Self) -> Self {
-        Self {
-            lag_count: self.lag_count + other.lag_count,
-            ready_count: self.ready_count + other.ready_count,
-            inflight_count: self.inflight_count + other.inflight_count,
-            retry_count: self.retry_count + other.retry_count,
-            held_count: self.held_count + other.held_count,
-            lag_ms: self.lag_ms.max(other.lag_ms),
-        }
-    }
-
-    pub fn age(&self) -> String {
-        match self.lag_count {
-            0 => "-".to_owned(),
-            _ => output::duration_ms(self.lag_ms),
-        }
+/// Summarizes the messages that a consumer group has not consumed yet.
+pub fn lag_text(lag: &ConsumerLag) -> String {
+    match lag.lag_count {
+        0 => "no backlog".to_owned(),
+        count => format!(
+            "{} behind: {} ready, {} in flight ({} redelivered), {} deferred; the oldest is {} old",
+            output::plural(count, "message"),
+            lag.ready_count,
+            lag.inflight_count,
+            lag.retry_count,
+            lag.held_count,
+            output::duration_ms(lag.lag_ms)
+        ),
     }
 }

@@ -6,6 +6,7 @@
 //! - [`ids`]: typed identifiers, and accessors that read them from the generated types.
 //! - [`remoting`]: the codecs of the RocketMQ remoting protocol.
 //! - [`framed`]: the protocol for appends, heartbeats and forwarded requests between nodes.
+//! - [`json`]: the JSON form of responses, for the HTTP API and the command line.
 //! - [`route`]: the topic routes that gRPC clients receive.
 //! - [`names`] and [`limits`]: the validation of names and field sizes.
 //! - [`signature`] and [`checksum`]: request signatures, and checksums of Raft messages.
@@ -21,6 +22,8 @@ mod client_key;
 pub mod codec;
 pub mod framed;
 pub mod ids;
+pub mod json;
+mod lag;
 pub mod limits;
 pub mod metric_help;
 pub mod missing_topics;

@@ -128,13 +128,11 @@ const deleteTopic = (name) => confirmDelete({
   },
 });
 
-const messageCount = (queue) => queue.message_count ?? queue.max_offset - queue.min_offset;
-
 function figures([{ queues, block_reason }, stats]) {
   const source = { BROKER: t('Broker default'), TOPIC: t('Set for this topic'), COMPACTED: t('Newest message per key') }[stats.retention_source];
   const [mostLagging] = stats.groups;
   return [block_reason && notice(block_reason, 'danger'), tiles([
-    { label: t('Messages'), value: number(queues.reduce((sum, queue) => sum + messageCount(queue), 0)), hint: t('Currently stored') },
+    { label: t('Messages'), value: number(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },
     { label: t('Produced'), value: rateValue(stats.sent_per_second), hint: t('Last 10 seconds') },
     { label: t('Consumed'), value: rateValue(stats.received_per_second), hint: t('By all consumer groups') },
     { label: t('Highest lag'), value: mostLagging ? number(mostLagging.lag_count) : NONE, hint: mostLagging?.lag_count > 0 && mostLagging.name, tone: mostLagging && lagTone(mostLagging) },
@@ -177,7 +175,7 @@ const queueTable = ([{ queues }]) => card({ title: t('Queues'), flush: true }, t
   pageSize: 16,
   columns: [
     { title: t('Queue'), cell: queueName, sort: queueName },
-    { title: t('Messages'), numeric: true, cell: (it) => number(messageCount(it)), sort: messageCount },
+    { title: t('Messages'), numeric: true, cell: (it) => number(it.message_count), sort: (it) => it.message_count },
     { title: t('First offset'), numeric: true, class: 'wide-only', cell: (it) => number(it.min_offset), sort: (it) => it.min_offset },
     { title: t('Next offset'), numeric: true, cell: (it) => number(it.max_offset), sort: (it) => it.max_offset },
   ],

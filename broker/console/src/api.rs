@@ -1,10 +1,8 @@
 //! The JSON API, which transcodes each route to a gRPC method.
 //!
 //! The request message is built from the path, the query and the body, matched by field name.
-//! Responses use the protobuf JSON mapping, with the field names of the `.proto` files and with
-//! 64-bit integers as numbers.
+//! [`raftmq_proto::json`] converts the response.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -16,15 +14,15 @@ use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use bytes::{Buf, BufMut, BytesMut};
 use futures::StreamExt;
-use prost::{Message, encoding};
-use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions};
+use prost::Message;
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor};
+use raftmq_proto::json;
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::raftmq::MissingBrokerGroup;
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::console_server::ConsoleServer;
 use raftmq_proto::route::{BROKER_GROUP_HEADER, missing_broker_groups};
 use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, hold_until_sent};
-use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Map, Value};
 use tonic::Status;
 use tonic::client::Grpc;
@@ -51,9 +49,6 @@ const ENCODED_BYTES_MAX: usize = 8 << 20;
 /// that received messages are never dropped.
 const MESSAGE_RESPONSES: [&str; 3] =
     ["PeekMessagesResponse", "FindMessagesResponse", "ReceiveResponse"];
-/// The field `notice` of a response in which `executed` is false.
-const PREVIEW_NOTICE: &str =
-    "This is only a preview, and nothing was changed. To apply it, repeat it with ?execute=true.";
 /// The methods of producers and consumers, which count in the request metrics. The permission of
 /// their routes is the name of the equivalent gRPC request.
 const CLIENT_METHODS: [&str; 4] = ["Send", "Receive", "Acknowledge", "RecallDelayed"];
@@ -202,7 +197,7 @@ impl Route {
         if response.len() <= INLINE_BYTES_MAX {
             return Ok((to_json(output, response, &missing)?, response_permit));
         }
-        response_permit.resize(json_capacity(&response));
+        response_permit.resize(json::expected_bytes(&response));
         let permit = response_permit.clone();
         let memory = node.memory.clone();
         let convert = move || {
@@ -350,81 +345,8 @@ fn to_json(
     response: Bytes,
     missing: &[MissingBrokerGroup],
 ) -> Result<Vec<u8>, Status> {
-    let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
-    let mut json = serde_json::Serializer::new(Vec::with_capacity(json_capacity(&response)));
-    let (rest, lists) = split_lists(&output, response).map_err(|error| internal(&error))?;
-    let mut fields =
-        serde_json::to_value(Encoded(output, rest)).map_err(|error| internal(&error))?;
-    if !missing.is_empty() {
-        let view = |MissingBrokerGroup { name, reason }: &MissingBrokerGroup| serde_json::json!({ "name": name, "reason": reason });
-        fields["missing_broker_groups"] = missing.iter().map(view).collect();
-    }
-    if fields.get("executed") == Some(&Value::Bool(false)) {
-        fields["notice"] = PREVIEW_NOTICE.into();
-    }
-    let mut write = || {
-        let mut object = json.serialize_map(None)?;
-        for (name, value) in fields.as_object().into_iter().flatten() {
-            match lists.get(name) {
-                Some(items) => object.serialize_entry(name, items)?,
-                None => object.serialize_entry(name, value)?,
-            }
-        }
-        object.end()
-    };
-    write().map_err(|error| internal(&error))?;
-    let mut json = json.into_inner();
-    json.shrink_to_fit();
-    Ok(json)
-}
-
-/// An encoded message that is decoded only while it is being serialized. A decoded message can be
-/// fifty times as large, so the items of a listing must not all be decoded at once.
-struct Encoded(MessageDescriptor, Bytes);
-
-impl Serialize for Encoded {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let options = SerializeOptions::new()
-            .stringify_64_bit_integers(false)
-            .use_proto_field_name(true)
-            .skip_default_fields(false);
-        let message = DynamicMessage::decode(self.0.clone(), self.1.clone());
-        message.map_err(serde::ser::Error::custom)?.serialize_with_options(serializer, &options)
-    }
-}
-
-/// The items of repeated message fields, by the name of the field.
-type Lists = BTreeMap<String, Vec<Encoded>>;
-
-/// Removes the repeated message fields from an encoded message. Returns the rest and their items.
-fn split_lists(
-    message: &MessageDescriptor,
-    mut encoded: Bytes,
-) -> Result<(Bytes, Lists), prost::DecodeError> {
-    let mut rest = Vec::new();
-    let mut lists = Lists::new();
-    while !encoded.is_empty() {
-        let start = encoded.clone();
-        let context = encoding::DecodeContext::default();
-        let (number, wire_type) = encoding::decode_key(&mut encoded)?;
-        if let Some(field) = message.get_field(number).filter(|field| field.is_list())
-            && let Kind::Message(kind) = field.kind()
-        {
-            let mut item = Bytes::new();
-            encoding::bytes::merge(wire_type, &mut item, &mut encoded, context)?;
-            lists.entry(field.name().to_owned()).or_default().push(Encoded(kind, item));
-        } else {
-            encoding::skip_field(wire_type, number, &mut encoded, context)?;
-            rest.extend_from_slice(&start[..start.len() - encoded.len()]);
-        }
-    }
-    Ok((rest.into(), lists))
-}
-
-/// Returns the expected size in bytes of the JSON form of `response`. Base64 adds a third to each
-/// message body, and the rest is for field names.
-fn json_capacity(response: &[u8]) -> usize {
-    response.len() * 3 / 2
+    json::from_response(output, response, missing)
+        .map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Calls a gRPC service in process.

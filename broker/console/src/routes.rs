@@ -1,13 +1,11 @@
 //! The rows from which the router of the HTTP port is built, and the table that maps each route of
 //! the JSON API to a gRPC method and a permission.
 
-use std::sync::LazyLock;
-
 use axum::Router;
 use axum::handler::Handler;
 use axum::http::Method;
 use axum::routing::{MethodRouter, on};
-use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
+use prost_reflect::{MessageDescriptor, MethodDescriptor};
 
 /// A route of the HTTP port, whose handler needs the state `S`. Routers are built only from tables
 /// of these, so that tests can enumerate everything that the port serves.
@@ -110,14 +108,11 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("POST", "/v1/users/{user}/policies", "Admin/UpdatePolicies", "update_policies"),
 ];
 
-static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(raftmq_proto::DESCRIPTORS).expect("the embedded descriptors are valid")
-});
-
 /// Returns the descriptor of a method such as `Admin/ListUsers`. Panics if it does not exist.
 pub(super) fn method(name: &str) -> MethodDescriptor {
     let (service, method) = name.split_once('/').expect("the name has the form Service/Method");
-    let service = DESCRIPTORS.get_service_by_name(&format!("raftmq.v1.{service}"));
+    let service =
+        raftmq_proto::json::descriptors().get_service_by_name(&format!("raftmq.v1.{service}"));
     let found = service.and_then(|service| service.methods().find(|found| found.name() == method));
     found.expect("every route refers to an existing method")
 }

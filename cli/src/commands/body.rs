@@ -4,7 +4,17 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftmq_client::Delivery;
+use raftmq_proto::raftmq::PeekMessagesResponse;
+use raftmq_proto::v2::Message;
 use serde::Serialize;
+
+/// Formats each message of `peeked` with `text`, which also gets the message's broker group. That
+/// is empty if the request covered only one.
+pub fn peeked_text(peeked: &PeekMessagesResponse, text: fn(&str, &Message) -> String) -> String {
+    let broker_groups =
+        peeked.broker_groups.iter().map(String::as_str).chain(std::iter::repeat(""));
+    broker_groups.zip(&peeked.messages).map(|(name, message)| text(name, message)).collect()
+}
 
 /// The body of a message, with its tag, keys and properties.
 #[derive(Serialize)]

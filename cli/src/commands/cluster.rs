@@ -12,10 +12,10 @@ use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    AddNodeRequest, ClusterStatusRequest, ClusterStatusResponse, RemoveNodeRequest,
-    TransferLeaderCommand, TriggerSnapshotRequest,
+    AddNodeRequest, AddNodeResponse, ClusterStatusRequest, ClusterStatusResponse,
+    RemoveNodeRequest, RemoveNodeResponse, TransferLeaderCommand, TransferLeaderResult,
+    TriggerSnapshotRequest, TriggerSnapshotResponse,
 };
-use serde_json::json;
 
 use super::AdminCommand;
 use crate::confirm::ConfirmArgs;
@@ -23,6 +23,7 @@ use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
 use crate::parse;
 use crate::progress::Progress;
+use crate::response::ResponseJson;
 use crate::status::{leader, statuses};
 
 pub const AFTER_HELP: &str = "\
@@ -151,11 +152,12 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
     ) {
         admin = admin.for_one_broker_group().await?;
     }
-    let report = |mut result: serde_json::Value, text: String| {
-        result["broker_group"] = json!(admin.broker_group());
-        output.print(&result, |_| match admin.broker_group() {
-            Some(name) => format!("broker group {name}: {text}"),
-            None => text,
+    let report = |json: ResponseJson, text: String| {
+        output.print(&json.with("broker_group", admin.broker_group()), |_| {
+            match admin.broker_group() {
+                Some(name) => format!("broker group {name}: {text}"),
+                None => text,
+            }
         })
     };
     match args.command {
@@ -166,34 +168,34 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
                 from_node_id: from.unwrap_or_default(),
                 is_stopping: false,
             };
-            let leader_id = admin.call(request, AdminClient::transfer_leader).await?.leader_id;
-            report(json!({ "leader_id": leader_id }), format!("node {leader_id} leads"))
+            let result = admin.call(request, AdminClient::transfer_leader).await?;
+            report(ResponseJson::new(&result), format!("node {} leads", result.leader_id))
         }
         ClusterCommand::DrainNode { node_id, wait, wait_for_clients } => {
-            drain_node(&admin, output, node_id, wait, wait_for_clients).await?;
+            let result = drain_node(&admin, output, node_id, wait, wait_for_clients).await?;
             let text = format!("node {node_id} is drained and can be stopped");
-            report(json!({ "drained_node_id": node_id }), text)
+            report(ResponseJson::new(&result).with("node_id", node_id), text)
         }
         ClusterCommand::AddNode { peer_address } => {
-            let node_id = add(&admin, output, peer_address, 0).await?;
-            let added = json!({ "added_node_id": node_id, "removed_node_id": null });
-            report(added, format!("node {node_id} is a voter"))
+            let added = add(&admin, output, peer_address, 0).await?;
+            report(ResponseJson::new(&added), format!("node {} is a voter", added.node_id))
         }
         ClusterCommand::ReplaceNode { node_id: old, peer_address } => {
-            let node_id = add(&admin, output, peer_address, old).await?;
-            let changed = json!({ "added_node_id": node_id, "removed_node_id": old });
-            report(changed, format!("node {node_id} has replaced node {old}"))
+            let added = add(&admin, output, peer_address, old).await?;
+            let text = format!("node {} has replaced node {old}", added.node_id);
+            report(ResponseJson::new(&added), text)
         }
         ClusterCommand::RemoveNode { node_id, confirm } => {
-            remove(&admin, output, node_id, confirm).await?;
-            let removed = json!({ "added_node_id": null, "removed_node_id": node_id });
-            report(removed, format!("node {node_id} is no longer a member: stop its process"))
+            let removed = remove(&admin, output, node_id, confirm).await?;
+            let text = format!("node {node_id} is no longer a member: stop its process");
+            report(ResponseJson::new(&removed).with("node_id", node_id), text)
         }
         ClusterCommand::DrainBrokerGroup(args) => drain_group::run(args, &admin, output).await,
         ClusterCommand::Snapshot { node } => {
-            let (node_id, index) = snapshot(&admin, node).await?;
+            let (node_id, built) = snapshot(&admin, node).await?;
+            let index = built.snapshot_index;
             let text = format!("node {node_id} built a snapshot up to log index {index}");
-            report(json!({ "node_id": node_id, "snapshot_index": index }), text)
+            report(ResponseJson::new(&built).with("node_id", node_id), text)
         }
         ClusterCommand::Recover(args) => Box::pin(recover::run(args, output)).await,
         ClusterCommand::Losses => losses::list(&admin, output).await,
@@ -202,8 +204,11 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
 }
 
 /// Builds a snapshot on the node `only`, or on the first that responds. Returns the node's ID and
-/// the snapshot's log index.
-async fn snapshot(admin: &Admin, only: Option<u64>) -> Result<(u64, u64), Failure> {
+/// its response.
+async fn snapshot(
+    admin: &Admin,
+    only: Option<u64>,
+) -> Result<(u64, TriggerSnapshotResponse), Failure> {
     let name = admin.broker_group().unwrap_or_default();
     let wanted = only.map_or("node".to_owned(), |node_id| format!("node {node_id}"));
     let mut failure =
@@ -214,7 +219,7 @@ async fn snapshot(admin: &Admin, only: Option<u64>) -> Result<(u64, u64), Failur
             continue;
         }
         match client.call(TriggerSnapshotRequest {}, AdminClient::trigger_snapshot).await {
-            Ok(built) => return Ok((node_id, built.snapshot_index)),
+            Ok(built) => return Ok((node_id, built)),
             Err(error @ (AdminError::Unreachable(_) | AdminError::Unavailable(_))) => {
                 failure = error.into();
             }
@@ -225,14 +230,14 @@ async fn snapshot(admin: &Admin, only: Option<u64>) -> Result<(u64, u64), Failur
 }
 
 /// Transfers leadership away from a node, then waits until it can stop safely and has been absent
-/// from routes for `wait_for_clients`.
+/// from routes for `wait_for_clients`. Returns the leader at that time.
 async fn drain_node(
     admin: &Admin,
     output: OutputArgs,
     node_id: u64,
     wait: Duration,
     wait_for_clients: Duration,
-) -> Result<(), Failure> {
+) -> Result<TransferLeaderResult, Failure> {
     let started_at = Instant::now();
     let mut leader_seen_at = started_at;
     // The first and the latest time at which the leader permitted the stop. If renewals pause for
@@ -287,7 +292,7 @@ async fn drain_node(
             // Two cases need no wait for clients: a non-voter (`!may_stop` here) is not in the
             // routes, and the clients of a single-node group have nowhere to move.
             if remaining.is_zero() || !may_stop || broker_group.members.len() == 1 {
-                return Ok(());
+                return Ok(TransferLeaderResult { leader_id: broker_group.leader_id });
             }
             progress
                 .show(since.elapsed().as_secs(), "waiting for clients to move to the other nodes");
@@ -336,19 +341,19 @@ fn stop_blockers(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<Stri
     blockers.collect()
 }
 
-/// Adds a node, waits until it is a voter, and returns its id.
+/// Adds a node, waits until it is a voter, and returns the last response.
 async fn add(
     admin: &Admin,
     output: OutputArgs,
     peer_address: String,
     replaced_node_id: u64,
-) -> Result<u64, Failure> {
+) -> Result<AddNodeResponse, Failure> {
     let mut request = AddNodeRequest { peer_address, replaced_node_id, has_begun: false };
     let mut progress = Progress::new(output, 100);
     let mut last_response_at = None;
     loop {
         match admin.call(request.clone(), AdminClient::add_node).await {
-            Ok(added) if added.done => return Ok(added.node_id),
+            Ok(added) if added.done => return Ok(added),
             Ok(added) => {
                 last_response_at = Some(Instant::now());
                 let lag_percent = 100 * added.lag_entries / added.log_entries.max(1);
@@ -363,32 +368,35 @@ async fn add(
     }
 }
 
-/// Removes a node and waits until it is no longer a member.
+/// Removes a node and waits until it is no longer a member. Returns the last response.
 async fn remove(
     admin: &Admin,
     output: OutputArgs,
     node_id: u64,
     confirm: ConfirmArgs,
-) -> Result<(), Failure> {
+) -> Result<RemoveNodeResponse, Failure> {
     let request = |execute| RemoveNodeRequest { node_id, execute };
     if !confirm.execute {
-        let remaining =
-            admin.call(request(false), AdminClient::remove_node).await?.remaining_node_ids;
-        let preview = json!({ "executed": false, "remaining_node_ids": remaining });
-        let remaining: Vec<_> = remaining.iter().map(u64::to_string).collect();
+        let preview = admin.call(request(false), AdminClient::remove_node).await?;
+        let remaining: Vec<_> = preview.remaining_node_ids.iter().map(u64::to_string).collect();
         let text = format!(
             "node {node_id} would leave the broker group permanently; nodes that keep a copy of the \
              data: {}",
             if remaining.is_empty() { "none".to_owned() } else { remaining.join(", ") }
         );
-        confirm.confirm(output, &preview, |_| text, &format!("Remove node {node_id}?"))?;
+        confirm.confirm_response(output, &preview, text, &format!("Remove node {node_id}?"))?;
     }
     let mut progress = Progress::new(output, 1);
+    // The node may leave without any response, if the outcome of the first request is unknown.
+    let mut removed = RemoveNodeResponse { executed: true, ..Default::default() };
     let mut last_response_at = None;
     loop {
         match admin.call(request(true), AdminClient::remove_node).await {
-            Ok(_) => last_response_at = Some(Instant::now()),
-            Err(error) if error.is_not_found() && last_response_at.is_some() => return Ok(()),
+            Ok(response) => {
+                removed = response;
+                last_response_at = Some(Instant::now());
+            }
+            Err(error) if error.is_not_found() && last_response_at.is_some() => return Ok(removed),
             Err(error) => tolerate_transient(error, &mut last_response_at)?,
         }
         progress.show(0, &format!("waiting for node {node_id} to leave"));

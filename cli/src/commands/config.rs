@@ -12,12 +12,12 @@ use raftmq_proto::raftmq::{
     ChangeSettingRequest, ClusterStatusRequest, ListSettingsRequest, ListSettingsResponse,
     MemberStatus, Setting,
 };
-use serde::Serialize;
 
 use super::AdminCommand;
 use crate::exit::{Exit, Failure};
 use crate::output;
 use crate::output::Table;
+use crate::response::ResponseJson;
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -53,17 +53,32 @@ pub enum ConfigCommand {
     },
 }
 
+/// A node's id with its settings, or with the reason why it is unreachable.
+type NodeSettings = (u64, Result<ListSettingsResponse, String>);
+
 pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin().for_one_broker_group().await?;
     let output = args.output;
+    let broker_group = admin.broker_group().unwrap_or_default();
+    let of_node = |json: ResponseJson, node_id: u64| {
+        json.with("broker_group", broker_group).with("node_id", node_id)
+    };
     match args.command {
         ConfigCommand::Show { node } => {
             let members = members(&admin, node).await?;
             let nodes = join_all(members.iter().map(|member| settings(&admin, member))).await;
-            output.print(&nodes[..], titled_text)
+            let json = nodes.iter().map(|(node_id, listed)| match listed {
+                Ok(listed) => of_node(ResponseJson::new(listed), *node_id),
+                Err(reason) => {
+                    of_node(ResponseJson::new(&ListSettingsResponse::default()), *node_id)
+                        .with("unreachable", reason.as_str())
+                }
+            });
+            output.print(&json.collect::<Vec<_>>(), |_| titled_text(broker_group, &nodes))
         }
         ConfigCommand::Set { key, value, node } => {
-            let mut nodes = Vec::new();
+            let mut nodes: Vec<NodeSettings> = Vec::new();
+            let mut json = Vec::new();
             for MemberStatus { node_id, unreachable, .. } in members(&admin, node).await? {
                 if !unreachable.is_empty() {
                     let text = format!("node {node_id} is unreachable: {unreachable}");
@@ -81,11 +96,11 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
                 let value = value.clone();
                 let request = ChangeSettingRequest { node_id, key, value };
                 let changed = admin.call(request, AdminClient::change_setting).await?;
-                let broker_group = broker_group(&admin);
-                let settings = vec![changed.into()];
-                nodes.push(NodeView { broker_group, node_id, settings, problem: None });
+                json.push(of_node(ResponseJson::new(&changed), node_id));
+                let listed = ListSettingsResponse { settings: vec![changed], ..Default::default() };
+                nodes.push((node_id, Ok(listed)));
             }
-            output.print(&nodes[..], titled_text)
+            output.print(&json, |_| titled_text(broker_group, &nodes))
         }
     }
 }
@@ -104,7 +119,7 @@ async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, 
     Ok(members)
 }
 
-async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
+async fn settings(admin: &Admin, member: &MemberStatus) -> NodeSettings {
     let node_id = member.node_id;
     let response = if member.unreachable.is_empty() {
         let listed = admin.call(ListSettingsRequest { node_id }, AdminClient::list_settings).await;
@@ -112,77 +127,52 @@ async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
     } else {
         Err(member.unreachable.clone())
     };
-    let (settings, problem) = match response {
-        Ok(ListSettingsResponse { settings, restart_problem }) => {
-            let problem = format!("node {node_id} would fail to restart: {restart_problem}");
-            (settings, Some(problem).filter(|_| !restart_problem.is_empty()))
-        }
-        Err(reason) => (Vec::new(), Some(format!("node {node_id} is unreachable: {reason}"))),
-    };
-    let settings = settings.into_iter().map(SettingView::from).collect();
-    NodeView { broker_group: broker_group(admin), node_id, settings, problem }
+    (node_id, response)
 }
 
-fn broker_group(admin: &Admin) -> String {
-    admin.broker_group().unwrap_or_default().to_owned()
-}
-
-#[derive(Serialize)]
-struct NodeView {
-    broker_group: String,
-    node_id: u64,
-    settings: Vec<SettingView>,
-    /// The reason why the node is unreachable or would fail to restart.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    problem: Option<String>,
-}
-
-#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
-struct SettingView {
-    key: String,
-    value: String,
-    /// One of `default`, `file`, `variable`, `flag` or `run time`.
-    source: &'static str,
-    /// The value after a restart, or `None` if it would not change.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    after_restart: Option<String>,
-}
-
-impl From<Setting> for SettingView {
-    fn from(setting: Setting) -> Self {
-        let source = match setting.source() {
-            Source::Default => "default",
-            Source::File => "file",
-            Source::Variable => "variable",
-            Source::Flag => "flag",
-            Source::RunTime => "run time",
-        };
-        let Setting { key, value, after_restart, .. } = setting;
-        Self { key, value, source, after_restart }
+fn source_name(source: Source) -> &'static str {
+    match source {
+        Source::Default => "default",
+        Source::File => "file",
+        Source::Variable => "variable",
+        Source::Flag => "flag",
+        Source::RunTime => "run time",
     }
 }
 
-fn titled_text(nodes: &[NodeView]) -> String {
-    let title = nodes.first().map(|node| format!("broker group {}", node.broker_group));
-    output::lines(title) + &list_text(nodes)
+fn titled_text(broker_group: &str, nodes: &[NodeSettings]) -> String {
+    output::lines([format!("broker group {broker_group}")]) + &list_text(nodes)
 }
 
 /// Formats the settings as a table in which nodes with the same value share a row.
-fn list_text(nodes: &[NodeView]) -> String {
-    let mut settings: BTreeMap<&SettingView, Vec<String>> = BTreeMap::new();
-    for node in nodes {
-        for setting in &node.settings {
-            settings.entry(setting).or_default().push(node.node_id.to_string());
+fn list_text(nodes: &[NodeSettings]) -> String {
+    let mut rows: BTreeMap<_, (&Setting, Vec<String>)> = BTreeMap::new();
+    let mut problems = Vec::new();
+    for (node_id, listed) in nodes {
+        let ListSettingsResponse { settings, restart_problem } = match listed {
+            Ok(listed) => listed,
+            Err(reason) => {
+                problems.push(format!("node {node_id} is unreachable: {reason}"));
+                continue;
+            }
+        };
+        if !restart_problem.is_empty() {
+            problems.push(format!("node {node_id} would fail to restart: {restart_problem}"));
+        }
+        for setting in settings {
+            let source = source_name(setting.source());
+            let key = (&setting.key, &setting.value, source, &setting.after_restart);
+            let (_, node_ids) = rows.entry(key).or_insert((setting, Vec::new()));
+            node_ids.push(node_id.to_string());
         }
     }
-    let rows: Vec<_> = settings.into_iter().collect();
+    let rows: Vec<_> = rows.into_values().collect();
     let table = Table::new(&rows)
         .column("SETTING", |(setting, _)| &setting.key)
         .column("NODES", |(_, nodes)| nodes.join(","))
         .column("VALUE", |(setting, _)| &setting.value)
-        .column("FROM", |(setting, _)| setting.source)
+        .column("FROM", |(setting, _)| source_name(setting.source()))
         .column("AFTER A RESTART", |(setting, _)| setting.after_restart.as_deref().unwrap_or(""));
-    let problems = nodes.iter().filter_map(|node| node.problem.as_deref());
     match output::lines(problems) {
         problems if problems.is_empty() => table.to_string(),
         problems => format!("{table}\n{problems}"),
@@ -195,15 +185,16 @@ mod tests {
 
     #[test]
     fn nodes_with_equal_settings_are_printed_on_one_line() {
-        let node = |node_id, flush: &str| {
-            let setting = |key: &str, value: &str, after: Option<&str>| SettingView {
+        let node = |node_id, flush: &str| -> NodeSettings {
+            let setting = |key: &str, value: &str, after: Option<&str>| Setting {
                 key: key.to_owned(),
                 value: value.to_owned(),
-                source: "file",
+                source: Source::File.into(),
                 after_restart: after.map(str::to_owned),
+                ..Setting::default()
             };
             let settings = vec![setting("group", "a", None), setting("flush", flush, Some("sync"))];
-            NodeView { broker_group: String::new(), node_id, settings, problem: None }
+            (node_id, Ok(ListSettingsResponse { settings, ..Default::default() }))
         };
         let text = list_text(&[node(1, "async"), node(2, "sync"), node(3, "async")]);
         let expected = [

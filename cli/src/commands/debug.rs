@@ -125,12 +125,9 @@ impl Bundle {
                 return Ok(());
             }
         };
-        let view = cluster_status::cluster_view(admin, &overview).await;
-        if let (Some(name), []) = (admin.broker_group(), &view[..]) {
-            return Err(crate::status::unknown_broker_group(name, &overview));
-        }
-        self.add("status.txt", &cluster_status::text(&view));
-        self.add_json("status.json", &view)?;
+        cluster_status::check_selection(admin, &overview)?;
+        self.add("status.txt", &cluster_status::text(admin, &overview).await);
+        self.add_json("status.json", &cluster_status::json(&overview))?;
         for missing in &overview.missing {
             self.missing.push(format!("broker group {}: {}", missing.name, missing.reason));
         }

@@ -8,7 +8,6 @@ use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{DeadLetterQueueStatus, DeadLettersRequest, ListDeadLettersRequest};
-use serde::Serialize;
 
 use self::sweep::SweepAction;
 use super::AdminCommand;
@@ -47,8 +46,7 @@ pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
         DlqCommand::List => {
             let request = ListDeadLettersRequest {};
             let listed = admin.call(request, AdminClient::list_dead_letters).await?;
-            let queues: Vec<_> = listed.queues.into_iter().map(QueueView::from).collect();
-            output.print(&queues[..], list_text)?;
+            output.print_response(&listed, |listed| list_text(&listed.queues))?;
             Failure::check_complete(&listed.missing_broker_groups)
         }
         DlqCommand::Peek(peek) => peek::run(peek, &admin, output).await,
@@ -64,32 +62,11 @@ async fn check_group(admin: &Admin, group: &str) -> Result<(), AdminError> {
     admin.call(request, AdminClient::purge_dead_letters).await.map(drop)
 }
 
-#[derive(Serialize)]
-struct QueueView {
-    group: String,
-    topic: String,
-    count: u64,
-    oldest: String,
-    newest: String,
-}
-
-impl From<DeadLetterQueueStatus> for QueueView {
-    fn from(queue: DeadLetterQueueStatus) -> Self {
-        Self {
-            group: queue.group,
-            topic: queue.topic,
-            count: queue.count,
-            oldest: output::time_ms(queue.oldest_stored_ms),
-            newest: output::time_ms(queue.newest_stored_ms),
-        }
-    }
-}
-
-fn list_text(queues: &[QueueView]) -> String {
+fn list_text(queues: &[DeadLetterQueueStatus]) -> String {
     Table::new(queues)
         .column("GROUP", |queue| &queue.group)
         .column(">DEAD LETTERS", |queue| queue.count)
-        .column("OLDEST", |queue| &queue.oldest)
-        .column("NEWEST", |queue| &queue.newest)
+        .column("OLDEST", |queue| output::time_ms(queue.oldest_stored_ms))
+        .column("NEWEST", |queue| output::time_ms(queue.newest_stored_ms))
         .text_or("no group has dead letters")
 }

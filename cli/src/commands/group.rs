@@ -3,23 +3,20 @@
 mod create;
 mod describe;
 mod reset;
+mod settings;
 
 use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Subcommand};
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{
-    Backoff, ConsumerGroup, DeleteGroupRequest, GroupSettings, ListGroupsRequest, Start,
+    Backoff, DeleteGroupRequest, GroupSettings, ListGroupsRequest, ListGroupsResponse,
     UpdateGroupRequest,
 };
-use serde::Serialize;
-use serde_json::json;
 
-use self::create::BackoffView;
 pub use self::create::{ATTEMPTS_DEFAULT, parse_backoff_update};
-use super::impact::ImpactView;
-use super::{AdminCommand, ReadArgs, messages_per_second};
+use self::settings::{backoff_text, order_text, start_text};
+use super::{AdminCommand, ReadArgs, impact, messages_per_second};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output;
@@ -129,16 +126,17 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                 }),
             };
             let group = admin.call(request, AdminClient::update_group).await?;
-            output.print(&GroupView::from(group), |group| {
+            output.print_response(&group, |group| {
                 let name = &group.name;
-                let attempts = group.max_attempts;
-                let state = if group.paused { "is paused; once resumed, it" } else { "now" };
+                let settings = group.settings();
+                let attempts = settings.max_attempts();
+                let state = if settings.paused() { "is paused; once resumed, it" } else { "now" };
                 format!(
                     "consumer group {name} {state} receives {}, with at most {} \
                      per message, backoff {}",
-                    messages_per_second(group.receive_rate_max),
+                    messages_per_second(settings.receive_rate_max()),
                     crate::output::plural(attempts, "attempt"),
-                    group.backoff()
+                    backoff_text(settings.backoff.as_ref())
                 )
             })
         }
@@ -146,14 +144,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             let request = ListGroupsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, AdminClient::list_groups).await?;
-            let lags = listed.lags.into_iter().map(|lag| (lag.group, lag.lag_count));
-            let lags: BTreeMap<_, _> = lags.collect();
-            let view = |group: ConsumerGroup| ListedView {
-                lag_count: lags.get(&group.name).copied().unwrap_or(0),
-                group: group.into(),
-            };
-            let groups: Vec<_> = listed.groups.into_iter().map(view).collect();
-            output.print(&groups[..], list_text)?;
+            output.print_response(&listed, list_text)?;
             Failure::check_complete(&listed.missing_broker_groups)
         }
         GroupCommand::Describe { name, read } => describe::run(name, read, &admin, output).await,
@@ -162,93 +153,27 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
             let request = |execute| DeleteGroupRequest { name: name.clone(), execute };
             if !confirm.execute {
                 let preview = admin.call(request(false), AdminClient::delete_group).await?;
-                let view = ImpactView::new(preview.impact, &preview.missing_broker_groups);
+                let lost = preview.impact.clone().unwrap_or_default();
                 let summary = format!("consumer group {name} would lose its offsets and retries");
                 let question = format!("Delete consumer group {name}?");
-                confirm.confirm(output, &view, |view| view.text(&summary), &question)?;
+                let text = impact::text(&summary, &lost, &preview.missing_broker_groups);
+                confirm.confirm_response(output, &preview, text, &question)?;
             }
-            admin.call(request(true), AdminClient::delete_group).await?;
-            output
-                .print(&json!({ "deleted": name }), |_| format!("consumer group {name} is deleted"))
+            let deleted = admin.call(request(true), AdminClient::delete_group).await?;
+            output.print_response(&deleted, |_| format!("consumer group {name} is deleted"))
         }
     }
 }
 
-#[derive(Serialize)]
-struct ListedView {
-    #[serde(flatten)]
-    group: GroupView,
-    /// The number of unconsumed messages in all topics.
-    lag_count: u64,
-}
-
-#[derive(Serialize)]
-struct GroupView {
-    name: String,
-    max_attempts: u32,
-    fifo: bool,
-    paused: bool,
-    /// The start position: `earliest`, `latest` or a timestamp.
-    start: String,
-    /// The retry backoff, or `None` if the group uses the default delays.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    backoff: Option<BackoffView>,
-    /// The receive rate limit in messages per second, or 0 for no limit.
-    receive_rate_max: u32,
-    lite_subscriptions_max: u32,
-    lite_exclusive: bool,
-    keep_locks: bool,
-    broadcasting: bool,
-    created: String,
-}
-
-impl From<ConsumerGroup> for GroupView {
-    fn from(group: ConsumerGroup) -> Self {
-        let settings = group.settings.unwrap_or_default();
-        Self {
-            name: group.name,
-            max_attempts: settings.max_attempts(),
-            fifo: settings.fifo(),
-            paused: settings.paused(),
-            start: position_text(settings.start.unwrap_or_default()),
-            backoff: settings.backoff.clone().map(BackoffView::from),
-            receive_rate_max: settings.receive_rate_max(),
-            lite_subscriptions_max: settings.lite_subscriptions_max(),
-            lite_exclusive: settings.lite_exclusive(),
-            keep_locks: settings.keep_locks(),
-            broadcasting: !settings.broadcasting_disabled(),
-            created: output::time_ms(group.created_ms),
-        }
-    }
-}
-
-impl GroupView {
-    fn order(&self) -> &'static str {
-        if self.fifo { "fifo" } else { "concurrent" }
-    }
-
-    fn backoff(&self) -> String {
-        self.backoff.as_ref().map_or("default".to_owned(), BackoffView::text)
-    }
-}
-
-/// Formats a start position in the syntax of `--start`.
-fn position_text(start: Start) -> String {
-    match start.kind() {
-        Kind::Earliest => "earliest".to_owned(),
-        Kind::Latest => "latest".to_owned(),
-        Kind::Timestamp => output::time_ms(start.timestamp_ms),
-    }
-}
-
-fn list_text(groups: &[ListedView]) -> String {
-    Table::new(groups)
-        .column("NAME", |row| &row.group.name)
-        .column(">LAG", |row| row.lag_count)
-        .column(">MAX ATTEMPTS", |row| row.group.max_attempts)
-        .column("ORDER", |row| row.group.order())
-        .column("START", |row| &row.group.start)
-        .column("PAUSED", |row| if row.group.paused { "yes" } else { "no" })
-        .column("CREATED", |row| &row.group.created)
+fn list_text(listed: &ListGroupsResponse) -> String {
+    let lags: BTreeMap<_, _> = listed.lags.iter().map(|lag| (&lag.group, lag.lag_count)).collect();
+    Table::new(&listed.groups)
+        .column("NAME", |group| &group.name)
+        .column(">LAG", |group| lags.get(&group.name).copied().unwrap_or(0))
+        .column(">MAX ATTEMPTS", |group| group.settings().max_attempts())
+        .column("ORDER", |group| order_text(group.settings()))
+        .column("START", |group| start_text(group.settings()))
+        .column("PAUSED", |group| if group.settings().paused() { "yes" } else { "no" })
+        .column("CREATED", |group| output::time_ms(group.created_ms))
         .text_or("no consumer groups yet; create one with `raftmq group create NAME`")
 }

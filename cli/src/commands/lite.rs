@@ -6,7 +6,6 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     ListLiteTopicsRequest, ListLiteTopicsResponse, LiteTopic, LiteTopicGroup,
 };
-use serde::Serialize;
 
 use super::{AdminCommand, ReadArgs};
 use crate::exit::Failure;
@@ -47,87 +46,16 @@ pub async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
         local: read.local,
     };
     let admin = read.scoped_admin(&admin).await?;
-    let mut listed = admin.call(request, AdminClient::list_lite_topics).await?;
-    let missing = std::mem::take(&mut listed.missing_broker_groups);
-    output.print(&PageView::new(topic, listed), text)?;
-    Failure::check_complete(&missing)
+    let listed = admin.call(request, AdminClient::list_lite_topics).await?;
+    output.print_response(&listed, |page| text(&topic, page))?;
+    Failure::check_complete(&listed.missing_broker_groups)
 }
 
-#[derive(Serialize)]
-struct PageView {
-    topic: String,
-    /// The number of lite topics across all pages.
-    total_count: u64,
-    lite_topics: Vec<LiteTopicView>,
-    /// The first name on the next page, or empty on the last page.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    next_name: String,
-}
-
-#[derive(Serialize)]
-struct LiteTopicView {
-    /// The lite topic's broker group, or empty if the cluster has only one.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    broker_group: String,
-    name: String,
-    min_offset: u64,
-    max_offset: u64,
-    last_used: String,
-    groups: Vec<GroupView>,
-}
-
-#[derive(Serialize)]
-struct GroupView {
-    group: String,
-    next_offset: u64,
-    commit_offset: u64,
-    inflight_count: u64,
-    lag_count: u64,
-    subscriber_count: u64,
-    /// A sample of the subscribers' client ids.
-    client_ids: Vec<String>,
-}
-
-impl PageView {
-    fn new(topic: String, listed: ListLiteTopicsResponse) -> Self {
-        Self {
-            topic,
-            total_count: listed.total_count,
-            lite_topics: listed.lite_topics.into_iter().map(LiteTopicView::from).collect(),
-            next_name: listed.next_name,
-        }
-    }
-}
-
-impl From<LiteTopic> for LiteTopicView {
-    fn from(lite: LiteTopic) -> Self {
-        let group = |group: LiteTopicGroup| GroupView {
-            group: group.group,
-            next_offset: group.next_offset,
-            commit_offset: group.commit_offset,
-            inflight_count: group.inflight_count,
-            lag_count: lite.max_offset.saturating_sub(group.next_offset) + group.inflight_count,
-            subscriber_count: group.subscriber_count,
-            client_ids: group.client_ids,
-        };
-        Self {
-            broker_group: lite.broker_group,
-            name: lite.name,
-            min_offset: lite.min_offset,
-            max_offset: lite.max_offset,
-            last_used: output::time_ms(lite.touched_ms),
-            groups: lite.groups.into_iter().map(group).collect(),
-        }
-    }
-}
-
-impl GroupView {
-    fn clients(&self) -> String {
-        match &*self.client_ids {
-            [] => "none".to_owned(),
-            [one] if self.subscriber_count == 1 => one.clone(),
-            [one, ..] => format!("{one} and {} more", self.subscriber_count - 1),
-        }
+fn subscribers_text(group: &LiteTopicGroup) -> String {
+    match &*group.client_ids {
+        [] => "none".to_owned(),
+        [one] if group.subscriber_count == 1 => one.clone(),
+        [one, ..] => format!("{one} and {} more", group.subscriber_count - 1),
     }
 }
 
@@ -135,11 +63,11 @@ fn cell_or(value: Option<impl ToString>, placeholder: &str) -> String {
     value.map_or_else(|| placeholder.to_owned(), |value| value.to_string())
 }
 
-fn text(page: &PageView) -> String {
+fn text(topic: &str, page: &ListLiteTopicsResponse) -> String {
     if page.lite_topics.is_empty() {
         return format!(
-            "no lite topics in this range; topic {} has {} in total",
-            page.topic, page.total_count
+            "no lite topics in this range; topic {topic} has {} in total",
+            page.total_count
         );
     }
     // Each consumer group has a row. Only the first row of a lite topic describes the lite topic.
@@ -148,29 +76,30 @@ fn text(page: &PageView) -> String {
         rows.push((Some(lite), lite.groups.first()));
         rows.extend(lite.groups.iter().skip(1).map(|group| (None, Some(group))));
     }
-    let message_count = |lite: &LiteTopicView| lite.max_offset.saturating_sub(lite.min_offset);
-    let name = |lite: &LiteTopicView| match lite.broker_group.as_str() {
+    let message_count = |lite: &LiteTopic| lite.max_offset.saturating_sub(lite.min_offset);
+    let name = |lite: &LiteTopic| match lite.broker_group.as_str() {
         "" => lite.name.clone(),
         broker_group => format!("{broker_group}:{}", lite.name),
     };
     let table = Table::new(&rows)
         .column("LITE TOPIC", |(lite, _)| cell_or(lite.map(name), ""))
         .column(">MESSAGES", |(lite, _)| cell_or(lite.map(message_count), ""))
-        .column("LAST USED", |(lite, _)| cell_or(lite.map(|lite| &lite.last_used), ""))
+        .column("LAST USED", |(lite, _)| {
+            cell_or(lite.map(|lite| output::time_ms(lite.touched_ms)), "")
+        })
         .column("GROUP", |(_, group)| cell_or(group.map(|group| &group.group), "-"))
         .column(">IN FLIGHT", |(_, group)| cell_or(group.map(|group| group.inflight_count), "-"))
         .column(">LAG", |(_, group)| cell_or(group.map(|group| group.lag_count), "-"))
-        .column("SUBSCRIBED BY", |(_, group)| cell_or(group.map(GroupView::clients), "-"));
+        .column("SUBSCRIBED BY", |(_, group)| cell_or(group.map(subscribers_text), "-"));
     let more = if page.next_name.is_empty() {
         String::new()
     } else {
         format!("\ncontinue with --from {}", output::escape(&names::shell_quote(&page.next_name)))
     };
     format!(
-        "{table}\n{} of {} of topic {}{more}",
+        "{table}\n{} of {} of topic {topic}{more}",
         page.lite_topics.len(),
         output::plural(page.total_count, "lite topic"),
-        page.topic
     )
 }
 
@@ -201,7 +130,7 @@ mod tests {
             next_name: "s 2".to_owned(),
             total_count: 9,
         };
-        let text = text(&PageView::new("sessions".to_owned(), listed));
+        let text = text("sessions", &listed);
         assert_eq!(text.matches("s1").count(), 1, "{text}");
         assert!(text.contains("c1 and 1 more") && text.contains("none"), "{text}");
         assert!(

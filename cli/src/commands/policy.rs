@@ -72,15 +72,6 @@ pub enum Decision {
     Deny,
 }
 
-#[derive(Serialize)]
-struct PolicyView {
-    user: String,
-    resource: String,
-    actions: Vec<String>,
-    source_ips: Vec<String>,
-    decision: &'static str,
-}
-
 pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
@@ -88,7 +79,8 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
         PolicyCommand::List { user, read } => {
             let request = ListUsersRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
-            let mut users = admin.call(request, AdminClient::list_users).await?.users;
+            let mut listed = admin.call(request, AdminClient::list_users).await?;
+            let users = &mut listed.users;
             let all = users.iter().map(|candidate| candidate.name.as_str());
             let similar = user.as_ref().and_then(|user| names::suggestion(user, all));
             let advice = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
@@ -100,8 +92,7 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
                     format!("user {user} does not exist{advice}"),
                 ));
             }
-            let policies: Vec<_> = users.into_iter().flat_map(views).collect();
-            return output.print(&policies[..], text);
+            return output.print_response(&listed, |listed| text(&listed.users));
         }
         PolicyCommand::Create { user, resources, actions, source_ips, decision } => {
             let policy = |resource| Policy {
@@ -123,7 +114,7 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
     for notice in before.policies.iter().filter_map(|old| replacement_notice(old, &user)) {
         logging::print(&format!("warning: {}\n", crate::output::escape(&notice)));
     }
-    output.print(&views(user)[..], text)
+    output.print_response(&user, |user| text(std::slice::from_ref(user)))
 }
 
 /// Returns a notice if `user` has a different policy in place of `old`.
@@ -143,23 +134,14 @@ fn replacement_notice(old: &Policy, user: &User) -> Option<String> {
     ))
 }
 
-fn views(user: User) -> Vec<PolicyView> {
-    let view = |policy: Policy| PolicyView {
-        user: user.name.clone(),
-        resource: policy.resource,
-        actions: policy.actions,
-        source_ips: policy.source_ips,
-        decision: if policy.deny { "Deny" } else { "Allow" },
-    };
-    user.policies.into_iter().map(view).collect()
-}
-
-fn text(policies: &[PolicyView]) -> String {
-    Table::new(policies)
-        .column("USER", |policy| &policy.user)
-        .column("RESOURCE", |policy| &policy.resource)
-        .column("ACTIONS", |policy| policy.actions.join(","))
-        .column("SOURCE IPS", |policy| policy.source_ips.join(","))
-        .column("DECISION", |policy| policy.decision)
+fn text(users: &[User]) -> String {
+    let rows = users.iter().flat_map(|user| user.policies.iter().map(move |policy| (user, policy)));
+    let rows: Vec<_> = rows.collect();
+    Table::new(&rows)
+        .column("USER", |(user, _)| &user.name)
+        .column("RESOURCE", |(_, policy)| &policy.resource)
+        .column("ACTIONS", |(_, policy)| policy.actions.join(","))
+        .column("SOURCE IPS", |(_, policy)| policy.source_ips.join(","))
+        .column("DECISION", |(_, policy)| if policy.deny { "Deny" } else { "Allow" })
         .text_or("there are no policies: only super users have access")
 }

@@ -8,15 +8,12 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
-    ListTopicsRequest, QueueRange, Topic, TopicPermission, TopicSettings, UndeleteTopicRequest,
+    ListTopicsRequest, Topic, TopicPermission, TopicSettings, UndeleteTopicRequest,
     UpdateTopicRequest,
 };
 use raftmq_proto::v2::MessageType;
-use serde::Serialize;
-use serde_json::json;
 
-use super::impact::ImpactView;
-use super::{AdminCommand, ReadArgs, messages_per_second};
+use super::{AdminCommand, ReadArgs, impact, messages_per_second};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
@@ -210,7 +207,7 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 }),
             };
             let created = admin.call(request, AdminClient::create_topic).await?;
-            output.print(&TopicView::from(created), created_text)
+            output.print_response(&created, created_text)
         }
         TopicCommand::Update(update) => {
             let request = UpdateTopicRequest {
@@ -231,45 +228,44 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
             }
             let updated = admin.call(request, AdminClient::update_topic).await?;
             Failure::check_complete(&updated.missing_broker_groups)?;
-            let topic = updated.topic.unwrap_or_default();
-            output.print(&TopicView::from(topic), updated_text)
+            output.print_response(&updated, |updated| {
+                updated_text(&updated.topic.clone().unwrap_or_default())
+            })
         }
         TopicCommand::List { read } => {
             let request = ListTopicsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, AdminClient::list_topics).await?;
-            let topics: Vec<_> = listed.topics.into_iter().map(TopicView::from).collect();
-            output.print(&topics[..], list_text)?;
+            output.print_response(&listed, |listed| list_text(&listed.topics))?;
             Failure::check_complete(&listed.missing_broker_groups)
         }
         TopicCommand::Describe { name, read } => {
             let request = DescribeTopicRequest { name, local: read.local };
             let admin = read.scoped_admin(&admin).await?;
-            let mut described = admin.call(request, AdminClient::describe_topic).await?;
-            let missing = std::mem::take(&mut described.missing_broker_groups);
-            output.print(&DescriptionView::from(described), describe_text)?;
-            Failure::check_complete(&missing)
+            let described = admin.call(request, AdminClient::describe_topic).await?;
+            output.print_response(&described, describe_text)?;
+            Failure::check_complete(&described.missing_broker_groups)
         }
         TopicCommand::Delete { name, confirm } => {
             let request = |execute| DeleteTopicRequest { name: name.clone(), execute };
             if !confirm.execute {
                 let preview = admin.call(request(false), AdminClient::delete_topic).await?;
-                let view = ImpactView::new(preview.impact, &preview.missing_broker_groups);
-                let count = view.message_count;
+                let lost = preview.impact.clone().unwrap_or_default();
+                let count = lost.message_count;
                 let summary = format!("messages of topic {name} that would be deleted: {count}");
                 let question = format!("Delete topic {name}?");
-                confirm.confirm(output, &view, |view| view.text(&summary), &question)?;
+                let text = impact::text(&summary, &lost, &preview.missing_broker_groups);
+                confirm.confirm_response(output, &preview, text, &question)?;
             }
             let deleted = admin.call(request(true), AdminClient::delete_topic).await?;
             Failure::check_complete(&deleted.missing_broker_groups)?;
-            output.print(&json!({ "deleted": name }), |_| format!("topic {name} is deleted"))
+            output.print_response(&deleted, |_| format!("topic {name} is deleted"))
         }
         TopicCommand::Undelete { name: deleted_name, new_name } => {
             let name = new_name.unwrap_or_else(|| deleted_name.clone());
             let request = UndeleteTopicRequest { name, deleted_name };
             let topic = admin.call(request, AdminClient::undelete_topic).await?;
-            output
-                .print(&TopicView::from(topic), |topic| format!("topic {} is restored", topic.name))
+            output.print_response(&topic, |topic| format!("topic {} is restored", topic.name))
         }
     }
 }
@@ -291,131 +287,51 @@ async fn confirm_update(
     if preview.impact.is_none() && preview.missing_broker_groups.is_empty() {
         return Ok(());
     }
-    let view = ImpactView::new(preview.impact, &preview.missing_broker_groups);
+    let lost = preview.impact.clone().unwrap_or_default();
     let name = &request.name;
-    let count = view.message_count;
+    let count = lost.message_count;
     let summary = format!("messages of topic {name} that would expire immediately: {count}");
     let question = format!("Keep the messages of topic {name} for a shorter time?");
-    confirm.confirm(output, &view, |view| view.text(&summary), &question)
+    let text = impact::text(&summary, &lost, &preview.missing_broker_groups);
+    confirm.confirm_response(output, &preview, text, &question)
 }
 
-#[derive(Serialize)]
-struct TopicView {
-    name: String,
-    /// The number of queues in all broker groups.
-    queue_count: u32,
-    #[serde(skip)]
-    queues_per_broker_group: u32,
-    /// The accepted message type, `MIXED` if there are several, or `COMPACTED`.
-    message_type: String,
-    message_types: Vec<&'static str>,
-    /// The value of `--permission`.
-    permission: &'static str,
-    /// The send rate limit in messages per second, or 0 for no limit.
-    send_rate_max: u32,
-    /// The topic's retention time, or `None` if the broker's retention applies.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retention_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lite: Option<LiteView>,
-    created: String,
-}
-
-#[derive(Serialize)]
-struct LiteView {
-    topic_count: u64,
-    topics_max: u32,
-    /// The idle time after which a lite topic is deleted, or 0 to delete it as soon as it is empty.
-    expiration_ms: u64,
-}
-
-#[derive(Serialize)]
-struct DescriptionView {
-    #[serde(flatten)]
-    topic: TopicView,
-    queues: Vec<QueueView>,
-    groups: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct QueueView {
-    /// The queue's broker group, or empty if the cluster has only one.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    broker_group: String,
-    queue_id: u32,
-    min_offset: u64,
-    max_offset: u64,
-    message_count: u64,
-}
-
-impl From<Topic> for TopicView {
-    fn from(topic: Topic) -> Self {
-        let settings = topic.settings.unwrap_or_default();
-        let lite = LiteView {
-            topic_count: topic.lite_topic_count,
-            topics_max: settings.lite_topics_max(),
-            expiration_ms: settings.lite_expiration_ms(),
-        };
-        let lite = settings.message_types().any(|kind| kind == MessageType::Lite).then_some(lite);
-        let message_types: Vec<_> =
-            settings.message_types().map(|kind| kind.as_str_name()).collect();
-        Self {
-            message_type: match &*message_types {
-                _ if settings.compacted() => "COMPACTED".to_owned(),
-                [one] => one.to_string(),
-                _ => "MIXED".to_owned(),
-            },
-            message_types,
-            permission: settings.permission().name(),
-            name: topic.name,
-            queue_count: topic.total_queue_count,
-            queues_per_broker_group: topic.queue_count,
-            send_rate_max: settings.send_rate_max(),
-            retention_ms: settings.retention_ms.filter(|retention_ms| *retention_ms > 0),
-            lite,
-            created: output::time_ms(topic.created_ms),
-        }
+/// Returns the accepted message type, `MIXED` if there are several, or `COMPACTED`.
+fn type_name(topic: &Topic) -> &'static str {
+    let message_types: Vec<_> = topic.settings().message_types().collect();
+    match message_types[..] {
+        _ if topic.settings().compacted() => "COMPACTED",
+        [one] => one.as_str_name(),
+        _ => "MIXED",
     }
 }
 
-impl TopicView {
-    /// Returns a sentence fragment with the topic's permission, or an empty string if the topic is
-    /// readable and writable.
-    fn restriction(&self) -> String {
-        if self.permission == TopicPermission::ReadWrite.name() {
-            return String::new();
-        }
-        format!(", permission {}", self.permission)
-    }
+fn is_lite(topic: &Topic) -> bool {
+    topic.settings().message_types().any(|kind| kind == MessageType::Lite)
+}
 
-    /// Returns a sentence fragment with the topic's retention time, or an empty string if the
-    /// broker's retention applies.
-    fn retention(&self) -> String {
-        self.retention_ms.map_or_else(String::new, |retention_ms| {
-            format!(", retention {}", output::duration_ms(retention_ms))
-        })
+/// Returns a sentence fragment with the topic's permission, or an empty string if the topic is
+/// readable and writable.
+fn restriction_text(topic: &Topic) -> String {
+    match topic.settings().permission() {
+        TopicPermission::ReadWrite => String::new(),
+        permission => format!(", permission {}", permission.name()),
     }
 }
 
-impl From<DescribeTopicResponse> for DescriptionView {
-    fn from(described: DescribeTopicResponse) -> Self {
-        let view =
-            |QueueRange { broker_group, queue_id, min_offset, max_offset, message_count }| {
-                let message_count = message_count.unwrap_or(max_offset.saturating_sub(min_offset));
-                QueueView { broker_group, queue_id, min_offset, max_offset, message_count }
-            };
-        Self {
-            topic: described.topic.unwrap_or_default().into(),
-            queues: described.queues.into_iter().map(view).collect(),
-            groups: described.groups,
-        }
+/// Returns a sentence fragment with the topic's retention time, or an empty string if the broker's
+/// retention applies.
+fn retention_text(topic: &Topic) -> String {
+    match topic.settings().retention_ms() {
+        0 => String::new(),
+        retention_ms => format!(", retention {}", output::duration_ms(retention_ms)),
     }
 }
 
-fn created_text(topic: &TopicView) -> String {
+fn created_text(topic: &Topic) -> String {
     let name = &topic.name;
     let quoted_name = names::shell_quote(&topic.name);
-    if topic.lite.is_some() {
+    if is_lite(topic) {
         return format!(
             "topic {name} is ready for lite topics\n  \
              send to one:       raftmq message send {quoted_name} --lite-topic s1 'hello'\n  \
@@ -424,18 +340,18 @@ fn created_text(topic: &TopicView) -> String {
         );
     }
     // The example needs this option, because the topic rejects messages of other types.
-    let option = match &*topic.message_type {
+    let option = match type_name(topic) {
         "FIFO" => " --message-group g1",
         "DELAY" => " --delay 10s",
         "PRIORITY" => " --priority 1",
         "COMPACTED" => " --key k",
         _ => "",
     };
-    let send = match &*topic.message_type {
+    let send = match type_name(topic) {
         "TRANSACTION" => "from a program, in a transaction".to_owned(),
         _ => format!("raftmq message send {quoted_name} 'hello'{option}"),
     };
-    let queues = crate::output::plural(topic.queue_count, "queue");
+    let queues = crate::output::plural(topic.total_queue_count, "queue");
     format!(
         "topic {name} is ready with {queues}\n  \
          send to it:       {send}\n  \
@@ -444,54 +360,53 @@ fn created_text(topic: &TopicView) -> String {
     )
 }
 
-fn updated_text(topic: &TopicView) -> String {
-    let TopicView { name, queue_count, lite, .. } = topic;
-    let parts = match lite {
-        Some(LiteView { topics_max, .. }) => {
-            format!("up to {}", crate::output::plural(topics_max, "lite topic"))
-        }
-        None => crate::output::plural(queue_count, "queue"),
+fn updated_text(topic: &Topic) -> String {
+    let name = &topic.name;
+    let parts = if is_lite(topic) {
+        format!("up to {}", output::plural(topic.settings().lite_topics_max(), "lite topic"))
+    } else {
+        output::plural(topic.total_queue_count, "queue")
     };
     format!(
         "topic {name} now has {parts}, accepts {}{}, permission {}",
-        messages_per_second(topic.send_rate_max),
-        topic.retention(),
-        topic.permission
+        messages_per_second(topic.settings().send_rate_max()),
+        retention_text(topic),
+        topic.settings().permission().name()
     )
 }
 
-fn list_text(topics: &[TopicView]) -> String {
-    let broker_group_count = |topic: &TopicView| {
-        let total = topic.queue_count;
-        let each = topic.queues_per_broker_group;
+fn list_text(topics: &[Topic]) -> String {
+    let broker_group_count = |topic: &Topic| {
+        let total = topic.total_queue_count;
+        let each = topic.queue_count;
         total.checked_div(each).filter(|count| *count > 1 && count * each == total)
     };
-    let queues = |topic: &TopicView| match broker_group_count(topic) {
+    let queues = |topic: &Topic| match broker_group_count(topic) {
         Some(count) => {
-            format!("{} ({count} x {})", topic.queue_count, topic.queues_per_broker_group)
+            format!("{} ({count} x {})", topic.total_queue_count, topic.queue_count)
         }
-        None => topic.queue_count.to_string(),
+        None => topic.total_queue_count.to_string(),
     };
     let has_product = topics.iter().any(|topic| broker_group_count(topic).is_some());
     let legend = if has_product { "QUEUES: total (broker groups x queues in each)\n" } else { "" };
     Table::new(topics)
         .column("NAME", |topic| &topic.name)
-        .column("TYPE", |topic| &topic.message_type)
+        .column("TYPE", type_name)
         .column(">QUEUES", queues)
-        .column("PERMISSION", |topic| topic.permission)
-        .column("CREATED", |topic| &topic.created)
+        .column("PERMISSION", |topic| topic.settings().permission().name())
+        .column("CREATED", |topic| output::time_ms(topic.created_ms))
         .text_or("no topics yet; create one with `raftmq topic create NAME`")
         + legend
 }
 
-fn groups_text(description: &DescriptionView) -> String {
+fn groups_text(description: &DescribeTopicResponse) -> String {
     if description.groups.is_empty() { "none".to_owned() } else { description.groups.join(", ") }
 }
 
-fn describe_text(description: &DescriptionView) -> String {
-    let topic = &description.topic;
-    if let Some(lite) = &topic.lite {
-        return lite_text(description, lite);
+fn describe_text(description: &DescribeTopicResponse) -> String {
+    let topic = &description.topic.clone().unwrap_or_default();
+    if is_lite(topic) {
+        return lite_text(description, topic);
     }
     let table = Table::new(&description.queues)
         .column(">QUEUE", |queue| super::queue_name(&queue.broker_group, queue.queue_id))
@@ -502,17 +417,16 @@ fn describe_text(description: &DescriptionView) -> String {
     format!(
         "topic {}\n  type {}{}, accepts {}{}, created {}\n  consumer groups: {groups}\n\n{table}",
         topic.name,
-        topic.message_type,
-        topic.restriction(),
-        messages_per_second(topic.send_rate_max),
-        topic.retention(),
-        topic.created,
+        type_name(topic),
+        restriction_text(topic),
+        messages_per_second(topic.settings().send_rate_max()),
+        retention_text(topic),
+        output::time_ms(topic.created_ms),
     )
 }
 
-fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
-    let topic = &description.topic;
-    let expiration = match lite.expiration_ms {
+fn lite_text(description: &DescribeTopicResponse, topic: &Topic) -> String {
+    let expiration = match topic.settings().lite_expiration_ms() {
         0 => "when it is empty".to_owned(),
         ms => format!("{} after the last send", output::duration_ms(ms)),
     };
@@ -520,11 +434,11 @@ fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
         "topic {name}\n  type LITE{}, accepts {}, created {}\n  lite topics: {}, at most {}; a lite \
          topic without subscribers is deleted {expiration}\n  consumer groups: {}\n  list them: \
          raftmq lite-topic list {}",
-        topic.restriction(),
-        messages_per_second(topic.send_rate_max),
-        topic.created,
-        lite.topic_count,
-        lite.topics_max,
+        restriction_text(topic),
+        messages_per_second(topic.settings().send_rate_max()),
+        output::time_ms(topic.created_ms),
+        topic.lite_topic_count,
+        topic.settings().lite_topics_max(),
         groups_text(description),
         names::shell_quote(&topic.name),
         name = topic.name,
@@ -535,17 +449,17 @@ fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
 mod tests {
     use super::*;
 
-    fn view(kind: TopicType) -> TopicView {
+    fn topic_of(kind: TopicType) -> Topic {
         let message_types = kind.message_types().iter().copied().map(i32::from).collect();
         let compacted = kind == TopicType::Compacted;
-        TopicView::from(Topic {
+        Topic {
             settings: Some(TopicSettings {
                 message_types,
                 compacted: Some(compacted),
                 ..Default::default()
             }),
             ..Topic::default()
-        })
+        }
     }
 
     #[test]
@@ -560,7 +474,7 @@ mod tests {
             (TopicType::Compacted, "'hello' --key"),
             (TopicType::Mixed, "'hello'\n"),
         ] {
-            let text = created_text(&view(kind));
+            let text = created_text(&topic_of(kind));
             assert!(text.contains(option), "{text}");
         }
     }
@@ -568,7 +482,7 @@ mod tests {
     #[test]
     fn list_explains_the_queues_of_several_broker_groups() {
         let list = |total_queue_count| {
-            list_text(&[Topic { queue_count: 16, total_queue_count, ..Topic::default() }.into()])
+            list_text(&[Topic { queue_count: 16, total_queue_count, ..Topic::default() }])
         };
         assert!(list(32).contains("32 (2 x 16)"), "{}", list(32));
         assert!(!list(16).contains(" x "), "{}", list(16));
@@ -576,10 +490,10 @@ mod tests {
 
     #[test]
     fn a_topic_of_several_types_is_mixed() {
-        assert_eq!(view(TopicType::Fifo).message_type, "FIFO");
-        assert_eq!(view(TopicType::Compacted).message_type, "COMPACTED");
-        let mixed = view(TopicType::Mixed);
-        assert_eq!(mixed.message_type, "MIXED");
-        assert_eq!(mixed.message_types, ["NORMAL", "FIFO", "DELAY", "TRANSACTION"]);
+        assert_eq!(type_name(&topic_of(TopicType::Fifo)), "FIFO");
+        assert_eq!(type_name(&topic_of(TopicType::Compacted)), "COMPACTED");
+        assert_eq!(type_name(&topic_of(TopicType::Mixed)), "MIXED");
+        let names = TopicType::Mixed.message_types().iter().map(|kind| kind.as_str_name());
+        assert_eq!(names.collect::<Vec<_>>(), ["NORMAL", "FIFO", "DELAY", "TRANSACTION"]);
     }
 }

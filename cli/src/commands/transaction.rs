@@ -4,9 +4,9 @@ use clap::{Args, Subcommand};
 use raftmq_client::Admin;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
-use raftmq_proto::raftmq::{ListTransactionsRequest, ResolveTransactionRequest, Transaction};
-use serde::Serialize;
-use serde_json::json;
+use raftmq_proto::raftmq::{
+    ListTransactionsRequest, ListTransactionsResponse, ResolveTransactionRequest,
+};
 
 use super::AdminCommand;
 use crate::exit::Failure;
@@ -56,7 +56,7 @@ pub async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> 
         TransactionCommand::List { topic, count } => {
             let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
             let listed = admin.call(request, AdminClient::list_transactions).await?;
-            output.print(&ListView::new(listed.transactions, listed.total_count), text)?;
+            output.print_response(&listed, text)?;
             Failure::check_complete(&listed.missing_broker_groups)
         }
         TransactionCommand::Commit(args) => resolve(&admin, args, Resolution::Commit, output).await,
@@ -75,57 +75,15 @@ async fn resolve(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     let outcome = if resolution == Resolution::Commit { "committed" } else { "rolled back" };
-    let view = json!({ "topic": topic, "transaction_id": transaction_id, "outcome": outcome });
     let text = format!("transaction {transaction_id} of topic {topic} is {outcome}");
     let request =
         ResolveTransactionRequest { topic, transaction_id, resolution: resolution.into() };
     let resolved = admin.call(request, AdminClient::resolve_transaction).await?;
-    output.print(&view, |_| output::lines([text]))?;
+    output.print_response(&resolved, |_| output::lines([text]))?;
     Failure::check_complete(&resolved.missing_broker_groups)
 }
 
-#[derive(Serialize)]
-struct ListView {
-    total_count: u64,
-    transactions: Vec<TransactionView>,
-}
-
-impl ListView {
-    fn new(transactions: Vec<Transaction>, total_count: u64) -> Self {
-        Self { total_count, transactions: transactions.into_iter().map(Into::into).collect() }
-    }
-}
-
-#[derive(Serialize)]
-struct TransactionView {
-    /// The transaction's broker group, or empty if the cluster has only one.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    broker_group: String,
-    topic: String,
-    transaction_id: String,
-    stored: String,
-    pending_ms: u64,
-    checks: u32,
-    next_check: String,
-    born_host: String,
-}
-
-impl From<Transaction> for TransactionView {
-    fn from(transaction: Transaction) -> Self {
-        Self {
-            broker_group: transaction.broker_group,
-            topic: transaction.topic,
-            transaction_id: transaction.transaction_id,
-            stored: output::time_ms(transaction.stored_ms),
-            pending_ms: transaction.pending_ms,
-            checks: transaction.checks,
-            next_check: output::time_ms(transaction.next_check_ms),
-            born_host: transaction.born_host,
-        }
-    }
-}
-
-fn text(list: &ListView) -> String {
+fn text(list: &ListTransactionsResponse) -> String {
     if list.total_count == 0 {
         return "no transaction is pending".to_owned();
     }
@@ -134,7 +92,7 @@ fn text(list: &ListView) -> String {
         .column("TRANSACTION", |transaction| &transaction.transaction_id)
         .column(">PENDING", |transaction| output::duration_ms(transaction.pending_ms))
         .column(">CHECKS", |transaction| transaction.checks)
-        .column("NEXT CHECK", |transaction| &transaction.next_check)
+        .column("NEXT CHECK", |transaction| output::time_ms(transaction.next_check_ms))
         .column("FROM", |transaction| &transaction.born_host);
     let shown = list.transactions.len() as u64;
     let rest = match list.total_count.saturating_sub(shown) {
@@ -146,12 +104,17 @@ fn text(list: &ListView) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::raftmq::Transaction;
+
     use super::*;
 
     #[test]
     fn pending_transactions_are_listed_with_their_age() {
         let transaction = Transaction { pending_ms: 90_000, checks: 3, ..Transaction::default() };
-        let list = |total_count| text(&ListView::new(vec![transaction.clone()], total_count));
+        let list = |total_count| {
+            let transactions = vec![transaction.clone()];
+            text(&ListTransactionsResponse { transactions, total_count, ..Default::default() })
+        };
         assert!(list(1).contains("90.0 s"), "{}", list(1));
         assert!(list(1).ends_with("\n1 transaction pending\n"));
         assert!(list(7).ends_with("7 transactions pending, the oldest 1 are shown\n"));

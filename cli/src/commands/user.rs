@@ -8,13 +8,12 @@ use raftmq_proto::raftmq::{
 };
 use rand::Rng;
 use rand::distr::Alphanumeric;
-use serde::Serialize;
-use serde_json::json;
 
 use super::{AdminCommand, ReadArgs};
 use crate::config::SecretString;
 use crate::exit::Failure;
 use crate::output::Table;
+use crate::response::ResponseJson;
 
 /// The length of a generated secret key, in characters.
 const SECRET_KEY_LEN: usize = 32;
@@ -71,24 +70,6 @@ pub enum UserCommand {
     },
 }
 
-#[derive(Serialize)]
-struct UserView {
-    name: String,
-    is_super: bool,
-    disabled: bool,
-    policies: usize,
-    /// The secret key, present only if this command generated it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    secret_key: Option<String>,
-}
-
-impl From<User> for UserView {
-    fn from(user: User) -> Self {
-        let User { name, is_super, disabled, policies, .. } = user;
-        Self { name, is_super, disabled, policies: policies.len(), secret_key: None }
-    }
-}
-
 pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin();
     let output = args.output;
@@ -100,7 +81,11 @@ pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
             let secret = generated.clone().or(given).map(|key| Secret { key });
             let request = CreateUserRequest { name, secret, is_super, disabled: false };
             let user = admin.call(request, AdminClient::create_user).await?;
-            output.print(&UserView { secret_key: generated, ..user.into() }, created_text)
+            let mut json = ResponseJson::new(&user);
+            if let Some(key) = &generated {
+                json = json.with("secret_key", key.as_str());
+            }
+            output.print(&json, |_| created_text(&user, generated.as_deref()))
         }
         UserCommand::Update { name, secret_key, is_super, disabled } => {
             let secret = secret_key.as_ref().map(SecretString::read).transpose()?;
@@ -108,20 +93,19 @@ pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
             let request =
                 UpdateUserRequest { name, secret, is_super, disabled, validate_only: false };
             let user = admin.call(request, AdminClient::update_user).await?;
-            output.print(&UserView::from(user), |user| format!("user {} is updated", user.name))
+            output.print_response(&user, |user| format!("user {} is updated", user.name))
         }
         UserCommand::List { read } => {
             let request = ListUsersRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
             let listed = admin.call(request, AdminClient::list_users).await?;
-            let users: Vec<_> = listed.users.into_iter().map(UserView::from).collect();
-            output.print(&users[..], list_text)
+            output.print_response(&listed, |listed| list_text(&listed.users))
         }
         UserCommand::Delete { name } => {
-            admin.call(DeleteUserRequest { name: name.clone() }, AdminClient::delete_user).await?;
-            output.print(&json!({ "deleted": name }), |_| {
-                format!("user {name} is deleted, with its policies")
-            })
+            let request = DeleteUserRequest { name: name.clone() };
+            let deleted = admin.call(request, AdminClient::delete_user).await?;
+            output
+                .print_response(&deleted, |_| format!("user {name} is deleted, with its policies"))
         }
     }
 }
@@ -130,8 +114,8 @@ pub(super) fn generate_secret_key() -> String {
     rand::rng().sample_iter(Alphanumeric).take(SECRET_KEY_LEN).map(char::from).collect()
 }
 
-fn created_text(user: &UserView) -> String {
-    let key = user.secret_key.as_ref().map_or_else(String::new, |key| {
+fn created_text(user: &User, generated_key: Option<&str>) -> String {
+    let key = generated_key.map_or_else(String::new, |key| {
         format!("\n  access key  {}\n  secret key  {key}   (not shown again)", user.name)
     });
     let next = if user.is_super {
@@ -145,11 +129,11 @@ fn created_text(user: &UserView) -> String {
     format!("user {} is created{key}\n{next}", user.name)
 }
 
-fn list_text(users: &[UserView]) -> String {
+fn list_text(users: &[User]) -> String {
     Table::new(users)
         .column("USER", |user| &user.name)
         .column("TYPE", |user| if user.is_super { "Super" } else { "Normal" })
         .column("STATUS", |user| if user.disabled { "disabled" } else { "enabled" })
-        .column(">POLICIES", |user| user.policies)
+        .column(">POLICIES", |user| user.policies.len())
         .text_or("there are no users")
 }

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    CreateGroupRequest, CreateTopicRequest, CreateUserRequest, GroupSettings, TopicSettings,
-    UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
+    CreateGroupRequest, CreateTopicRequest, CreateUserRequest, GroupSettings, Impact,
+    TopicSettings, UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest,
+    UpdateUserRequest,
 };
 use raftmq_proto::v2::MessageType;
 use serde::Serialize;
@@ -16,9 +17,10 @@ use tonic::Code;
 
 use super::file::{GroupDefinition, PolicyDefinition, TopicDefinition, UserDefinition, settings};
 use super::{Definitions, read_topics_and_groups, read_users, user_stores};
-use crate::commands::impact::ImpactView;
+use crate::commands::impact;
 use crate::exit::Failure;
 use crate::output;
+use crate::response::ResponseJson;
 
 /// The keys that only the creation of a topic or consumer group can set.
 const IMMUTABLE_KEYS: [&str; 4] = ["type", "fifo", "start", "lite_exclusive"];
@@ -34,13 +36,20 @@ pub struct Change {
     action: Action,
     differences: Vec<Difference>,
     /// The server's preview of the data that the change deletes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    loss: Option<ImpactView>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_loss")]
+    loss: Option<Impact>,
     #[serde(skip)]
     requests: Vec<Request>,
     /// The reasons why the change cannot be applied.
     #[serde(skip)]
     errors: Vec<String>,
+}
+
+fn serialize_loss<S: serde::Serializer>(
+    loss: &Option<Impact>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    loss.as_ref().map(ResponseJson::new).serialize(serializer)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
@@ -155,7 +164,7 @@ async fn plan_topic(
         let preview = admin.call(request.clone(), AdminClient::update_topic).await;
         if let Some(preview) = change.check(preview)? {
             Failure::check_complete(&preview.missing_broker_groups)?;
-            change.loss = preview.impact.map(|impact| ImpactView::new(Some(impact), &[]));
+            change.loss = preview.impact;
         }
     }
     change.requests.push(Request::UpdateTopic(UpdateTopicRequest { execute: true, ..request }));
@@ -363,7 +372,7 @@ impl Change {
         }
         let loss = self.loss.as_ref().map(|loss| {
             let count = output::plural(loss.message_count, "message");
-            loss.text(&format!("    ! {count} would expire immediately")) + "\n"
+            impact::text(&format!("    ! {count} would expire immediately"), loss, &[]) + "\n"
         });
         output::lines(lines) + &loss.unwrap_or_default()
     }

@@ -11,10 +11,11 @@ use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, RpcError, probe, remoting};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, DescribeTopicResponse,
-    FilterConflict, ListGroupsRequest, ListMissingTopicsRequest, ListRoutesResponse,
-    ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest, ListUsersRequest,
-    MemberStatus, MissingTopic, RouteMember, SharedClientId, TopicPermission, Transaction,
+    ClusterStatusResponse, ConsumerLag, DescribeGroupRequest, DescribeTopicRequest,
+    DescribeTopicResponse, FilterConflict, ListGroupsRequest, ListMissingTopicsRequest,
+    ListRoutesResponse, ListSettingsRequest, ListTopicsRequest, ListTransactionsRequest,
+    ListUsersRequest, MemberStatus, MissingTopic, RouteMember, SharedClientId, TopicPermission,
+    Transaction,
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
@@ -26,7 +27,7 @@ use super::{health, lag, not_writable, slow};
 use crate::exit::{Exit, Failure};
 use crate::parse::now_ms;
 use crate::status;
-use crate::status::{LagView, Overview};
+use crate::status::Overview;
 
 /// The timeout for connecting to a server and receiving its first response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -158,7 +159,8 @@ impl Collector {
         let request = DescribeGroupRequest { name, local: false };
         let mut lags: BTreeMap<String, u64> = BTreeMap::new();
         for queue in admin.call(request.clone(), AdminClient::describe_group).await?.progress {
-            *lags.entry(queue.broker_group.clone()).or_default() += LagView::from(&queue).lag_count;
+            *lags.entry(queue.broker_group.clone()).or_default() +=
+                ConsumerLag::from(&queue).lag_count;
         }
         let most_lagging = lags.into_iter().max_by_key(|(_, lag_count)| *lag_count);
         let admin = scoped(admin, &most_lagging.unwrap_or_default().0);

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, DescribeGroupResponse, ExpiredMessages, GroupClient, QueueProgress,
+    ClusterStatusResponse, ConsumerLag, DescribeGroupResponse, ExpiredMessages, GroupClient,
+    QueueProgress,
 };
 
 use super::{Finding, is_at_rate_limit, per_second};
 use crate::output::{counted, plural};
-use crate::status::LagView;
 use crate::{output, status};
 
 /// In-flight messages younger than this are not a sign of a slow consumer.
@@ -52,8 +52,8 @@ impl Rates {
             end.saturating_sub(ends.get(&key).copied().unwrap_or(end))
         });
         let arrived = arrived.sum::<u64>();
-        let lag_count = LagView::total(&after).lag_count;
-        let consumed = (LagView::total(&before).lag_count + arrived).saturating_sub(lag_count);
+        let lag_count = ConsumerLag::total(&after).lag_count;
+        let consumed = (ConsumerLag::total(&before).lag_count + arrived).saturating_sub(lag_count);
         let rate = |count| per_second(count, observations.interval);
         Self { arrived: rate(arrived), consumed: rate(consumed) }
     }
@@ -76,12 +76,12 @@ pub fn diagnose(observations: &Observations) -> Finding {
         let evidence = vec![format!("reachable nodes: {count} of {all}")];
         return Finding { evidence, ..Finding::new(problem, "raftmq cluster status") };
     }
-    let lag = LagView::total(&observations.after.progress);
+    let lag = ConsumerLag::total(&observations.after.progress);
     let rates = Rates::new(observations, |_| true);
     let clients = &observations.after.clients;
     let alive_count = clients.iter().filter(|client| client.alive).count();
     let mut evidence = vec![
-        lag.text(),
+        status::lag_text(&lag),
         format!(
             "{} per second, {} consumed",
             arrivals(&rates),
@@ -123,7 +123,7 @@ fn deletions(count: u64, topic: &str) -> String {
     )
 }
 
-fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Finding {
+fn find_cause(observations: &Observations, lag: ConsumerLag, rates: &Rates) -> Finding {
     let described = &observations.after;
     let group = described.group.clone().unwrap_or_default();
     let name = &group.name;
@@ -153,7 +153,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
     }
     let has_lag = |topic: &&String| {
         let mut queues = described.progress.iter().filter(|queue| queue.topic == **topic);
-        queues.any(|queue| LagView::from(queue).lag_count > 0)
+        queues.any(|queue| ConsumerLag::from(queue).lag_count > 0)
     };
     if let Some(topic) = described.unreadable_topics.iter().find(has_lag) {
         let allow = format!("raftmq topic update {} --permission read-write", shell_quote(topic));

@@ -92,7 +92,7 @@ fn client_port_is_an_endpoint_and_wrong_ports_are_named() {
         format!("--admin {},{}", waiting.admin(), node.admin()),
     ] {
         let listed = run(&format!("topic list --local --output json {address}"));
-        assert_eq!(listed.json()[0]["name"], "t");
+        assert_eq!(listed.json()["topics"][0]["name"], "t");
     }
     for (line, text) in [
         (format!("topic list --admin {}", node.peer()), "this is a peer port"),

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::cluster::{Cluster, OutputExt, client, eventually, spawn};
+use crate::json::stored_parts;
 use crate::recover::{check_recovered, messages};
 
 #[test]
@@ -169,8 +170,8 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
     let more = format!("message send more {} --count 25", "x".repeat(50_000));
     client(&more, &restored.nodes[0].client());
     eventually("the restored segment is tiered", || (!first_segment.exists()).then_some(()));
-    let group_id = restored.group_status(0)["broker_group_id"].clone();
-    assert_eq!(paths(&tier), [tier.join(group_id.as_str().unwrap())]);
+    let group_id = restored.group_id(0);
+    assert_eq!(paths(&tier), [tier.join(group_id)]);
     assert!(all(&restored) == sent, "messages are missing in the new objects");
     check_recovered(&mut restored, &["t", "prices"]);
 }
@@ -248,7 +249,7 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
         let leader = cluster.status_of(cluster.leader())?;
         (own["applied_index"] == leader["applied_index"]).then_some(())
     });
-    let old_id = cluster.group_status(2)["broker_group_id"].as_str().unwrap().to_owned();
+    let old_id = cluster.group_id(2);
     destroy_node(&mut cluster, 0);
     let data = cluster.nodes[2].dir.to_str().unwrap().to_owned();
     let recover = format!("cluster recover --data-dir {data}");
@@ -272,7 +273,7 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
     cluster.run(2);
     cluster.wait_for_voters(&[3]);
     assert_eq!(messages(&cluster, "t"), sent);
-    let new_id = cluster.group_status(2)["broker_group_id"].as_str().unwrap().to_owned();
+    let new_id = cluster.group_id(2);
     assert_ne!(new_id, old_id);
     let origin = std::fs::read_to_string(Path::new(&data).join(format!("group-{new_id}")));
     assert!(origin.unwrap().contains(&old_id));
@@ -302,9 +303,12 @@ fn large_group_is_restored_completely() {
     timed(&format!("backup create {backup_dir}"));
     timed(&format!("backup verify {backup_dir} --scratch {}", cluster.dir.path().display()));
     let restored = restore(&cluster, &backup_dir);
-    for query in ["topic describe t", "message peek t --count 1"] {
-        assert_eq!(restored.ok(query), cluster.ok(query), "{query}");
-    }
+    assert_eq!(restored.ok("topic describe t"), cluster.ok("topic describe t"));
+    let newest = |cluster: &Cluster| -> Vec<_> {
+        let peeked = cluster.ok("message peek t --count 1");
+        peeked["messages"].as_array().unwrap().iter().map(stored_parts).collect()
+    };
+    assert_eq!(newest(&restored), newest(&cluster));
 }
 
 fn default_backup_dir(cluster: &Cluster) -> String {

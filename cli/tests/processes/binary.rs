@@ -35,6 +35,7 @@ use tonic::transport::Endpoint;
 use crate::cluster;
 use crate::cluster::{Cluster, OutputExt, PORT, command};
 use crate::fake::FakeServer;
+use crate::json::{body, peeked_bodies};
 
 #[test]
 fn help_shows_examples_and_exit_codes() {
@@ -270,7 +271,7 @@ fn quick_start_commands_work_against_dev() {
     );
 
     let status = admin("cluster status").json();
-    assert_eq!(status[0]["leader_id"], 1, "{status}");
+    assert_eq!(status["leader_id"], 1, "{status}");
 
     assert_eq!(dev.terminate().code(), Some(0));
     drop(dev);
@@ -371,39 +372,55 @@ fn dev_auto_creates_resources_and_limits_can_be_updated() {
         (&sent["message_id"], &"hello".into())
     );
     let topic = admin("topic describe never-made").json();
-    assert_eq!((&topic["queue_count"], &topic["message_type"]), (&8.into(), &"NORMAL".into()));
+    assert_eq!(topic["topic"]["total_queue_count"], 8);
+    assert_eq!(topic["topic"]["settings"]["message_types"], serde_json::json!(["NORMAL"]));
     assert_eq!(topic["groups"], serde_json::json!(["nobody"]));
-    assert_eq!(admin("group describe nobody").json()["max_attempts"], 17);
+    assert_eq!(admin("group describe nobody").json()["group"]["settings"]["max_attempts"], 17);
     assert_eq!(client("message send %DLQ%nobody x").code(), 3, "only the broker creates these");
 
     let limited = admin("topic create limited --max-send-rate 7").json();
-    assert_eq!(limited["send_rate_max"], 7);
-    assert_eq!(admin("topic update limited --max-send-rate 9").json()["send_rate_max"], 9);
-    assert_eq!(admin("topic describe limited").json()["send_rate_max"], 9);
+    assert_eq!(limited["settings"]["send_rate_max"], 7);
+    assert_eq!(
+        admin("topic update limited --max-send-rate 9").json()["topic"]["settings"]["send_rate_max"],
+        9
+    );
+    assert_eq!(admin("topic describe limited").json()["topic"]["settings"]["send_rate_max"], 9);
     assert_eq!(admin("topic update other --max-send-rate 9").code(), 3);
     let updated = admin("topic update limited --queues 12 --retention 1h --execute").json();
+    let settings = &updated["topic"]["settings"];
     assert_eq!(
-        (&updated["queue_count"], &updated["retention_ms"], &updated["send_rate_max"]),
+        (
+            &updated["topic"]["total_queue_count"],
+            &settings["retention_ms"],
+            &settings["send_rate_max"]
+        ),
         (&12.into(), &3_600_000.into(), &9.into())
     );
     assert_eq!(admin("topic update limited").code(), 2);
     let limited = admin("group create limited --max-receive-rate 7").json();
-    assert_eq!(limited["receive_rate_max"], 7);
-    assert_eq!(admin("group update limited --max-receive-rate 0").json()["receive_rate_max"], 0);
+    assert_eq!(limited["settings"]["receive_rate_max"], 7);
+    assert_eq!(
+        admin("group update limited --max-receive-rate 0").json()["settings"]["receive_rate_max"],
+        0
+    );
     assert_eq!(admin("group update other --max-receive-rate 9").code(), 3);
     let updated = admin("group update limited --backoff 1s,5s").json();
-    assert_eq!(updated["backoff"]["delays_ms"], serde_json::json!([1000, 5000]));
+    assert_eq!(updated["settings"]["backoff"]["delays_ms"], serde_json::json!([1000, 5000]));
     let updated = admin("group update limited --backoff default --max-attempts 3").json();
-    assert_eq!((&updated["backoff"], &updated["max_attempts"]), (&Value::Null, &3.into()));
+    assert_eq!(
+        (&updated["settings"]["backoff"], &updated["settings"]["max_attempts"]),
+        (&Value::Null, &3.into())
+    );
 
     // The type is accepted in upper case, as listings print it.
     let table = admin("topic create prices --type COMPACTED").json();
-    assert_eq!(table["message_type"], "COMPACTED");
+    assert_eq!(table["settings"]["compacted"], true);
     for price in ["1.07", "1.08"] {
         retry(|| client(&format!("message send prices {price} --key EUR")));
     }
     let found = admin("message find prices --key EUR").json();
-    assert_eq!((&found[0]["message"]["body"], &found[1]), (&"1.08".into(), &Value::Null));
+    assert_eq!(body(&found["messages"][0]["message"]), "1.08");
+    assert_eq!(found["messages"][1], Value::Null);
     assert_eq!(dev.terminate().code(), Some(0));
 }
 
@@ -423,27 +440,29 @@ fn config_show_reports_sources_and_values_after_restart() {
         let line = format!("config {line} --admin {host}:{} --output json", PORT + 2);
         raftmq(&words(&line))
     };
+    let parts = |setting: &Value| {
+        ["value", "source", "after_restart"].map(|part| setting[part].as_str().map(str::to_owned))
+    };
     let setting = |shown: &Value, key: &str| {
         let settings = shown[0]["settings"].as_array().unwrap();
-        let found = settings.iter().find(|setting| setting["key"] == key).unwrap();
-        ["value", "source", "after_restart"].map(|part| found[part].as_str().map(str::to_owned))
+        parts(settings.iter().find(|setting| setting["key"] == key).unwrap())
     };
     let expected = |parts: [&str; 2], after: Option<&str>| {
         [Some(parts[0]), Some(parts[1]), after].map(|part| part.map(str::to_owned))
     };
 
     let shown = retry(|| config("show")).json();
-    assert_eq!(setting(&shown, "retention"), expected(["1s", "file"], None));
-    assert_eq!(setting(&shown, "delay_max"), expected(["5s", "variable"], None));
-    assert_eq!(setting(&shown, "flush"), expected(["async", "flag"], None));
-    assert_eq!(setting(&shown, "broker_group"), expected(["broker-a", "default"], None));
+    assert_eq!(setting(&shown, "retention"), expected(["1s", "FILE"], None));
+    assert_eq!(setting(&shown, "delay_max"), expected(["5s", "VARIABLE"], None));
+    assert_eq!(setting(&shown, "flush"), expected(["async", "FLAG"], None));
+    assert_eq!(setting(&shown, "broker_group"), expected(["broker-a", "DEFAULT"], None));
     std::fs::write(&file, "retention = '2s'\nbootstrap_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
-    assert_eq!(setting(&shown, "retention"), expected(["1s", "file"], Some("2s")));
+    assert_eq!(setting(&shown, "retention"), expected(["1s", "FILE"], Some("2s")));
     assert!(!shown.to_string().contains("long-secret-key"), "{shown}");
     std::fs::write(&file, "bootstarp_user = 'admin:long-secret-key'").unwrap();
     let shown = config("show").json();
-    assert!(shown[0]["problem"].as_str().unwrap().contains("would fail to restart"), "{shown}");
+    assert_ne!(shown[0]["restart_problem"].as_str().unwrap(), "", "{shown}");
     let admin = format!("{host}:{}", PORT + 2);
     let client = format!("{host}:{PORT}");
     let doctor = raftmq(&["doctor", "--admin", &admin, "--endpoint", &client]);
@@ -452,12 +471,12 @@ fn config_show_reports_sources_and_values_after_restart() {
 
     let changed = config("set log_level debug").json();
     let initial = Some("openraft=off,audit=info,info");
-    let debug = expected(["openraft=off,audit=info,debug", "run time"], initial);
-    assert_eq!(setting(&changed, "log_level"), debug);
+    let debug = expected(["openraft=off,audit=info,debug", "RUN_TIME"], initial);
+    assert_eq!(parts(&changed[0]), debug);
     // The audit log cannot be disabled through the log level.
     let changed = config("set log_level warn,audit=error").json();
-    let warn = expected(["openraft=off,audit=info,warn", "run time"], initial);
-    assert_eq!(setting(&changed, "log_level"), warn);
+    let warn = expected(["openraft=off,audit=info,warn", "RUN_TIME"], initial);
+    assert_eq!(parts(&changed[0]), warn);
     assert_eq!(config("set log_level info,audit[{user}]=error").code(), 1);
     assert_eq!(config("set log_level loud").code(), 1);
     let rejected = config("set retention 5s");
@@ -475,7 +494,7 @@ fn lite_topic_is_created_by_the_first_send() {
     assert!(admin("topic create plain --max-lite-topics 5").err().contains("of type LITE"));
     let created = admin("topic create sessions --type lite --max-lite-topics 2").json();
     assert_eq!(
-        (&created["message_type"], &created["lite"]["topics_max"]),
+        (&created["settings"]["message_types"][0], &created["settings"]["lite_topics_max"]),
         (&"LITE".into(), &2.into())
     );
     admin("group create readers --max-lite-subscriptions 1").json();
@@ -494,7 +513,7 @@ fn lite_topic_is_created_by_the_first_send() {
     let s2 = &admin("lite-topic list sessions --from s2").json()["lite_topics"][0];
     assert_eq!((&s2["name"], &s2["groups"][0]["lag_count"]), (&"s2".into(), &0.into()));
     let peeked = admin("message peek sessions --lite-topic s1").json();
-    assert_eq!(peeked[0]["body"], "to-s1");
+    assert_eq!(peeked_bodies(&peeked), ["to-s1"]);
     let describe = admin("group describe readers").json();
     assert_eq!(describe["progress"][0]["lite_topic_count"], 1, "{describe}");
     assert_eq!(dev.terminate().code(), Some(0));
@@ -507,13 +526,14 @@ fn admin_commands_manage_groups_and_dead_letters() {
     let (admin, client) = command_runners(port);
 
     let created = admin("topic create orders --queues 1 --type mixed").json();
-    assert_eq!(created["message_type"], "MIXED");
+    let mixed = serde_json::json!(["NORMAL", "FIFO", "DELAY", "TRANSACTION"]);
+    assert_eq!(created["settings"]["message_types"], mixed);
     let created = admin("group create readers --fifo --max-attempts 1 --backoff 1s,5s").json();
     assert_eq!(
-        (&created["fifo"], &created["start"]),
-        (&Value::from(true), &Value::from("earliest"))
+        (&created["settings"]["fifo"], &created["settings"]["start"]["kind"]),
+        (&Value::from(true), &Value::from("EARLIEST"))
     );
-    assert_eq!(created["backoff"]["delays_ms"], serde_json::json!([1000, 5000]));
+    assert_eq!(created["settings"]["backoff"]["delays_ms"], serde_json::json!([1000, 5000]));
     assert_eq!(admin("topic create other --type round").code(), 2);
     assert_eq!(admin("group create other --backoff soon").code(), 2);
     assert_eq!(admin("transaction list").json()["total_count"], 0);
@@ -532,11 +552,12 @@ fn admin_commands_manage_groups_and_dead_letters() {
 
     // The first message's only attempt expires. It is dead-lettered, which unblocks the second.
     assert_eq!(client(&format!("{receive} --wait 20s")).json()["body"], "two");
-    let listed = admin("dlq list").json();
+    let listed = &admin("dlq list").json()["queues"];
     assert_eq!((&listed[0]["group"], &listed[0]["count"]), (&"readers".into(), &1.into()));
     let peeked = admin("dlq peek readers").json();
-    assert_eq!(peeked[0]["origin_topic"], "orders", "{peeked}");
-    assert_eq!(peeked[0]["body"], "one", "{peeked}");
+    let origin = &peeked["messages"][0]["system_properties"]["dead_letter_queue"];
+    assert_eq!(origin["topic"], "orders", "{peeked}");
+    assert_eq!(peeked_bodies(&peeked), ["one"], "{peeked}");
     assert_eq!(admin("dlq peek nobody").code(), 3);
 
     let redrive = |rest: &str| admin(&format!("dlq redrive readers {rest}")).json();
@@ -591,14 +612,15 @@ fn a_message_is_found_with_its_history() {
         "--from 2020-01-01T00:00:00Z".to_owned(),
     ] {
         let found = admin(&format!("message find orders {by}")).json();
-        assert_eq!(found[0]["message"]["message_id"], id, "{by}: {found}");
-        assert_eq!(found[0]["groups"][0]["state"], "passed", "{by}: {found}");
+        let found = &found["messages"][0];
+        assert_eq!(found["message"]["system_properties"]["message_id"], id, "{by}: {found}");
+        assert_eq!(found["groups"][0]["state"], "PASSED", "{by}: {found}");
     }
     let history = admin(&format!("message find orders --id {id} --history")).json();
-    let events = history[0]["history"]["events"].as_array().unwrap().clone();
-    let names: Vec<&Value> = events.iter().map(|event| &event["event"]).collect();
-    assert_eq!(names, ["stored", "handed out", "acknowledged"], "{history}");
-    assert_eq!(history[0]["groups"][0]["state"], "acknowledged", "{history}");
+    let events = history["histories"][0]["events"].as_array().unwrap().clone();
+    let names: Vec<&Value> = events.iter().map(|event| &event["kind"]).collect();
+    assert_eq!(names, ["STORED", "DELIVERED", "ACKED"], "{history}");
+    assert_eq!(history["histories"][0]["outcomes"][0]["state"], "ACKNOWLEDGED", "{history}");
     assert_eq!((&events[1]["group"], &events[1]["attempt"]), (&"readers".into(), &1.into()));
     assert_ne!(events[1]["client_id"].as_str().unwrap(), "");
     let find = format!("message find orders --id {id} --history --admin 127.0.0.1:{}", port + 102);
@@ -638,7 +660,8 @@ fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
     }
     let _mirror = mirror();
     for (admin, _) in &sites {
-        let count = || admin("message peek orders --count 10").json().as_array().map(Vec::len);
+        let count =
+            || admin("message peek orders --count 10").json()["messages"].as_array().map(Vec::len);
         cluster::eventually("both messages are mirrored", || (count() == Some(2)).then_some(()));
     }
 }
@@ -661,12 +684,14 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
         range.map(|number| number.to_string()).collect::<Vec<_>>()
     };
     let bodies = |printed: &str| {
-        let messages = serde_json::Deserializer::from_str(printed).into_iter::<Value>();
-        let messages = messages.flat_map(|document| match document.unwrap() {
-            Value::Array(messages) => messages,
-            message => vec![message],
-        });
-        messages.map(|message| message["body"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+        let documents = serde_json::Deserializer::from_str(printed).into_iter::<Value>();
+        // A peek prints one response, and a receive prints each message with a text body.
+        let bodies =
+            documents.map(Result::unwrap).flat_map(|document| match document["body"].as_str() {
+                Some(text) => vec![text.to_owned()],
+                None => peeked_bodies(&document),
+            });
+        bodies.collect::<Vec<_>>()
     };
     let wait_until = |condition: &dyn Fn() -> bool| {
         cluster::eventually("the data is mirrored", || condition().then_some(()))
@@ -740,7 +765,7 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
     for admin in [&admin, &other_admin] {
         let groups = admin("group list").json();
         let mut names =
-            groups.as_array().unwrap().iter().filter_map(|group| group["name"].as_str());
+            groups["groups"].as_array().unwrap().iter().filter_map(|group| group["name"].as_str());
         let name = names.find(|name| name.starts_with("RAFTMQ_MIRROR_")).unwrap();
         assert_eq!(admin(&format!("group delete {name} --execute")).code(), 0);
     }
@@ -1014,7 +1039,7 @@ fn broker_starts_with_a_corrupt_state_store() {
     let mut dev = Server::start(&mut command(&args));
     assert!(dev.next_line_with("RaftMQ is ready").is_some(), "the process exited during startup");
     let peeked = retry(|| admin("message peek t"));
-    assert!(peeked.out().contains("kept"), "{}", peeked.err());
+    assert_eq!(peeked_bodies(&peeked.json()), ["kept"]);
 }
 
 /// Compares the peak memory with a start after a clean shutdown, which replays no entries.

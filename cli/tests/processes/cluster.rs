@@ -212,11 +212,19 @@ impl Cluster {
         node.spawn(command);
     }
 
+    /// Returns an admin command with JSON output.
     pub fn command(&self, line: &str) -> Command {
+        let mut command = self.text_command(line);
+        command.args(["--output", "json"]);
+        command
+    }
+
+    /// Returns an admin command with text output.
+    pub fn text_command(&self, line: &str) -> Command {
         let admins: Vec<_> =
             self.nodes.iter().filter(|node| node.is_up()).map(Node::admin).collect();
         let mut command = command(&line.split_whitespace().collect::<Vec<_>>());
-        command.args(["--output", "json", "--admin", &admins.join(",")]);
+        command.args(["--admin", &admins.join(",")]);
         command.envs(self.cli_env.clone());
         command
     }
@@ -247,13 +255,22 @@ impl Cluster {
         let admin = self.nodes[node].admin();
         let mut status = command(&["cluster", "status", "--output", "json", "--admin", &admin]);
         let output = status.envs(self.cli_env.clone()).output().unwrap();
-        let broker_groups: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        broker_groups[0].clone()
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
     }
 
+    /// Returns the id of the broker group in hexadecimal, as file names and recoveries use it.
+    pub fn group_id(&self, node: usize) -> String {
+        format!("{:016x}", self.group_status(node)["broker_group_id"].as_u64().unwrap())
+    }
+
+    /// Returns one object with the fields of a member and, if it is reachable, those of its `status`.
     pub fn status_of_member(&self, queried_node: usize, id: u64) -> Option<Value> {
         let broker_group = self.group_status(queried_node);
-        broker_group["members"].as_array()?.iter().find(|member| member["node_id"] == id).cloned()
+        let member =
+            broker_group["members"].as_array()?.iter().find(|member| member["node_id"] == id)?;
+        let mut fields = member["status"].as_object().cloned().unwrap_or_default();
+        fields.extend(member.as_object()?.clone());
+        Some(fields.into())
     }
 
     pub fn status_of(&self, node: usize) -> Option<Value> {
@@ -264,7 +281,7 @@ impl Cluster {
     pub fn leader(&self) -> usize {
         eventually("there is a leader", || {
             self.nodes.iter().enumerate().filter(|(_, node)| node.is_up()).find_map(|(index, _)| {
-                (self.status_of(index)?["role"] == "leader").then_some(index)
+                (self.status_of(index)?["role"] == "LEADER").then_some(index)
             })
         })
     }
@@ -292,7 +309,7 @@ impl Cluster {
         let members = self.group_status(self.leader())["members"].as_array().cloned();
         let voters = members.unwrap_or_default().into_iter().filter(|member| {
             // An unreachable member reports no membership, so assume that it is a voter.
-            member["membership"] == "voter" || member["role"] == "unreachable"
+            member["status"]["membership"] == "VOTER" || member["status"].is_null()
         });
         voters.map(|member| member["node_id"].as_u64().unwrap()).collect()
     }
@@ -303,7 +320,7 @@ impl Cluster {
             let up = broker_group["members"]
                 .as_array()?
                 .iter()
-                .all(|member| member["membership"] == "voter");
+                .all(|member| member["status"]["membership"] == "VOTER");
             // A member reports its role from its own log, which can be older than the leader's.
             let is_confirmed = broker_group["voter_count"] == expected.len();
             (up && is_confirmed && self.voters() == expected).then_some(())

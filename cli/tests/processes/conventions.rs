@@ -37,7 +37,7 @@ fn reset_reads_a_time_without_a_zone_as_local_and_shows_it() {
     cluster.ok("topic create orders");
     cluster.ok("group create billing");
     let reset = |time: &str| {
-        let mut reset = cluster.command("group reset-offset billing --topic orders --execute");
+        let mut reset = cluster.text_command("group reset-offset billing --topic orders --execute");
         reset.args(["--to", time]).env("TZ", "CST-8").output().unwrap()
     };
     let done = reset("2026-01-31 10:00");
@@ -45,7 +45,7 @@ fn reset_reads_a_time_without_a_zone_as_local_and_shows_it() {
     assert_eq!(reset("10m").code(), 0);
     assert!(reset("2026-01-31#10:00:00:000").out().contains("2026-01-31T10:00:00+08:00"));
     cluster.send(0);
-    let peeked = cluster.command("message peek t").env("TZ", "CST-8").output().unwrap().out();
+    let peeked = cluster.text_command("message peek t").env("TZ", "CST-8").output().unwrap().out();
     assert!(peeked.contains("+08:00"), "{peeked}");
     assert_eq!(
         cluster.ok("group reset-offset billing --topic t --to latest --execute")["skipped_count"],

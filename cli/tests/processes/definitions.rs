@@ -145,5 +145,5 @@ fn apply_replaces_policies_and_the_secret_key_of_its_own_user() {
     cluster.cli_env = credentials("admin", "the-second-secret");
     assert_prints(&apply(&cluster, &with_policy, ""), 0, "nothing changes");
     assert_prints(&apply(&cluster, file, ""), 0, "- policy = \"allow All on *\"");
-    assert_eq!(cluster.ok("policy list shop"), serde_json::json!([]));
+    assert_eq!(cluster.ok("policy list shop")["users"][0]["policies"], serde_json::json!([]));
 }

@@ -52,12 +52,21 @@ fn nothing_is_lost_without_a_confirmation() {
         }])
     };
     let deletion = cluster.cli("topic delete orders").preview();
-    assert_eq!((&deletion["message_count"], &deletion["delayed_count"]), (&json!(5), &json!(1)));
-    assert_eq!(deletion["consumers"], billing(1));
-    assert_eq!(cluster.cli("group delete billing").preview()["consumers"], billing(1));
-    assert_eq!(cluster.cli("topic update orders --retention 1h").preview()["message_count"], 0);
+    assert_eq!(
+        (&deletion["impact"]["message_count"], &deletion["impact"]["delayed_count"]),
+        (&json!(5), &json!(1))
+    );
+    assert_eq!(deletion["impact"]["consumers"], billing(1));
+    assert_eq!(cluster.cli("group delete billing").preview()["impact"]["consumers"], billing(1));
+    assert_eq!(
+        cluster.cli("topic update orders --retention 1h").preview()["impact"]["message_count"],
+        0
+    );
     let expiry = cluster.cli("topic update orders --retention 1ms").preview();
-    assert_eq!((&expiry["message_count"], &expiry["consumers"]), (&json!(5), &billing(0)));
+    assert_eq!(
+        (&expiry["impact"]["message_count"], &expiry["impact"]["consumers"]),
+        (&json!(5), &billing(0))
+    );
     for line in [
         "group reset-offset billing --topic orders --to latest",
         "dlq purge billing",
@@ -84,7 +93,10 @@ fn nothing_is_lost_without_a_confirmation() {
 
     // A longer retention loses nothing, so it needs no confirmation.
     cluster.ok("topic update orders --retention 1h --execute");
-    assert_eq!(cluster.ok("topic update orders --retention 2h")["retention_ms"], 7_200_000);
+    assert_eq!(
+        cluster.ok("topic update orders --retention 2h")["topic"]["settings"]["retention_ms"],
+        7_200_000
+    );
     let rejected = cluster.cli("topic update orders --retention 7d").err();
     assert!(
         rejected.contains("168h is too long") && rejected.contains("at most 72h"),
@@ -152,7 +164,7 @@ fn purge_deletes_only_the_dead_letters_of_its_preview() {
             assert_eq!(http(&cluster, &format!("{receive}&invisible_ms=10000"), "").0, 200);
         }
         eventually("the messages are dead letters", || {
-            (cluster.ok("dlq list")[0]["count"] == total).then_some(())
+            (cluster.ok("dlq list")["queues"][0]["count"] == total).then_some(())
         });
     };
     dead_letter_next(2, 2);
@@ -165,10 +177,16 @@ fn purge_deletes_only_the_dead_letters_of_its_preview() {
     assert!(shown.contains("1 dead letter of group billing would be removed"), "{shown}");
     dead_letter_next(1, 2);
     assert_eq!(reply(child, "y\n"), 0);
-    let left = cluster.ok("dlq peek billing");
-    assert_eq!((&left[0]["queue_offset"], &left[1]), (&json!(2), &Value::Null));
-    let id = left[0]["message_id"].as_str().unwrap();
-    assert_eq!(cluster.ok(&format!("message find %DLQ%billing --id {id}"))[0]["queue_offset"], 2);
+    let left = &cluster.ok("dlq peek billing")["messages"];
+    assert_eq!(
+        (&left[0]["system_properties"]["queue_offset"], &left[1]),
+        (&json!(2), &Value::Null)
+    );
+    let id = left[0]["system_properties"]["message_id"].as_str().unwrap();
+    assert_eq!(
+        cluster.ok(&format!("message find %DLQ%billing --id {id}"))["messages"][0]["offset"],
+        2
+    );
     assert_eq!(cluster.cli("message find %DLQ%billing --id other").code(), 3);
 }
 
@@ -184,10 +202,13 @@ fn preview_sums_all_broker_groups_and_names_a_missing_one() {
         ["topic delete orders", "topic update orders --retention 1ms", "group delete billing"];
     for line in lines {
         let preview = groups.a.cli(line).preview();
-        assert_eq!(preview["consumers"][0]["unconsumed_count"], 6, "{line}: {preview}");
+        assert_eq!(preview["impact"]["consumers"][0]["unconsumed_count"], 6, "{line}: {preview}");
     }
     // The deletion is not limited to the selected broker group, and so neither is its preview.
-    assert_eq!(groups.a.cli("topic delete orders --broker-group b").preview()["message_count"], 10);
+    assert_eq!(
+        groups.a.cli("topic delete orders --broker-group b").preview()["impact"]["message_count"],
+        10
+    );
     assert_eq!(http(&groups.b, "DELETE /v1/topics/orders", "").1["impact"]["message_count"], 10);
     groups.b.nodes[0].kill();
     for line in lines.into_iter().chain(["group reset-offset billing --topic orders --to latest"]) {
@@ -208,7 +229,8 @@ fn redrive_survives_a_failover_and_duplicates_nothing() {
     client(&format!("message send orders x --count {COUNT}"), &cluster.nodes[0].client());
     let receive = "message receive orders --group billing --no-ack --invisible-duration 10s";
     client(&format!("{receive} --count {COUNT}"), &cluster.nodes[0].client());
-    let dead_letters = |cluster: &Cluster| cluster.ok("dlq list")[0]["count"].as_u64().unwrap_or(0);
+    let dead_letters =
+        |cluster: &Cluster| cluster.ok("dlq list")["queues"][0]["count"].as_u64().unwrap_or(0);
     eventually("all messages are dead letters", || (dead_letters(&cluster) == COUNT).then_some(()));
 
     let leader = cluster.leader();

@@ -38,7 +38,7 @@ fn the_doctor_finds_a_follower_that_is_down() {
     let other = (0..3).find(|node| ![victim, leader].contains(node)).unwrap();
     cluster.nodes[other].kill();
     for line in ["doctor latency", "cluster status"] {
-        let output = cluster.cli(line);
+        let output = cluster.text_command(line).output().unwrap();
         assert_eq!(output.code(), 4, "{line}: {}", output.err());
         assert!(output.out().contains("has no leader"), "{line}: {}", output.out());
     }

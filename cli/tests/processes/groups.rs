@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::binary::remoting_request;
 use crate::cluster::{Cluster, OutputExt, client, command, eventually};
+use crate::json::peeked_bodies;
 
 /// A name server and two single-node broker groups that register with it. Initially only group `a`
 /// is running.
@@ -43,7 +44,8 @@ impl BrokerGroups {
         eventually("the group is in the cluster", || {
             let status =
                 Some(self.a.cli("cluster status")).filter(|status| status.status.success())?;
-            let names = field_values(&serde_json::from_slice(&status.stdout).ok()?, "broker_group");
+            let status: Value = serde_json::from_slice(&status.stdout).ok()?;
+            let names = field_values(&status["other_broker_groups"], "broker_group");
             names.contains("b").then_some(())
         });
     }
@@ -63,7 +65,7 @@ fn change_without_b(cluster: &Cluster, line: &str) {
 }
 
 fn topics(cluster: &Cluster) -> BTreeSet<String> {
-    field_values(&cluster.ok("topic list --local"), "name")
+    field_values(&cluster.ok("topic list --local")["topics"], "name")
 }
 
 #[test]
@@ -74,13 +76,19 @@ fn metadata_propagates_to_every_broker_group() {
     broker_groups.run_b();
     // A new group synchronizes the metadata before it appears in routes.
     assert!(topics(&broker_groups.b).contains("t"));
-    assert_eq!(broker_groups.b.ok("group list --local")[0]["max_attempts"], 5);
+    assert_eq!(
+        broker_groups.b.ok("group list --local")["groups"][0]["settings"]["max_attempts"],
+        5
+    );
 
     // A change has reached the other groups by the time the command returns.
     broker_groups.b.ok("topic create u");
     assert!(topics(&broker_groups.a).contains("u"));
     broker_groups.a.ok("group update readers --max-attempts 6");
-    assert_eq!(broker_groups.b.ok("group list --local")[0]["max_attempts"], 6);
+    assert_eq!(
+        broker_groups.b.ok("group list --local")["groups"][0]["settings"]["max_attempts"],
+        6
+    );
 
     // A consumer receives the messages of all groups.
     let name_server = broker_groups.name_servers.nodes[0].client();
@@ -91,8 +99,9 @@ fn metadata_propagates_to_every_broker_group() {
     let with_messages: Value = queues.iter().filter(has_messages).cloned().collect();
     assert_eq!(field_values(&with_messages, "broker_group").len(), 2, "{described}");
     let peeked = broker_groups.a.ok("message peek t --count 32");
-    assert_eq!(peeked.as_array().unwrap().len(), 32);
-    assert_eq!(field_values(&peeked, "broker_group").len(), 2, "{peeked}");
+    assert_eq!(peeked_bodies(&peeked).len(), 32);
+    let names = peeked["broker_groups"].as_array().unwrap().iter().map(Value::as_str);
+    assert_eq!(names.collect::<BTreeSet<_>>().len(), 2, "{peeked}");
     let received = client("message receive t --group readers --count 32", &name_server);
     assert_eq!(received.len(), 32);
     assert_eq!(broker_groups.b.ok("group describe readers")["total"]["lag_count"], 0);
@@ -104,7 +113,7 @@ fn metadata_propagates_to_every_broker_group() {
     eventually("the deletion has propagated", || {
         let output = broker_groups.b.cli("topic list --local");
         let listed: Value = serde_json::from_slice(&output.stdout).ok()?;
-        (field_values(&listed, "name") == BTreeSet::from(["t".to_owned()])).then_some(())
+        (field_values(&listed["topics"], "name") == BTreeSet::from(["t".to_owned()])).then_some(())
     });
     assert!(!topics(&broker_groups.a).contains("u"));
 }
@@ -132,8 +141,7 @@ fn mirror_keeps_its_pairs_when_broker_groups_are_added() {
         let stored = eventually(&format!("{name} has {bodies:?}"), || {
             let peek =
                 broker_group.cli(&format!("message peek t --count 32 --broker-group {name}"));
-            let peeked: Vec<Value> = serde_json::from_slice(&peek.stdout).ok()?;
-            let stored: Vec<_> = peeked.iter().map(|message| message["body"].clone()).collect();
+            let stored = peeked_bodies(&serde_json::from_slice(&peek.stdout).ok()?);
             stored.iter().any(|body| body == bodies[bodies.len() - 1]).then_some(stored)
         });
         assert_eq!(stored, bodies, "in broker group {name}");
@@ -166,7 +174,7 @@ fn mirror_keeps_its_pairs_when_broker_groups_are_added() {
     send("new-3", &west.b);
     expect(&east.a, &["old-1", "old-2", "old-3"]);
     expect(&east.b, &["new-1", "new-2", "new-3"]);
-    let groups = field_values(&west.a.ok("group list"), "name");
+    let groups = field_values(&west.a.ok("group list")["groups"], "name");
     assert_eq!(groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")).count(), 2);
 }
 
@@ -188,7 +196,7 @@ fn mirror_creates_no_topic_while_a_broker_group_is_missing() {
     for broker_group in [&west.a, &west.b] {
         eventually("the topic is created", || topics(broker_group).contains("t").then_some(()));
     }
-    assert_eq!(west.a.ok("topic describe t")["queue_count"], 4);
+    assert_eq!(west.a.ok("topic describe t")["topic"]["total_queue_count"], 4);
 }
 
 #[test]
@@ -341,8 +349,16 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
         (remaining["fifo_topic_count"] == 0).then_some(())
     });
     let listed = broker_groups.a.ok("topic list --local");
-    let orders = listed.as_array().unwrap().iter().find(|topic| topic["name"] == "orders").unwrap();
-    assert!(orders["queue_count"] == 32 && orders["send_rate_max"] == 500, "{orders}");
+    let orders = listed["topics"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|topic| topic["name"] == "orders")
+        .unwrap();
+    assert!(
+        orders["total_queue_count"] == 32 && orders["settings"]["send_rate_max"] == 500,
+        "{orders}"
+    );
 }
 
 /// Sends a message through a broker or name server, and returns its body once it is acknowledged.
@@ -355,7 +371,7 @@ fn send(topic: &str, body: &str, endpoint: &str) -> String {
 
 /// The bodies of the messages of a topic in all broker groups.
 fn bodies(cluster: &Cluster, topic: &str) -> BTreeSet<String> {
-    field_values(&cluster.ok(&format!("message peek {topic} --count 100")), "body")
+    peeked_bodies(&cluster.ok(&format!("message peek {topic} --count 100"))).into_iter().collect()
 }
 
 #[test]
@@ -426,7 +442,10 @@ fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     eventually("the metadata is merged", || topics(&broker_groups.a).contains("new").then_some(()));
     assert!(topics(&broker_groups.b).contains("orders"));
     assert_eq!(bodies(&broker_groups.a, "orders"), sent);
-    assert!(field_values(&broker_groups.a.ok("group list --local"), "name").contains("readers"));
+    assert!(
+        field_values(&broker_groups.a.ok("group list --local")["groups"], "name")
+            .contains("readers")
+    );
 
     let mut name_servers = Cluster::new(1);
     let mut foreign = Cluster::new(1);
@@ -498,7 +517,7 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     let is_mirrored = |sent: &BTreeSet<String>| {
         let peeked =
             serde_json::from_slice(&site.a.cli("message peek orders --count 100").stdout).ok()?;
-        (field_values(&peeked, "body") == *sent).then_some(())
+        (peeked_bodies(&peeked).into_iter().collect::<BTreeSet<_>>() == *sent).then_some(())
     };
     // The mirror exits if a broker fails during its startup. It already copies messages then, so
     // wait for its first report before killing a broker.
@@ -513,7 +532,7 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     drop(site);
     // Delete the mirror's consumer group. Otherwise the drain below would count the messages that
     // the mirror has read as consumed.
-    let groups = field_values(&broker_groups.a.ok("group list"), "name");
+    let groups = field_values(&broker_groups.a.ok("group list")["groups"], "name");
     for name in groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")) {
         broker_groups.a.ok(&format!("group delete {name} --execute"));
     }
@@ -557,9 +576,12 @@ fn restrictions_and_copied_offsets_reach_every_broker_group() {
     let settings = |cluster: &Cluster| {
         let topic = cluster.ok("topic describe t --local");
         let group = cluster.ok("group describe readers --local");
-        (topic["permission"].clone(), group["paused"].clone())
+        (
+            topic["topic"]["settings"]["permission"].clone(),
+            group["group"]["settings"]["paused"].clone(),
+        )
     };
-    assert_eq!(settings(b), ("read-only".into(), true.into()));
+    assert_eq!(settings(b), ("READ_ONLY".into(), true.into()));
     let endpoint = name_servers.nodes[0].client();
     let report = a.cli(&format!("doctor --endpoint {endpoint}")).out();
     for note in ["topic t has permission read-only", "consumer group readers is paused"] {
@@ -569,7 +591,7 @@ fn restrictions_and_copied_offsets_reach_every_broker_group() {
     assert_eq!(finding["next"], "raftmq topic update t --permission read-write");
     b.ok("topic update t --permission read-write");
     b.ok("group update readers --paused false");
-    assert_eq!(settings(a), ("read-write".into(), false.into()));
+    assert_eq!(settings(a), ("READ_WRITE".into(), false.into()));
 
     for broker_group in [a, b] {
         client("message send t hello", &broker_group.nodes[0].client());
@@ -639,8 +661,11 @@ fn remoting_changes_of_a_fifo_topic_reach_the_group_that_has_it() {
     invoke_b(
         Frame::request(codes::UPDATE_AND_CREATE_TOPIC).with("writeQueueNums", 1).with("perm", 4),
     );
-    let topic = broker_groups.a.ok("topic describe ordered --local");
-    assert_eq!((&topic["permission"], &topic["queue_count"]), (&"read-only".into(), &3.into()));
+    let topic = &broker_groups.a.ok("topic describe ordered --local")["topic"];
+    assert_eq!(
+        (&topic["settings"]["permission"], &topic["total_queue_count"]),
+        (&"READ_ONLY".into(), &3.into())
+    );
     invoke_b(Frame::request(codes::DELETE_TOPIC_IN_BROKER));
     assert!(!topics(&broker_groups.a).contains("ordered"));
 }

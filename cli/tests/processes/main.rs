@@ -15,6 +15,7 @@ mod diagnosis;
 mod examples;
 mod fake;
 mod groups;
+mod json;
 mod members;
 mod observability;
 mod permissions;

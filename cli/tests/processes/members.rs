@@ -149,17 +149,14 @@ fn a_group_grows_and_shrinks_under_load() {
         let node = cluster.run_new(id);
         let added =
             cluster.ok_after_probe(&format!("cluster add-node {}", cluster.nodes[node].peer()));
-        assert_eq!(added["added_node_id"], id);
+        assert_eq!(added["node_id"], id);
     }
     assert_eq!(cluster.voters(), [1, 2, 3, 4, 5]);
     // Make node 2 the leader and remove it first, which forces a leadership transfer. The load is
     // sent to node 1, which stays.
     cluster.ok("cluster transfer-leader --to 2");
     for id in [2, 3] {
-        assert_eq!(
-            cluster.ok(&format!("cluster remove-node {id} --execute"))["removed_node_id"],
-            id
-        );
+        assert_eq!(cluster.ok(&format!("cluster remove-node {id} --execute"))["node_id"], id);
     }
     assert_eq!(cluster.voters(), [1, 4, 5]);
     let report: Value = serde_json::from_slice(&load.wait_with_output().unwrap().stdout).unwrap();
@@ -171,7 +168,7 @@ fn a_group_grows_and_shrinks_under_load() {
         let status = cluster.status_of(1)?;
         let warns =
             status["warnings"].as_str()?.contains("node 2 was removed from the broker group");
-        (status["membership"] == "none" && warns).then_some(())
+        (status["membership"] == "NONE" && warns).then_some(())
     });
     cluster.send(1);
     let term = || eventually("node 1 responds", || cluster.status_of(0))["term"].clone();
@@ -349,7 +346,7 @@ fn replacement_of_the_only_node_receives_the_whole_log() {
     let successor = cluster.run_new(2);
     let peer = cluster.nodes[successor].peer();
     let replaced = cluster.ok_after_probe(&format!("cluster replace-node 1 {peer}"));
-    assert_eq!(replaced["added_node_id"], 2);
+    assert_eq!(replaced["node_id"], 2);
     assert!(bytes(&cluster, successor) >= log_bytes, "expected at least {log_bytes} bytes");
     assert_eq!(cluster.voters(), [2]);
     cluster.nodes[0].kill();
@@ -417,7 +414,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     cluster.run(node);
     eventually("the node responds again", || cluster.status_of(node));
     let changed = cluster.ok("config set recovery_bytes_per_second 0 --node 1");
-    assert_eq!(changed[0]["settings"][0]["after_restart"], "256KiB", "{changed}");
+    assert_eq!(changed[0]["after_restart"], "256KiB", "{changed}");
     let added = add.wait_with_output().unwrap();
     assert_eq!(added.code(), 0, "{}", added.err());
     assert_eq!(cluster.voters(), [1, 2]);

@@ -176,6 +176,7 @@ async fn victim_state(node: &Node) -> Vec<Value> {
     for queue in state[2]["progress"].as_array_mut().unwrap() {
         queue["lag_ms"].take();
     }
+    state[2]["total"]["lag_ms"].take();
     state
 }
 

@@ -11,6 +11,7 @@ use raftmq_raft_store::state::StateStore;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, OutputExt, client, eventually};
+use crate::json::stored_parts;
 
 /// Broker options under which a few MiB of messages trigger retention.
 const SMALL_LOG: [&str; 3] =
@@ -60,7 +61,7 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
 /// Returns the first 100 messages of each queue, with their offsets.
 pub fn messages(cluster: &Cluster, topic: &str) -> Vec<Value> {
     let peeked = cluster.ok(&format!("message peek {topic} --offset 0 --count 100"));
-    peeked.as_array().unwrap().clone()
+    peeked["messages"].as_array().unwrap().iter().map(stored_parts).collect()
 }
 
 fn bodies(messages: &[Value]) -> BTreeSet<&str> {
@@ -71,11 +72,14 @@ fn wait_for_equal_states(cluster: &Cluster) {
     eventually("the state hashes are equal", || {
         let broker_group = cluster.group_status(cluster.leader());
         let members = broker_group["members"].as_array()?;
-        let state =
-            |member: &Value| (member["applied_index"].clone(), member["state_hash"].clone());
+        let state = |member: &Value| {
+            (member["status"]["applied_index"].clone(), member["status"]["state_hash"].clone())
+        };
         members
             .iter()
-            .all(|member| !member["state_hash"].is_null() && state(member) == state(&members[0]))
+            .all(|member| {
+                !member["status"]["state_hash"].is_null() && state(member) == state(&members[0])
+            })
             .then_some(())
     });
 }
@@ -163,7 +167,10 @@ fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
 
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
-    assert_eq!(cluster.ok("cluster losses")["accepted"], lost);
+    let mut accepted = cluster.ok("cluster losses")["accepted"].take();
+    accepted[0]["accepted_ms"].take();
+    let record = json!({"topic": "orders", "lite_topic": "", "queue_id": 0, "first_offset": 2, "count": 1, "accepted_ms": null});
+    assert_eq!(accepted, json!([record]));
     let metrics = cluster.nodes[0].http_get("/metrics");
     assert!(
         metrics
@@ -293,16 +300,16 @@ fn an_accepted_loss_removes_messages_and_timers_and_the_group_continues() {
     let failed =
         cluster.cli(&format!("backup create {}", cluster.dir.path().join("backups").display()));
     assert!(failed.err().contains("raftmq cluster losses"), "{}", failed.err());
-    let listed = json!(indexes.map(|index| json!({"first_index": index, "last_index": index})));
+    let listed = json!(indexes.map(|index| json!({"first_index": index, "next_index": index + 1})));
     eventually("both entries are listed", || {
-        (cluster.ok("cluster losses")["unavailable_entries"] == listed).then_some(())
+        (cluster.ok("cluster losses")["unavailable"] == listed).then_some(())
     });
     let intact = cluster.cli(&format!("cluster accept-loss {} --execute", indexes[0] + 1));
     assert!(intact.err().contains("a copy may exist"), "{}", intact.err());
     let accepted =
         cluster.ok(&format!("cluster accept-loss {} {} --execute", indexes[0], indexes[1]));
     assert_eq!(
-        (&accepted["lost_messages"], &accepted["unavailable_entries"]),
+        (&accepted["losses"]["lost_messages"], &accepted["losses"]["unavailable"]),
         (&json!(2), &json!([]))
     );
 

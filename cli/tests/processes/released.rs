@@ -12,6 +12,7 @@ use raftmq_chaos_tests::launch;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, PORT, client, command, eventually};
+use crate::json::stored_parts;
 use crate::recover::messages;
 
 /// Returns the directory that holds one archive per released version.
@@ -37,7 +38,9 @@ fn stopped_node() -> Cluster {
 /// Returns what the broker group has stored, as far as it does not depend on the current time.
 fn contents(cluster: &Cluster) -> Value {
     let orders = messages(cluster, "orders");
-    let found = |by: &str| cluster.ok(&format!("message find orders {by}"))[0]["message"].clone();
+    let found = |by: &str| {
+        stored_parts(&cluster.ok(&format!("message find orders {by}"))["messages"][0]["message"])
+    };
     json!({
         "by_id": found(&format!("--id {}", orders[0]["message_id"].as_str().unwrap())),
         "by_key": found("--key order-1"),
@@ -47,7 +50,6 @@ fn contents(cluster: &Cluster) -> Value {
         "topics": cluster.ok("topic list"),
         "groups": cluster.ok("group list"),
         "users": cluster.ok("user list"),
-        "policies": cluster.ok("policy list"),
     })
 }
 

@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status};
 
 use crate::cluster::{Cluster, OutputExt, PORT, command, eventually};
 use crate::groups::BrokerGroups;
+use crate::json::peeked_bodies;
 
 /// The certificates `operator`, `namesrv` and `node`, which all brokers share in these tests.
 struct Certificates {
@@ -205,8 +206,8 @@ fn contacted_broker_is_preferred_to_a_node_that_was_announced_without_tls() {
     });
     let create = ["user", "create", "u", "--super", "--endpoint", &a.nodes[0].client()];
     command(&create).output().unwrap();
-    assert_eq!(impostor.ok("user list"), serde_json::json!([]));
-    assert_eq!(a.ok("user list")[0]["name"], "u");
+    assert_eq!(impostor.ok("user list")["users"], serde_json::json!([]));
+    assert_eq!(a.ok("user list")["users"][0]["name"], "u");
 }
 
 /// A compromised name server, which lists its own address as the leader of another broker group.
@@ -298,7 +299,7 @@ fn commands_escape_control_characters_in_messages_and_errors() {
         let peek = ["message", "peek", "t", "--admin", &admin, "--output", format];
         command(&peek).output().unwrap().out()
     });
-    assert_eq!(serde_json::from_str::<Value>(&json).unwrap()[0]["body"], HOSTILE);
+    assert_eq!(peeked_bodies(&serde_json::from_str(&json).unwrap()), [HOSTILE]);
     for text in [error, text, json] {
         assert!(text.contains(r"a\u001b[2J\u007f\u009b\u202e\r\nforged"), "{text:?}");
         assert!(!text.contains(['\u{1b}', '\u{7f}', '\u{9b}', '\u{202e}', '\r']), "{text:?}");

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, OutputExt, client, command, eventually};
 use crate::groups::BrokerGroups;
+use crate::json::listed_lag;
 
 /// Sends an HTTP request such as `GET /v1/topics`, and returns the JSON body of the response.
 fn http(cluster: &Cluster, request: &str, body: &str) -> Value {
@@ -51,7 +52,7 @@ fn any_node_reports_and_changes_the_whole_cluster() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &start();
     b.ok("topic create ordered --type fifo");
     for node in [a, b] {
-        assert_eq!(node.ok("group list")[0]["lag_count"], 3);
+        assert_eq!(listed_lag(&node.ok("group list"), "g"), 3);
         assert_eq!(get(node, "groups")["groups"][0]["lag_count"], 3);
         assert_eq!(column(&get(node, "topics")["topics"], "message_count"), json!([0, 3]));
         assert_eq!(
@@ -67,6 +68,7 @@ fn any_node_reports_and_changes_the_whole_cluster() {
             (overview["lagging"][0]["lag_count"] == 3 && overview["topic_count"] == 2).then_some(())
         });
     }
+    assert_eq!(a.ok("topic describe t"), get(a, "topics/t"), "both have the same JSON form");
     for line in ["topic list", "topic describe t", "group list"] {
         let output = a.cli(&format!("{line} --broker-group nowhere"));
         assert_eq!(output.code(), 3, "{line}: {}", output.err());
@@ -80,7 +82,7 @@ fn any_node_reports_and_changes_the_whole_cluster() {
         "POST /v1/groups/g/offsets",
         r#"{"topic":"t","position":{"kind":"LATEST"},"execute":true}"#,
     );
-    assert_eq!(b.ok("group list")[0]["lag_count"], 0);
+    assert_eq!(listed_lag(&b.ok("group list"), "g"), 0);
     assert_eq!(http(a, "DELETE /v1/topics/ordered?execute=true", "")["executed"], true);
 
     // Pages of delayed messages alternate between the broker groups.
@@ -140,9 +142,9 @@ fn dead_letters_of_all_broker_groups_are_listed_redriven_and_purged() {
         );
     }
     eventually("all messages are dead letters", || {
-        (a.ok("dlq list")[0]["count"] == 3).then_some(())
+        (a.ok("dlq list")["queues"][0]["count"] == 3).then_some(())
     });
-    assert_eq!(column(&a.ok("dlq peek g"), "broker_group"), json!(["a", "b", "b"]));
+    assert_eq!(a.ok("dlq peek g")["broker_groups"], json!(["a", "b", "b"]));
     let page = http(a, "POST /v1/dead-letters/g/purge?count=1", "");
     assert_eq!((&page["done_count"], &page["next_offsets"]), (&json!(2), &json!({ "b": 1 })));
     let ambiguous = http(a, "POST /v1/dead-letters/g/purge?from_offset=1&execute=true", "");
@@ -152,9 +154,10 @@ fn dead_letters_of_all_broker_groups_are_listed_redriven_and_purged() {
     assert_eq!(a.cli("dlq redrive g --offset a:0,b:1").code(), 6);
     assert_eq!(a.ok("dlq redrive g --offset a:0,b:1 --execute")["done_count"], 2);
     let left = a.ok("dlq peek g");
-    assert_eq!((&left[0]["broker_group"], &left[0]["queue_offset"]), (&json!("b"), &json!(0)));
+    assert_eq!(left["broker_groups"][0], "b");
+    assert_eq!(left["messages"][0]["system_properties"]["queue_offset"], 0);
     assert_eq!(a.ok("dlq purge g --execute")["done_count"], 1);
-    assert_eq!(b.ok("dlq list"), json!([]));
+    assert_eq!(b.ok("dlq list")["queues"], json!([]));
 }
 
 #[test]
@@ -179,7 +182,10 @@ fn search_and_tail_cover_all_broker_groups() {
         }
         assert_eq!(listed, expected);
     }
-    assert_eq!(column(&a.ok("message find t --body order-4"), "broker_group"), json!(["b"]));
+    assert_eq!(
+        column(&a.ok("message find t --body order-4")["messages"], "broker_group"),
+        json!(["b"])
+    );
     let partial = printed(a, "message find t --body absent --scan-limit 1");
     assert!(
         partial.contains("stopped at the limit; to scan the other 7, add --cursor"),
@@ -284,7 +290,7 @@ fn missing_broker_group_is_named_until_it_is_forgotten() {
     assert_eq!(a.cli("cluster drain-broker-group b --forget").code(), 1, "it is running");
     wait_until_b_is_remembered(a);
     name_servers.nodes[0].kill();
-    assert_eq!(a.ok("group list")[0]["lag_count"], 3, "b is reached without a name server");
+    assert_eq!(listed_lag(&a.ok("group list"), "g"), 3, "b is reached without a name server");
 
     let assert_missing = |a: &Cluster, line: &str| {
         let output = a.cli(line);
@@ -409,7 +415,9 @@ fn lag_and_previews_cover_a_broker_group_without_a_receive() {
     http(a, "POST /v1/groups/late/topics/t/receive?wait_ms=1", "");
     client("message send t x --count 3", &b.nodes[0].client());
     eventually("the lag includes broker group b", || {
-        (column(&a.ok("group list"), "lag_count") == json!([3, 0])).then_some(())
+        let listed = a.ok("group list");
+        let has_both = column(&listed["groups"], "name") == json!(["g", "late"]);
+        (has_both && listed["lags"] == json!([{ "group": "g", "lag_count": 3 }])).then_some(())
     });
     for node in [a, b] {
         assert_eq!(node.ok("group describe g")["total"]["lag_count"], 3);
@@ -424,7 +432,7 @@ fn lag_and_previews_cover_a_broker_group_without_a_receive() {
     let drained = a.ok("cluster drain-broker-group b --no-wait");
     assert_eq!(drained["backlogs"], json!([{ "consumer_group": "g", "topic": "t", "count": 3 }]));
     assert_eq!(client("message receive t --group g --count 3", &b.nodes[0].client()).len(), 3);
-    assert_eq!(a.ok("group list")[0]["lag_count"], 0);
+    assert_eq!(listed_lag(&a.ok("group list"), "g"), 0);
 }
 
 #[test]
@@ -448,7 +456,7 @@ fn ordered_topic_gets_no_second_owner_and_changes_reach_all_copies() {
     let BrokerGroups { a, b, .. } = &broker_groups;
     a.ok("topic update fb --max-send-rate 7");
     for node in [a, b] {
-        assert_eq!(node.ok("topic describe fb --local")["send_rate_max"], 7);
+        assert_eq!(node.ok("topic describe fb --local")["topic"]["settings"]["send_rate_max"], 7);
     }
     a.ok("topic delete fb --execute");
     assert_eq!(b.cli("topic describe fb").code(), 3);
@@ -497,7 +505,10 @@ fn unshared_users_are_reported_as_missing() {
     let again = a.cli("user delete bob");
     assert!(again.code() == 1 && again.err().contains("did not cover b"), "{again:?}");
     assert_eq!(column(&get(a, "users")["missing_broker_groups"], "name"), json!(["b"]));
-    assert_eq!(column(&a.ok("user list --broker-group b"), "name"), json!(["bob", "root"]));
+    assert_eq!(
+        column(&a.ok("user list --broker-group b")["users"], "name"),
+        json!(["bob", "root"])
+    );
     assert!(doctor_reports_unshared_users(a));
     a.ok("user delete bob --broker-group b");
     // The certificate check of `doctor` is not a misconfigured client.

@@ -60,6 +60,7 @@ pub async fn status(
     Ok(wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
         broker_group: node.config.broker_group.clone(),
+        leader_id: reported_leader_id(&members, voter_count),
         members,
         voter_count,
         broker_group_id: node.raft.broker_group_id(),
@@ -68,6 +69,18 @@ pub async fn status(
         absent_nodes,
         ..Default::default()
     })
+}
+
+/// Returns the leader that the member with the highest term reports. Returns 0 if a majority is
+/// unreachable, because a leader cannot make progress without one.
+fn reported_leader_id(members: &[wire::MemberStatus], voter_count: u32) -> u64 {
+    let statuses = members.iter().filter_map(|member| member.status.as_ref());
+    let reachable_count = statuses.clone().filter(|status| status.is_voter()).count();
+    if reachable_count * 2 <= voter_count as usize {
+        return 0;
+    }
+    let informed = statuses.filter(|status| status.leader_id != 0);
+    informed.max_by_key(|status| status.term).map_or(0, |status| status.leader_id)
 }
 
 /// Lists the local broker group, followed by the other running ones, and names those that are down.
@@ -265,4 +278,23 @@ pub async fn snapshot(
     let snapshot_index =
         node.raft.snapshot().await.map_err(|error| Status::unavailable(error.to_string()))?;
     Ok(wire::TriggerSnapshotResponse { snapshot_index })
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq::node_status_response::Membership;
+
+    use super::*;
+
+    #[test]
+    fn leader_needs_a_reachable_majority() {
+        let member = |term, leader_id| {
+            let membership = Membership::Voter.into();
+            let status =
+                wire::NodeStatusResponse { term, leader_id, membership, ..Default::default() };
+            wire::MemberStatus { status: Some(status), ..Default::default() }
+        };
+        assert_eq!(reported_leader_id(&[member(3, 1), member(4, 2), member(5, 0)], 3), 2);
+        assert_eq!(reported_leader_id(&[member(3, 1), wire::MemberStatus::default()], 3), 0);
+    }
 }

@@ -252,6 +252,7 @@ pub async fn describe(
         node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
     Ok(wire::DescribeGroupResponse {
         group,
+        total: Some(wire::ConsumerLag::total(&progress)),
         progress,
         clients,
         block_reason,

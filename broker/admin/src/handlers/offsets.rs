@@ -69,7 +69,16 @@ pub async fn reset(
         // An error means that the node is shutting down.
         let _ = applied.send(());
     }
-    Ok(wire::ResetOffsetResponse { executed, queues, ..Default::default() })
+    let replayed_count =
+        queues.iter().map(|queue| queue.from_offset.saturating_sub(queue.to_offset)).sum();
+    let skipped_count = queues.iter().map(|queue| queue.skipped_count).sum();
+    Ok(wire::ResetOffsetResponse {
+        executed,
+        queues,
+        replayed_count,
+        skipped_count,
+        ..Default::default()
+    })
 }
 
 /// Notifies remoting consumers of the reset of those queues that no member has pulled since.

@@ -430,7 +430,9 @@ pub async fn describe(
         queue_id,
         min_offset: queue.min.get(),
         max_offset: queue.max.get(),
-        message_count: queue.compacted.map(|newest| newest.count),
+        message_count: queue
+            .compacted
+            .map_or(queue.max.get() - queue.min.get(), |newest| newest.count),
         ..Default::default()
     });
     Ok(wire::DescribeTopicResponse {

@@ -300,6 +300,7 @@ pub(super) fn group(
         },
     );
     sort_unique(&mut merged.unreadable_topics);
+    merged.total = Some(wire::ConsumerLag::total(&merged.progress));
     Ok(wire::DescribeGroupResponse { missing_broker_groups, ..merged })
 }
 
@@ -314,7 +315,11 @@ fn add_client(sum: &mut wire::GroupClient, part: wire::GroupClient) {
 
 merge! {
     reset(_: ResetOffsetRequest) -> ResetOffsetResponse, label queues,
-    add |sum, part| sum.queues.extend(part.queues),
+    add |sum, part| {
+        sum.queues.extend(part.queues);
+        sum.replayed_count += part.replayed_count;
+        sum.skipped_count += part.skipped_count;
+    },
 }
 
 merge! {

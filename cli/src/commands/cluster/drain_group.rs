@@ -7,15 +7,13 @@ use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::raftmq::{
-    Backlog, DrainBrokerGroupRequest, DrainBrokerGroupResponse, MissingBrokerGroup,
-};
-use serde::Serialize;
+use raftmq_proto::raftmq::{Backlog, DrainBrokerGroupRequest, DrainBrokerGroupResponse};
 
 use super::tolerate_transient;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::progress::Progress;
+use crate::response::ResponseJson;
 use crate::{logging, output};
 
 /// The interval between polls of the remaining backlog.
@@ -45,39 +43,13 @@ pub struct DrainGroupArgs {
     forget: bool,
 }
 
-#[derive(Serialize)]
-struct DrainView {
-    broker_group: String,
-    /// Whether the broker group is empty and has received no message for `QUIET_PERIOD`.
-    can_be_removed: bool,
-    unconsumed_count: u64,
-    /// The largest backlogs that make up `unconsumed_count`.
-    backlogs: Vec<BacklogView>,
-    /// The number of FIFO topics that have not moved to another broker group yet.
-    fifo_topic_count: u64,
-    /// Up to ten compacted topics that still have messages.
-    compacted_topics: Vec<String>,
-    /// The time at which the next delayed message or transaction check is due.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next_due: Option<String>,
-    dead_letter_count: u64,
-}
-
-#[derive(Serialize)]
-struct BacklogView {
-    /// The consumer group, or empty if the topic has never been consumed.
-    consumer_group: String,
-    topic: String,
-    count: u64,
-}
-
 pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     if args.forget {
-        let missing = forget(admin, &args.name).await?;
-        output.print(&serde_json::json!({ "forgotten": args.name }), |_| {
+        let forgotten = forget(admin, &args.name).await?;
+        output.print_response(&forgotten, |_| {
             format!("broker group {} is no longer reported as missing or emptied", args.name)
         })?;
-        return Failure::check_complete(&missing);
+        return Failure::check_complete(&forgotten.missing_broker_groups);
     }
     let broker_group = admin.for_broker_group(&args.name);
     let mut request = DrainBrokerGroupRequest { cancel: args.cancel, ..Default::default() };
@@ -101,7 +73,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
         if args.cancel {
             let text =
                 format!("drain canceled; producers send to broker group {} again", args.name);
-            return output.print(&DrainView::new(args.name, remaining, false), |_| text);
+            return output.print_response(&remaining, |_| text);
         }
         if remaining.sent_count != last_send.0 {
             last_send = (remaining.sent_count, Instant::now());
@@ -111,16 +83,19 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
             && remaining.compacted_topics.is_empty()
             && remaining.next_due_ms == 0;
         let can_be_removed = is_empty && last_send.1.elapsed() >= QUIET_PERIOD;
-        let view = DrainView::new(args.name.clone(), remaining, can_be_removed);
-        if view.can_be_removed {
-            let missing = forget(admin, &args.name).await?;
-            output.print(&view, text)?;
-            return Failure::check_complete(&missing);
+        let print = || {
+            let json = ResponseJson::new(&remaining).with("can_be_removed", can_be_removed);
+            output.print(&json, |_| text(&args.name, &remaining, can_be_removed))
+        };
+        if can_be_removed {
+            let forgotten = forget(admin, &args.name).await?;
+            print()?;
+            return Failure::check_complete(&forgotten.missing_broker_groups);
         }
         if args.no_wait {
-            return output.print(&view, text);
+            return print();
         }
-        let blocker = blocker_text(&view);
+        let blocker = blocker_text(&remaining);
         progress.show(0, &blocker);
         if progress.is_hidden() && reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
             logging::print(&output::lines([format!("waiting: {blocker}")]));
@@ -130,42 +105,19 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
     }
 }
 
-/// Makes the other broker groups forget the broker group `name`. Returns those that failed.
-async fn forget(admin: &Admin, name: &str) -> Result<Vec<MissingBrokerGroup>, Failure> {
+/// Makes the other broker groups forget the broker group `name`. The response lists those that
+/// failed as missing.
+async fn forget(admin: &Admin, name: &str) -> Result<DrainBrokerGroupResponse, Failure> {
     let request = DrainBrokerGroupRequest { forget: name.to_owned(), ..Default::default() };
     let admin = admin.for_all_broker_groups();
-    let mut missing =
-        admin.call(request, AdminClient::drain_broker_group).await?.missing_broker_groups;
-    missing.retain(|missing| missing.name != name);
-    Ok(missing)
+    let mut forgotten = admin.call(request, AdminClient::drain_broker_group).await?;
+    forgotten.missing_broker_groups.retain(|missing| missing.name != name);
+    Ok(forgotten)
 }
 
-impl DrainView {
-    fn new(
-        broker_group: String,
-        remaining: DrainBrokerGroupResponse,
-        can_be_removed: bool,
-    ) -> Self {
-        let backlog = |backlog: Backlog| BacklogView {
-            consumer_group: backlog.consumer_group,
-            topic: backlog.topic,
-            count: backlog.count,
-        };
-        Self {
-            broker_group,
-            can_be_removed,
-            unconsumed_count: remaining.unconsumed_count,
-            backlogs: remaining.backlogs.into_iter().map(backlog).collect(),
-            fifo_topic_count: remaining.fifo_topic_count,
-            compacted_topics: remaining.compacted_topics,
-            next_due: (remaining.next_due_ms > 0).then(|| output::time_ms(remaining.next_due_ms)),
-            dead_letter_count: remaining.dead_letter_count,
-        }
-    }
-}
-
-fn blocker_text(view: &DrainView) -> String {
-    if let Some(BacklogView { consumer_group, topic, count }) = view.backlogs.first() {
+fn blocker_text(remaining: &DrainBrokerGroupResponse) -> String {
+    let next_due = (remaining.next_due_ms > 0).then(|| output::time_ms(remaining.next_due_ms));
+    if let Some(Backlog { consumer_group, topic, count }) = remaining.backlogs.first() {
         if consumer_group.is_empty() {
             return format!(
                 "no consumer group reads the {} of topic {topic}: consume the topic, or delete it \
@@ -176,26 +128,27 @@ fn blocker_text(view: &DrainView) -> String {
         }
         return format!(
             "{} not consumed, including {count} by consumer group {consumer_group} in topic {topic}",
-            output::counted(view.unconsumed_count, "message is", "messages are")
+            output::counted(remaining.unconsumed_count, "message is", "messages are")
         );
     }
-    if view.fifo_topic_count > 0 {
-        let detail = view.next_due.as_ref().map_or_else(String::new, |time| {
+    if remaining.fifo_topic_count > 0 {
+        let detail = next_due.map_or_else(String::new, |time| {
             format!(
                 ": topics with delayed messages or open transactions wait for them; the next is \
                  due at {time}"
             )
         });
-        let topics = output::counted(view.fifo_topic_count, "FIFO topic is", "FIFO topics are");
+        let topics =
+            output::counted(remaining.fifo_topic_count, "FIFO topic is", "FIFO topics are");
         return format!("{topics} moving{detail}");
     }
-    if let Some(topic) = view.compacted_topics.first() {
+    if let Some(topic) = remaining.compacted_topics.first() {
         return format!(
             "topic {topic} is compacted and cannot be moved: copy its messages to a topic in \
              another broker group, then delete it"
         );
     }
-    match &view.next_due {
+    match next_due {
         Some(time) => format!(
             "a delayed message or a transaction check is due at {time}. A transaction without a \
              producer waits until you end it with `raftmq transaction`"
@@ -209,18 +162,17 @@ fn blocker_text(view: &DrainView) -> String {
     }
 }
 
-fn text(view: &DrainView) -> String {
-    let name = &view.broker_group;
-    let mut text = if view.can_be_removed {
+fn text(name: &str, remaining: &DrainBrokerGroupResponse, can_be_removed: bool) -> String {
+    let mut text = if can_be_removed {
         format!("broker group {name} is empty: stop its nodes")
     } else {
-        format!("broker group {name} is not empty yet: {}", blocker_text(view))
+        format!("broker group {name} is not empty yet: {}", blocker_text(remaining))
     };
-    if view.dead_letter_count > 0 {
+    if remaining.dead_letter_count > 0 {
         text.push_str(&format!(
             "\n{} will be lost with the broker group unless you redrive them first: \
              raftmq dlq list --broker-group {}",
-            crate::output::plural(view.dead_letter_count, "dead letter"),
+            crate::output::plural(remaining.dead_letter_count, "dead letter"),
             names::shell_quote(name)
         ));
     }
@@ -239,7 +191,7 @@ mod tests {
             let backlogs = vec![Backlog { consumer_group, topic, count: 7 }];
             let remaining =
                 DrainBrokerGroupResponse { backlogs, ..DrainBrokerGroupResponse::default() };
-            blocker_text(&DrainView::new("broker-b".to_owned(), remaining, false))
+            blocker_text(&remaining)
         };
         assert!(blocker("").ends_with("`raftmq topic delete logs`"));
         assert!(blocker("readers").ends_with("by consumer group readers in topic logs"));

@@ -5,8 +5,6 @@ use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{AcceptLossRequest, IndexRange, ListLossesRequest, ListLossesResponse};
-use serde::Serialize;
-use serde_json::json;
 
 use crate::backup::recovery;
 use crate::backup::recovery::{EntriesView, LossView};
@@ -35,24 +33,16 @@ fn parse_range(text: &str) -> Result<IndexRange, Failure> {
     }
 }
 
-#[derive(Serialize)]
-struct LossesView {
-    broker_group: String,
-    /// Entries that are missing from every node and from the object store, and whose loss has not
-    /// been accepted.
-    unavailable_entries: Vec<EntriesView>,
-    accepted: Vec<LossView>,
-    lost_messages: u64,
-}
-
 pub async fn list(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let listed = admin.call(ListLossesRequest {}, AdminClient::list_losses).await?;
+    let mut all = String::new();
     for losses in &listed.broker_groups {
-        print(losses, &admin.for_broker_group(&losses.broker_group), output)?;
+        all += &text(losses, Some(losses.broker_group.as_str()));
     }
     if listed.broker_groups.is_empty() {
-        print(&listed, &admin.for_one_broker_group().await?, output)?;
+        all = text(&listed, admin.for_one_broker_group().await?.broker_group());
     }
+    output.print_response(&listed, |_| all)?;
     Failure::check_complete(&listed.missing_broker_groups)
 }
 
@@ -63,40 +53,34 @@ pub async fn accept(
 ) -> Result<(), Failure> {
     let request = |execute| AcceptLossRequest { ranges: args.ranges.clone(), execute };
     if !args.confirm.execute {
-        let count = admin.call(request(false), AdminClient::accept_loss).await?.entry_count;
-        let preview = json!({ "executed": false, "entry_count": count });
+        let preview = admin.call(request(false), AdminClient::accept_loss).await?;
+        let count = preview.entry_count;
         let text = format!("log entries whose messages would be removed permanently: {count}");
-        args.confirm.confirm(output, &preview, |_| text, "Accept the loss?")?;
+        args.confirm.confirm_response(output, &preview, text, "Accept the loss?")?;
     }
     let accepted = admin.call(request(true), AdminClient::accept_loss).await?;
-    print(&accepted.losses.unwrap_or_default(), admin, output)
+    output.print_response(&accepted, |accepted| {
+        text(&accepted.losses.clone().unwrap_or_default(), admin.broker_group())
+    })
 }
 
-fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+/// Formats the losses of one broker group. The text ends with a line break.
+fn text(losses: &ListLossesResponse, broker_group: Option<&str>) -> String {
+    let accepted: Vec<_> = losses.accepted.iter().map(LossView::from).collect();
+    let table =
+        recovery::losses_table(&accepted).text_or("no accepted loss has removed a message\n");
+    let accepted = format!("broker group {}\n{table}", broker_group.unwrap_or_default());
+    if losses.unavailable.is_empty() {
+        return accepted;
+    }
     let entries = |range: &IndexRange| EntriesView::from(&(range.first_index..range.next_index));
-    let view = LossesView {
-        broker_group: admin.broker_group().unwrap_or_default().to_owned(),
-        unavailable_entries: losses.unavailable.iter().map(entries).collect(),
-        accepted: losses.accepted.iter().map(LossView::from).collect(),
-        lost_messages: losses.lost_messages,
-    };
-    output.print(&view, |view| {
-        let accepted = recovery::losses_table(&view.accepted)
-            .text_or("no accepted loss has removed a message");
-        let accepted = format!("broker group {}\n{accepted}", view.broker_group);
-        if view.unavailable_entries.is_empty() {
-            return accepted;
-        }
-        let argument =
-            |range: &IndexRange| format!("{}-{}", range.first_index, range.next_index - 1);
-        format!(
-            "{}\nNo node or object store has an intact copy of these log entries: {}. If no copy \
-             can be restored, remove their messages permanently:\n  \
-             raftmq cluster accept-loss {}{}",
-            accepted.trim_end(),
-            recovery::entries_text(&view.unavailable_entries),
-            losses.unavailable.iter().map(argument).collect::<Vec<_>>().join(" "),
-            admin.broker_group().map(|name| format!(" --broker-group {name}")).unwrap_or_default()
-        )
-    })
+    let argument = |range: &IndexRange| format!("{}-{}", range.first_index, range.next_index - 1);
+    format!(
+        "{accepted}No node or object store has an intact copy of these log entries: {}. If no copy \
+         can be restored, remove their messages permanently:\n  \
+         raftmq cluster accept-loss {}{}\n",
+        recovery::entries_text(&losses.unavailable.iter().map(entries).collect::<Vec<_>>()),
+        losses.unavailable.iter().map(argument).collect::<Vec<_>>().join(" "),
+        broker_group.map(|name| format!(" --broker-group {name}")).unwrap_or_default()
+    )
 }

@@ -1,6 +1,5 @@
 //! `raftmq dlq peek`: shows dead letters without consuming them.
 
-use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use clap::Args;
@@ -9,10 +8,9 @@ use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq::PeekMessagesRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::v2::Message;
-use serde::Serialize;
 
 use super::check_group;
-use crate::commands::body::BodyView;
+use crate::commands::body::{ContentView, peeked_text};
 use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
@@ -47,91 +45,42 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
         }
         Err(error) => return Err(error.into()),
     };
-    let broker_groups =
-        peeked.broker_groups.iter().map(String::as_str).chain(std::iter::repeat(""));
-    let letters = broker_groups
-        .zip(peeked.messages)
-        .map(|(name, message)| DeadLetterView::new(name, message));
-    let letters: Vec<_> = letters.collect();
-    if letters.is_empty() {
+    if peeked.messages.is_empty() {
         Failure::check_complete(&peeked.missing_broker_groups)?;
     }
-    output.print(&letters, |letters| {
-        if letters.is_empty() {
+    output.print_response(&peeked, |peeked| {
+        if peeked.messages.is_empty() {
             format!("consumer group {} has no dead letters in this range", args.group)
         } else {
-            letters.iter().map(text).collect()
+            peeked_text(peeked, text)
         }
     })?;
     Failure::check_complete(&peeked.missing_broker_groups)
 }
 
-#[derive(Serialize)]
-struct DeadLetterView {
-    message_id: String,
-    /// The message's broker group, or empty if the cluster has only one.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    broker_group: String,
-    queue_offset: i64,
-    /// The topic to which the message was originally sent.
-    origin_topic: String,
-    /// The number of delivery attempts before the message was dead-lettered, if known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    attempts: Option<i32>,
-    /// The time at which the message was dead-lettered.
-    dead_since: Option<String>,
-    age_ms: Option<u128>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    tag: Option<String>,
-    keys: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    message_group: Option<String>,
-    properties: BTreeMap<String, String>,
-    #[serde(flatten)]
-    body: BodyView,
-}
-
-impl DeadLetterView {
-    fn new(broker_group: &str, message: Message) -> Self {
-        let system = message.system_properties.unwrap_or_default();
-        let dead = system.store_timestamp.and_then(|stored| SystemTime::try_from(stored).ok());
-        Self {
-            message_id: system.message_id,
-            broker_group: broker_group.to_owned(),
-            queue_offset: system.queue_offset.unwrap_or_default(),
-            origin_topic: system.dead_letter_queue.unwrap_or_default().topic,
-            attempts: system.delivery_attempt,
-            dead_since: dead.map(output::time),
-            age_ms: dead.map(|dead| dead.elapsed().unwrap_or_default().as_millis()),
-            tag: system.tag,
-            keys: system.keys,
-            message_group: system.message_group,
-            properties: message.user_properties.into_iter().collect(),
-            body: BodyView::new(&message.body),
-        }
-    }
-}
-
-fn text(letter: &DeadLetterView) -> String {
+fn text(broker_group: &str, letter: &Message) -> String {
+    let system = letter.system_properties.clone().unwrap_or_default();
     let mut line = format!(
         "{}  offset {}  from topic {}",
-        letter.message_id, letter.queue_offset, letter.origin_topic
+        system.message_id,
+        system.queue_offset.unwrap_or_default(),
+        system.dead_letter_queue.unwrap_or_default().topic
     );
-    let broker_group = Some(&letter.broker_group).filter(|name| !name.is_empty());
+    let stored = system.store_timestamp.and_then(|stored| SystemTime::try_from(stored).ok());
+    let age_ms = stored.map(|stored| stored.elapsed().unwrap_or_default().as_millis() as u64);
     let more = [
-        broker_group.map(|name| format!("in broker group {name}")),
-        letter.attempts.map(|attempts| format!("after {}", output::plural(attempts, "attempt"))),
-        letter.age_ms.map(|ms| format!("{} ago", output::duration_ms(ms as u64))),
-        letter.tag.as_ref().map(|tag| format!("tag {tag}")),
-        letter.message_group.as_ref().map(|message_group| format!("message group {message_group}")),
+        (!broker_group.is_empty()).then(|| format!("in broker group {broker_group}")),
+        system.delivery_attempt.map(|count| format!("after {}", output::plural(count, "attempt"))),
+        age_ms.map(|ms| format!("{} ago", output::duration_ms(ms))),
+        system.tag.map(|tag| format!("tag {tag}")),
+        system.message_group.map(|message_group| format!("message group {message_group}")),
     ];
-    let keys = letter.keys.iter().map(|key| format!("key {key}"));
-    let properties = letter.properties.iter().map(|(key, value)| format!("{key}={value}"));
-    for part in more.into_iter().flatten().chain(keys).chain(properties) {
+    let content = ContentView::new(&letter.body, None, system.keys, letter.user_properties.clone());
+    for part in more.into_iter().flatten().chain(content.labels()) {
         line.push_str("  ");
         line.push_str(&part);
     }
-    output::lines([line, format!("  {}", letter.body.excerpt())])
+    output::lines([line, format!("  {}", content.body.excerpt())])
 }
 
 #[cfg(test)]
@@ -154,7 +103,7 @@ mod tests {
         };
         let message =
             Message { system_properties: Some(system), body: "hello".into(), ..Message::default() };
-        let shown = text(&DeadLetterView::new("", message));
+        let shown = text("", &message);
         assert_eq!(
             shown,
             "id  offset 4  from topic orders  after 17 attempts  tag new  key k\n  hello\n"

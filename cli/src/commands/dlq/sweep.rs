@@ -15,11 +15,10 @@ use raftmq_proto::raftmq::{
     MissingBrokerGroup, QueueRange,
 };
 use raftmq_proto::v2::{FilterExpression, FilterType};
-use serde::Serialize;
 use tracing::warn;
 
 use super::check_group;
-use crate::confirm::{ConfirmArgs, MissingView};
+use crate::confirm::{ConfirmArgs, missing_text};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse;
@@ -116,6 +115,19 @@ impl SweepAction {
             SweepAction::Purge => "removed",
         }
     }
+
+    /// Returns the failure of a command that `error` has ended after it has processed `swept`.
+    fn interrupted(self, swept: &DeadLettersResponse, error: AdminError) -> Failure {
+        let failure = Failure::from(error);
+        match (swept.executed, swept.done_count) {
+            (true, done @ 1..) => failure.hint(format!(
+                "{} {} so far; run the same command again to continue",
+                crate::output::plural(done, "dead letter"),
+                self.past_participle()
+            )),
+            _ => failure,
+        }
+    }
 }
 
 pub async fn run(
@@ -140,14 +152,20 @@ pub async fn run(
             SweepAction::Redrive => "Send them to every consumer group of their topics again?",
             SweepAction::Purge => "Delete them permanently?",
         };
-        args.confirm.confirm(output, &preview, text, question)?;
+        args.confirm.confirm_response(
+            output,
+            &preview,
+            text(action, &args.group, &preview),
+            question,
+        )?;
     }
     let swept = sweep_cluster(action, &args, topic.as_ref(), admin, output, true).await?;
-    output.print(&swept, text)?;
-    Failure::check_complete(&swept.missing)
+    output.print_response(&swept, |swept| text(action, &args.group, swept))?;
+    Failure::check_complete(&swept.missing_broker_groups)
 }
 
 /// Processes the dead letters in all selected broker groups, or only counts them unless `execute`.
+/// Returns the sum of the responses to all pages.
 async fn sweep_cluster(
     action: SweepAction,
     args: &SweepArgs,
@@ -155,8 +173,8 @@ async fn sweep_cluster(
     admin: &Admin,
     output: OutputArgs,
     execute: bool,
-) -> Result<SweptView, Failure> {
-    let mut swept = SweptView::new(action, args.group.clone(), execute);
+) -> Result<DeadLettersResponse, Failure> {
+    let mut swept = DeadLettersResponse { executed: execute, ..Default::default() };
     let throttle = Throttle { started: Instant::now(), rate: args.rate.filter(|_| execute) };
     let Some(described) = topic else { return Ok(swept) };
     // Queues name their broker group only if the request has covered several.
@@ -180,7 +198,7 @@ async fn sweep_cluster(
     let mut parts: Vec<_> =
         selected.iter().map(|(name, offsets)| (*name, Selection::Offsets(offsets))).collect();
     if parts.is_empty() {
-        swept.missing.clone_from(&described.missing_broker_groups);
+        swept.missing_broker_groups.clone_from(&described.missing_broker_groups);
         let all = described.queues.iter();
         parts.extend(all.map(|queue| (&*queue.broker_group, Selection::All(queue))));
     }
@@ -189,16 +207,16 @@ async fn sweep_cluster(
         let admin = admin.for_listed_group(broker_group);
         let result = match selection {
             Selection::All(queue) => {
-                sweep(&admin, queue, args, &throttle, output, &mut swept).await
+                sweep(action, &admin, queue, args, &throttle, output, &mut swept).await
             }
             Selection::Offsets(offsets) => {
-                sweep_offsets(&admin, offsets, args, &throttle, &mut swept).await
+                sweep_offsets(action, &admin, offsets, args, &throttle, &mut swept).await
             }
         };
         match result {
             // The broker group of an offset may be misspelled.
             Err(error) if error.is_not_found() && !selected.is_empty() => {
-                return Err(swept.interrupted(error));
+                return Err(action.interrupted(&swept, error));
             }
             Ok(()) => (),
             // A consumer group's dead letters outlive it, so another broker group may still know it.
@@ -210,15 +228,14 @@ async fn sweep_cluster(
             Err(error) if covers_several => {
                 let name = broker_group.to_owned();
                 let reason = error.to_string();
-                swept.missing.push(MissingBrokerGroup { name, reason });
+                swept.missing_broker_groups.push(MissingBrokerGroup { name, reason });
             }
-            Err(error) => return Err(swept.interrupted(error)),
+            Err(error) => return Err(action.interrupted(&swept, error)),
         }
     }
     if let (Some(error), 0) = (unknown_error, swept.done_count + swept.skipped_count) {
         return Err(error.into());
     }
-    swept.missing_broker_groups = MissingView::from(&swept.missing[..]);
     Ok(swept)
 }
 
@@ -230,18 +247,19 @@ enum Selection<'a> {
 
 /// Processes the dead letters at `offsets` in one broker group.
 async fn sweep_offsets(
+    action: SweepAction,
     admin: &Admin,
     offsets: &BTreeSet<u64>,
     args: &SweepArgs,
     throttle: &Throttle,
-    swept: &mut SweptView,
+    swept: &mut DeadLettersResponse,
 ) -> Result<(), AdminError> {
     let offsets: Vec<_> = offsets.iter().copied().collect();
     for offsets in offsets.chunks(throttle.page_size() as usize) {
         tokio::time::sleep(throttle.pause(swept.done_count)).await;
         let request =
             DeadLettersRequest { offsets: offsets.to_vec(), ..request(args, swept.executed) };
-        let page = swept.action.process_page(admin, request).await?;
+        let page = action.process_page(admin, request).await?;
         swept.done_count += page.done_count;
         swept.skipped_count += page.skipped_count;
     }
@@ -250,16 +268,16 @@ async fn sweep_offsets(
 
 /// Processes all dead letters in one broker group.
 async fn sweep(
+    action: SweepAction,
     admin: &Admin,
     queue: &QueueRange,
     args: &SweepArgs,
     throttle: &Throttle,
     output: OutputArgs,
-    swept: &mut SweptView,
+    swept: &mut DeadLettersResponse,
 ) -> Result<(), AdminError> {
     let first = queue.min_offset;
     let end = queue.max_offset;
-    let action = swept.action;
     let mut progress = Progress::new(output, end - first);
     let mut next = Some(first);
     while let Some(from_offset) = next.filter(|next| *next < end) {
@@ -316,52 +334,9 @@ impl Throttle {
     }
 }
 
-#[derive(Serialize)]
-struct SweptView {
-    group: String,
-    executed: bool,
-    done_count: u64,
-    /// The number of dead letters that were scanned but left alone, because they do not match the
-    /// filters or cannot be sent back to their original topic.
-    skipped_count: u64,
-    missing_broker_groups: MissingView,
-    #[serde(skip)]
-    missing: Vec<MissingBrokerGroup>,
-    #[serde(skip)]
-    action: SweepAction,
-}
-
-impl SweptView {
-    fn new(action: SweepAction, group: String, executed: bool) -> Self {
-        let (missing_broker_groups, missing) = Default::default();
-        Self {
-            group,
-            executed,
-            done_count: 0,
-            skipped_count: 0,
-            missing_broker_groups,
-            missing,
-            action,
-        }
-    }
-
-    /// Returns the failure of a command that `error` has ended early.
-    fn interrupted(&self, error: AdminError) -> Failure {
-        let failure = Failure::from(error);
-        match (self.executed, self.done_count) {
-            (true, done @ 1..) => failure.hint(format!(
-                "{} {} so far; run the same command again to continue",
-                crate::output::plural(done, "dead letter"),
-                self.action.past_participle()
-            )),
-            _ => failure,
-        }
-    }
-}
-
-fn text(swept: &SweptView) -> String {
-    let SweptView { group, executed, done_count, skipped_count, action: verb, .. } = swept;
-    let skipped = match (skipped_count, verb) {
+fn text(action: SweepAction, group: &str, swept: &DeadLettersResponse) -> String {
+    let DeadLettersResponse { executed, done_count, skipped_count, .. } = swept;
+    let skipped = match (skipped_count, action) {
         (0, _) => String::new(),
         (count, SweepAction::Redrive) => {
             format!(
@@ -371,7 +346,7 @@ fn text(swept: &SweptView) -> String {
         }
         (count, SweepAction::Purge) => format!(", {count} skipped"),
     };
-    let done = verb.past_participle();
+    let done = action.past_participle();
     if *executed {
         let verb = if done_count.to_string() == "1" { "was" } else { "were" };
         format!(
@@ -379,7 +354,7 @@ fn text(swept: &SweptView) -> String {
             crate::output::plural(done_count, "dead letter")
         )
     } else {
-        let missing = swept.missing_broker_groups.text();
+        let missing = missing_text(&swept.missing_broker_groups);
         let letters = crate::output::plural(done_count, "dead letter");
         format!("{letters} of group {group} would be {done}{skipped}\n{missing}")
     }
@@ -405,14 +380,16 @@ mod tests {
 
     #[test]
     fn preview_says_what_would_happen() {
-        let mut swept = SweptView::new(SweepAction::Redrive, "g".to_owned(), false);
-        (swept.done_count, swept.skipped_count) = (3, 2);
-        let dry = text(&swept);
+        let mut swept =
+            DeadLettersResponse { done_count: 3, skipped_count: 2, ..Default::default() };
+        let dry = text(SweepAction::Redrive, "g", &swept);
         for part in ["3 dead letters of group g would be sent back", "2 skipped"] {
             assert!(dry.contains(part), "{part} is not in {dry}");
         }
         swept.executed = true;
-        swept.action = SweepAction::Purge;
-        assert_eq!(text(&swept), "3 dead letters of group g were removed, 2 skipped");
+        assert_eq!(
+            text(SweepAction::Purge, "g", &swept),
+            "3 dead letters of group g were removed, 2 skipped"
+        );
     }
 }

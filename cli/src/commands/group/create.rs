@@ -1,16 +1,14 @@
-//! `raftmq group create`, and the parsing and display of retry backoff policies.
+//! `raftmq group create`, and the parsing of retry backoff policies.
 
 use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings, Start};
-use serde::Serialize;
 
-use super::GroupView;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
-use crate::{output, parse};
+use crate::parse;
 
 /// The default maximum number of delivery attempts.
 pub const ATTEMPTS_DEFAULT: u32 = 17;
@@ -77,41 +75,7 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
         }),
     };
     let created = admin.call(request, AdminClient::create_group).await?;
-    output
-        .print(&GroupView::from(created), |group| format!("consumer group {} is ready", group.name))
-}
-
-/// The delays between a consumer group's delivery attempts.
-#[derive(Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BackoffView {
-    DelaysMs(Vec<u64>),
-    Exponential { initial_ms: u64, max_ms: u64, multiplier: f32 },
-}
-
-impl From<Backoff> for BackoffView {
-    fn from(backoff: Backoff) -> Self {
-        let Backoff { delays_ms, initial_ms, max_ms, multiplier } = backoff;
-        if delays_ms.is_empty() {
-            BackoffView::Exponential { initial_ms, max_ms, multiplier }
-        } else {
-            BackoffView::DelaysMs(delays_ms)
-        }
-    }
-}
-
-impl BackoffView {
-    pub fn text(&self) -> String {
-        let duration = |ms: &u64| output::duration_ms(*ms);
-        match self {
-            BackoffView::DelaysMs(delays) => {
-                delays.iter().map(duration).collect::<Vec<_>>().join(", ")
-            }
-            BackoffView::Exponential { initial_ms, max_ms, multiplier } => {
-                format!("{} to {}, multiplier {multiplier}", duration(initial_ms), duration(max_ms))
-            }
-        }
-    }
+    output.print_response(&created, |group| format!("consumer group {} is ready", group.name))
 }
 
 /// Parses the `--backoff` value of `group update`, which also accepts `default`.
@@ -152,9 +116,10 @@ fn parse_backoff(text: &str) -> Result<Backoff, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::group::settings::backoff_text;
 
     fn text(option: &str) -> String {
-        BackoffView::from(parse_backoff(option).unwrap()).text()
+        backoff_text(Some(&parse_backoff(option).unwrap()))
     }
 
     #[test]

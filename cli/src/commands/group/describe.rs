@@ -6,16 +6,15 @@ use raftmq_client::Admin;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
-    DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
+    ConsumerLag, DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
 };
-use serde::Serialize;
 
-use super::GroupView;
+use super::settings::{backoff_text, order_text, start_text};
 use crate::commands::{ReadArgs, messages_per_second, queue_name};
 use crate::exit::Failure;
 use crate::output;
 use crate::output::{OutputArgs, Table};
-use crate::status::LagView;
+use crate::status::lag_text;
 
 pub async fn run(
     name: String,
@@ -25,146 +24,40 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let request = DescribeGroupRequest { name, local: read.local };
     let admin = read.scoped_admin(admin).await?;
-    let mut described = admin.call(request, AdminClient::describe_group).await?;
-    let missing = std::mem::take(&mut described.missing_broker_groups);
-    output.print(&DescriptionView::from(described), text)?;
-    Failure::check_complete(&missing)
+    let described = admin.call(request, AdminClient::describe_group).await?;
+    output.print_response(&described, text)?;
+    Failure::check_complete(&described.missing_broker_groups)
 }
 
-#[derive(Serialize)]
-struct DescriptionView {
-    #[serde(flatten)]
-    group: GroupView,
-    total: LagView,
-    topics: Vec<TopicView>,
-    progress: Vec<ProgressView>,
-    clients: Vec<ClientView>,
-}
-
-#[derive(Serialize)]
-struct TopicView {
-    topic: String,
-    #[serde(flatten)]
-    lag: LagView,
-}
-
-#[derive(Serialize)]
-struct ProgressView {
-    topic: String,
-    /// The number of lite topics (named queues that are created on first use) that this row
-    /// aggregates, or `None` for an ordinary queue.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lite_topic_count: Option<u64>,
-    /// The broker group (Raft group) that stores the queue, or empty if the cluster has only one.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    broker_group: String,
-    queue_id: u32,
-    min_offset: u64,
-    max_offset: u64,
-    next_offset: u64,
-    commit_offset: u64,
-    #[serde(flatten)]
-    lag: LagView,
-}
-
-#[derive(Serialize)]
-struct ClientView {
-    client_id: String,
-    language: String,
-    client_type: String,
-    last_seen_ms_ago: u64,
-    alive: bool,
-    /// The number of messages that a push consumer has received but not acknowledged.
-    kept_count: u64,
-    /// The address of each process that uses this client ID, if there are several.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    process_addresses: Vec<String>,
-}
-
-impl ProgressView {
-    fn new(queue: QueueProgress) -> Self {
-        Self {
-            lag: LagView::from(&queue),
-            broker_group: queue.broker_group,
-            topic: queue.topic,
-            lite_topic_count: (queue.lite_topic_count > 0).then_some(queue.lite_topic_count),
-            queue_id: queue.queue_id,
-            min_offset: queue.min_offset,
-            max_offset: queue.max_offset,
-            next_offset: queue.next_offset,
-            commit_offset: queue.commit_offset,
-        }
-    }
-
-    /// Formats the queue's name and its committed and maximum offsets. A row that aggregates
-    /// lite topics has none of these, and shows `-`.
-    fn positions(&self) -> [String; 3] {
-        if self.lite_topic_count.is_some() {
-            return ["-"; 3].map(str::to_owned);
-        }
-        let queue = queue_name(&self.broker_group, self.queue_id);
-        [queue, self.commit_offset.to_string(), self.max_offset.to_string()]
-    }
-}
-
-impl From<GroupClient> for ClientView {
-    fn from(client: GroupClient) -> Self {
-        Self {
-            client_id: client.client_id,
-            language: client.language,
-            client_type: client.client_type,
-            last_seen_ms_ago: client.last_seen_ms_ago,
-            alive: client.alive,
-            kept_count: client.kept_count,
-            process_addresses: client.process_addresses,
-        }
-    }
-}
-
-impl From<DescribeGroupResponse> for DescriptionView {
-    fn from(described: DescribeGroupResponse) -> Self {
-        let mut topics = BTreeMap::<String, LagView>::new();
-        for queue in &described.progress {
-            let lag = topics.entry(queue.topic.clone()).or_default();
-            *lag = lag.combine(LagView::from(queue));
-        }
-        Self {
-            group: described.group.unwrap_or_default().into(),
-            total: topics.values().copied().fold(LagView::default(), LagView::combine),
-            topics: topics.into_iter().map(|(topic, lag)| TopicView { topic, lag }).collect(),
-            progress: described.progress.into_iter().map(ProgressView::new).collect(),
-            clients: described.clients.into_iter().map(ClientView::from).collect(),
-        }
-    }
-}
-
-fn text(description: &DescriptionView) -> String {
-    let group = &description.group;
+fn text(description: &DescribeGroupResponse) -> String {
+    let group = description.group.clone().unwrap_or_default();
+    let settings = group.settings();
     let mut text = format!(
         "consumer group {}\n  {}, starts at {}, max attempts {}, backoff {}, receives {}\n  \
          created {}\n",
         group.name,
-        group.order(),
-        group.start,
-        group.max_attempts,
-        group.backoff(),
-        messages_per_second(group.receive_rate_max),
-        group.created
+        order_text(settings),
+        start_text(settings),
+        settings.max_attempts(),
+        backoff_text(settings.backoff.as_ref()),
+        messages_per_second(settings.receive_rate_max()),
+        output::time_ms(group.created_ms)
     );
-    if group.paused {
+    if settings.paused() {
         let name = shell_quote(&group.name);
         text += &format!("  paused; resume it with: raftmq group update {name} --paused false\n");
     }
-    if !group.broadcasting {
+    if settings.broadcasting_disabled() {
         text.push_str("  broadcasting is disabled\n");
     }
-    if group.keep_locks {
+    if settings.keep_locks() {
         text.push_str("  the queue locks of a disconnected consumer last until they expire\n");
     }
     if description.progress.is_empty() {
         text.push_str("\nthe group has not received any messages yet\n");
     } else {
-        text += &format!("  {}\n\n{}", description.total.text(), progress_table(description));
+        let total = lag_text(&description.total.unwrap_or_default());
+        text += &format!("  {total}\n\n{}", progress_table(&description.progress));
     }
     if !description.clients.is_empty() {
         text.push_str(&format!("\n{}", client_table(&description.clients)));
@@ -181,14 +74,29 @@ fn text(description: &DescriptionView) -> String {
     text
 }
 
+/// Formats the queue's name and its committed and maximum offsets. A row that aggregates lite
+/// topics has none of these, and shows `-`.
+fn positions(queue: &QueueProgress) -> [String; 3] {
+    if queue.lite_topic_count > 0 {
+        return ["-"; 3].map(str::to_owned);
+    }
+    let name = queue_name(&queue.broker_group, queue.queue_id);
+    [name, queue.commit_offset.to_string(), queue.max_offset.to_string()]
+}
+
 /// Lists the queues of each topic. A topic with several queues also gets a row with their total.
-fn progress_table(description: &DescriptionView) -> String {
+fn progress_table(progress: &[QueueProgress]) -> String {
+    let mut topics = BTreeMap::<&str, Vec<&QueueProgress>>::new();
+    for queue in progress {
+        topics.entry(&queue.topic).or_default().push(queue);
+    }
     let mut rows = Vec::new();
-    for topic in &description.topics {
-        let queues = description.progress.iter().filter(|queue| queue.topic == topic.topic);
-        rows.extend(queues.clone().map(|queue| (&topic.topic, queue.positions(), queue.lag)));
-        if queues.count() > 1 {
-            rows.push((&topic.topic, ["all", "", ""].map(str::to_owned), topic.lag));
+    for (topic, queues) in topics {
+        rows.extend(
+            queues.iter().map(|queue| (topic, positions(queue), ConsumerLag::from(*queue))),
+        );
+        if queues.len() > 1 {
+            rows.push((topic, ["all", "", ""].map(str::to_owned), ConsumerLag::total(queues)));
         }
     }
     Table::new(&rows)
@@ -201,11 +109,14 @@ fn progress_table(description: &DescriptionView) -> String {
         .column(">RETRY", |(.., lag)| lag.retry_count)
         .column(">HELD", |(.., lag)| lag.held_count)
         .column(">LAG", |(.., lag)| lag.lag_count)
-        .column(">OLDEST", |(.., lag)| lag.age())
+        .column(">OLDEST", |(.., lag)| match lag.lag_count {
+            0 => "-".to_owned(),
+            _ => output::duration_ms(lag.lag_ms),
+        })
         .to_string()
 }
 
-fn client_table(clients: &[ClientView]) -> Table<'_, ClientView> {
+fn client_table(clients: &[GroupClient]) -> Table<'_, GroupClient> {
     Table::new(clients)
         .column("CLIENT", |client| &client.client_id)
         .column("LANGUAGE", |client| &client.language)
@@ -239,17 +150,15 @@ mod tests {
 
     #[test]
     fn lag_is_summed_per_topic_and_in_total() {
-        let described = DescribeGroupResponse {
+        let progress = vec![queue("a", 0, 500), queue("a", 1, 60_000), queue("b", 0, 7_000)];
+        let total = ConsumerLag::total(&progress);
+        assert_eq!((total.lag_count, total.lag_ms), (18, 60_000));
+        let text = text(&DescribeGroupResponse {
             group: Some(ConsumerGroup::default()),
-            progress: vec![queue("a", 0, 500), queue("a", 1, 60_000), queue("b", 0, 7_000)],
+            progress,
+            total: Some(total),
             ..DescribeGroupResponse::default()
-        };
-        let view = DescriptionView::from(described);
-        assert_eq!((view.total.lag_count, view.total.lag_ms), (18, 60_000));
-        let topics: Vec<_> =
-            view.topics.iter().map(|topic| (&*topic.topic, topic.lag.lag_count)).collect();
-        assert_eq!(topics, [("a", 12), ("b", 6)]);
-        let text = text(&view);
+        });
         assert!(
             text.contains("18 messages behind: 9 ready, 6 in flight (3 redelivered)"),
             "{text}"

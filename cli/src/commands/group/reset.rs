@@ -6,10 +6,9 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{ResetOffsetRequest, ResetOffsetResponse, ResetQueue};
-use serde::Serialize;
 
 use crate::commands::queue_name;
-use crate::confirm::{ConfirmArgs, MissingView};
+use crate::confirm::{ConfirmArgs, missing_text};
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
 use crate::{output, parse};
@@ -55,103 +54,46 @@ fn parse_target(text: &str) -> Result<To, Failure> {
 }
 
 pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    let ResetArgs { group, topic, queue, lite_topic, to, confirm } = args;
     let request = |execute| ResetOffsetRequest {
-        group: group.clone(),
-        topic: topic.clone(),
-        queue_id: queue,
-        to: Some(to.clone()),
+        group: args.group.clone(),
+        topic: args.topic.clone(),
+        queue_id: args.queue,
+        to: Some(args.to.clone()),
         execute,
-        lite_topic: lite_topic.clone(),
+        lite_topic: args.lite_topic.clone(),
     };
-    let view = |response: &ResetOffsetResponse| ResetView {
-        group: group.clone(),
-        topic: topic.clone(),
-        time: match &to {
-            To::Position(start) if start.kind() == Kind::Timestamp => {
-                Some(output::time_ms(start.timestamp_ms))
-            }
-            _ => None,
-        },
-        executed: response.executed,
-        replayed_count: total(response, |queue| queue.from_offset.saturating_sub(queue.to_offset)),
-        skipped_count: total(response, |queue| queue.skipped_count),
-        queues: response.queues.iter().map(QueueView::from).collect(),
-        missing_broker_groups: MissingView::from(&response.missing_broker_groups[..]),
-    };
-    if !confirm.execute {
+    if !args.confirm.execute {
         let preview = admin.call(request(false), AdminClient::reset_offset).await?;
-        confirm.confirm(output, &view(&preview), text, "Reset the offsets?")?;
+        args.confirm.confirm_response(
+            output,
+            &preview,
+            text(&args, &preview),
+            "Reset the offsets?",
+        )?;
     }
     let reset = admin.call(request(true), AdminClient::reset_offset).await?;
-    output.print(&view(&reset), text)?;
+    output.print_response(&reset, |reset| text(&args, reset))?;
     Failure::check_complete(&reset.missing_broker_groups)
 }
 
-fn total(response: &ResetOffsetResponse, count: fn(&ResetQueue) -> u64) -> u64 {
-    response.queues.iter().map(count).fold(0, u64::saturating_add)
-}
-
-#[derive(Serialize)]
-struct ResetView {
-    group: String,
-    topic: String,
-    /// The target time as it was understood, if the target is a time.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    time: Option<String>,
-    executed: bool,
-    /// The totals of all queues.
-    replayed_count: u64,
-    skipped_count: u64,
-    queues: Vec<QueueView>,
-    missing_broker_groups: MissingView,
-}
-
-#[derive(Serialize)]
-struct QueueView {
-    /// The queue's broker group, or empty if the cluster has only one.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    broker_group: String,
-    queue_id: u32,
-    from_offset: u64,
-    to_offset: u64,
-    inflight_count: u64,
-    skipped_count: u64,
-}
-
-impl From<&ResetQueue> for QueueView {
-    fn from(queue: &ResetQueue) -> Self {
-        Self {
-            broker_group: queue.broker_group.clone(),
-            queue_id: queue.queue_id,
-            from_offset: queue.from_offset,
-            to_offset: queue.to_offset,
-            inflight_count: queue.inflight_count,
-            skipped_count: queue.skipped_count,
-        }
+fn effect_text(queue: &ResetQueue) -> String {
+    match (queue.from_offset.saturating_sub(queue.to_offset), queue.skipped_count) {
+        (0, 0) => "-".to_owned(),
+        (replayed, 0) => format!("{replayed} replayed"),
+        (0, skipped) => format!("{skipped} skipped"),
+        (replayed, skipped) => format!("{replayed} replayed, {skipped} skipped"),
     }
 }
 
-impl QueueView {
-    fn effect(&self) -> String {
-        match (self.from_offset.saturating_sub(self.to_offset), self.skipped_count) {
-            (0, 0) => "-".to_owned(),
-            (replayed, 0) => format!("{replayed} replayed"),
-            (0, skipped) => format!("{skipped} skipped"),
-            (replayed, skipped) => format!("{replayed} replayed, {skipped} skipped"),
-        }
-    }
-}
-
-fn text(reset: &ResetView) -> String {
+fn text(args: &ResetArgs, reset: &ResetOffsetResponse) -> String {
     let is_changed =
-        |queue: &&QueueView| queue.from_offset != queue.to_offset || queue.inflight_count > 0;
+        |queue: &&ResetQueue| queue.from_offset != queue.to_offset || queue.inflight_count > 0;
     let changed: Vec<_> = reset.queues.iter().filter(is_changed).collect();
     let table = Table::new(&changed)
         .column(">QUEUE", |queue| queue_name(&queue.broker_group, queue.queue_id))
         .column(">FROM", |queue| queue.from_offset)
         .column(">TO", |queue| queue.to_offset)
-        .column("MESSAGES", |queue| queue.effect())
+        .column("MESSAGES", |queue| effect_text(queue))
         .column(">IN FLIGHT, DISCARDED", |queue| queue.inflight_count);
     let table = format!(
         "{}total: {} replayed and {} skipped, in {} of {}",
@@ -161,14 +103,19 @@ fn text(reset: &ResetView) -> String {
         changed.len(),
         output::plural(reset.queues.len(), "queue"),
     );
-    let group = &reset.group;
-    let topic = &reset.topic;
-    let time = reset.time.as_ref().map(|time| format!(" to {time}")).unwrap_or_default();
+    let ResetArgs { group, topic, to, .. } = args;
+    let time = match to {
+        To::Position(start) if start.kind() == Kind::Timestamp => {
+            format!(" to {}", output::time_ms(start.timestamp_ms))
+        }
+        _ => String::new(),
+    };
     let subject = format!("the offsets of consumer group {group} in topic {topic}");
     if reset.executed {
         format!("{table}\nreset {subject}{time}\n")
     } else {
-        format!("{table}\n{subject} would be reset{time}\n{}", reset.missing_broker_groups.text())
+        let missing = missing_text(&reset.missing_broker_groups);
+        format!("{table}\n{subject} would be reset{time}\n{missing}")
     }
 }
 
@@ -187,7 +134,7 @@ mod tests {
 
     #[test]
     fn preview_counts_replayed_and_skipped_messages() {
-        let queue = |from_offset: u64, to_offset: u64| QueueView {
+        let queue = |from_offset: u64, to_offset: u64| ResetQueue {
             broker_group: String::new(),
             queue_id: 0,
             from_offset,
@@ -195,21 +142,26 @@ mod tests {
             inflight_count: 2,
             skipped_count: to_offset.saturating_sub(from_offset),
         };
-        let mut reset = ResetView {
+        let args = ResetArgs {
             group: "g".to_owned(),
             topic: "t".to_owned(),
-            time: None,
+            queue: None,
+            lite_topic: String::new(),
+            to: To::Offset(4),
+            confirm: ConfirmArgs::default(),
+        };
+        let mut reset = ResetOffsetResponse {
             executed: false,
             replayed_count: 5,
             skipped_count: 5,
-            missing_broker_groups: MissingView::default(),
-            queues: vec![queue(9, 4), queue(4, 9), QueueView { inflight_count: 0, ..queue(4, 4) }],
+            missing_broker_groups: Vec::new(),
+            queues: vec![queue(9, 4), queue(4, 9), ResetQueue { inflight_count: 0, ..queue(4, 4) }],
         };
-        let dry = text(&reset);
+        let dry = text(&args, &reset);
         for part in ["5 replayed", "5 skipped", "in 2 of 3 queues", "would be reset"] {
             assert!(dry.contains(part), "{part} is not in {dry}");
         }
         reset.executed = true;
-        assert!(!text(&reset).contains("would"));
+        assert!(!text(&args, &reset).contains("would"));
     }
 }

@@ -13,18 +13,16 @@ use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::{
-    FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, Scan, ScanProgress,
+    FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, MessageHistoryResponse,
+    Scan, ScanProgress,
 };
-use serde::Serialize;
 
-use super::history::HistoryView;
-use super::history::PositionView;
-use super::peek;
-use super::peek::MessageView;
+use super::{history, peek};
 use crate::commands::{AdminArgs, ReadArgs};
 use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
 use crate::progress::Progress;
+use crate::response::ResponseJson;
 use crate::{logging, output, parse, stop};
 
 /// The pause between two requests of `--follow` while no messages are waiting.
@@ -177,9 +175,8 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
         };
     }
     let found = admin.call(args.request(args.by(), args.count), AdminClient::find_messages).await?;
-    let mut views: Vec<_> = found.messages.into_iter().map(FoundView::new).collect();
     let extent = found.scan.as_ref().map(|scan| extent(scan, found.is_truncated));
-    if views.is_empty() {
+    if found.messages.is_empty() {
         Failure::check_complete(&found.missing_broker_groups)?;
         let is_partial =
             found.is_truncated || found.scan.is_some_and(|scan| scan.remaining_count > 0);
@@ -190,15 +187,23 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
     if found.is_truncated && extent.is_none() {
         logging::print("warning: the search stopped at its limit; older messages may match too\n");
     }
+    let mut json = ResponseJson::new(&found);
+    let mut histories = vec![None; found.messages.len()];
     if args.history {
         // Each history can take seconds to read.
-        let mut progress = Progress::new(output, views.len() as u64);
-        for (done, view) in (0..).zip(&mut views) {
-            progress.show(done, "reading the log");
-            add_history(&admin, &args, view).await?;
+        let mut progress = Progress::new(output, histories.len() as u64);
+        for (index, message) in found.messages.iter().enumerate() {
+            progress.show(index as u64, "reading the log");
+            histories[index] = read_history(&admin, &args, message).await?;
         }
+        let items = histories.iter().map(|history| history.as_ref().map(ResponseJson::new));
+        let items = serde_json::to_value(items.collect::<Vec<_>>()).map_err(Failure::failed)?;
+        json = json.with("histories", items);
     }
-    output.print(&views, |views| views.iter().map(text).collect())?;
+    output.print(&json, |_| {
+        let messages = found.messages.iter().zip(&histories);
+        messages.map(|(message, history)| text(message, history.as_ref())).collect()
+    })?;
     if let Some(extent) = extent {
         logging::print(&output::lines([extent]));
     }
@@ -237,8 +242,8 @@ async fn follow(admin: &Admin, args: &FindArgs, output: OutputArgs) -> Result<()
                     found.messages.reverse();
                 }
                 for message in found.messages {
-                    let view = FoundView { groups: Vec::new(), ..FoundView::new(message) };
-                    output.print(&view, text)?;
+                    let message = FoundMessage { groups: Vec::new(), ..message };
+                    output.print_response(&message, |message| text(message, None))?;
                 }
                 if progress.deleted_count > 0 {
                     let count = output::plural(progress.deleted_count, "message");
@@ -269,150 +274,93 @@ async fn follow(admin: &Admin, args: &FindArgs, output: OutputArgs) -> Result<()
     }
 }
 
-/// Adds a message's delivery history, and replaces the states of the groups with their outcomes. A
-/// message that has not entered a queue, or has been deleted from it, has no history.
-async fn add_history(admin: &Admin, args: &FindArgs, found: &mut FoundView) -> Result<(), Failure> {
-    let ("in queue", Some(queue_id), Some(offset)) =
-        (found.message_state, found.queue_id, found.queue_offset)
+/// Reads a message's delivery history. A message that has not entered a queue, or has been deleted
+/// from it, has none.
+async fn read_history(
+    admin: &Admin,
+    args: &FindArgs,
+    found: &FoundMessage,
+) -> Result<Option<MessageHistoryResponse>, Failure> {
+    let (MessageState::InQueue, Some(queue_id), Some(offset)) =
+        (found.message_state(), found.queue_id, found.offset)
     else {
-        return Ok(());
+        return Ok(None);
     };
     let topic = args.topic.clone();
     let local = args.read.local;
     let request = MessageHistoryRequest { topic, queue_id, offset, local };
     let admin = admin.for_listed_group(&found.broker_group);
-    let mut response = admin.call(request, AdminClient::message_history).await?;
-    found.groups = response.outcomes.drain(..).map(GroupView::from).collect();
-    found.history = Some(HistoryView::from(response));
-    Ok(())
+    Ok(Some(admin.call(request, AdminClient::message_history).await?))
 }
 
-#[derive(Serialize)]
-struct FoundView {
-    /// The message's broker group, or empty if the cluster has only one.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    broker_group: String,
-    message_state: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    queue_id: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    queue_offset: Option<u64>,
-    /// The time at which the message entered the state in `message_state`.
-    since: String,
-    /// The delivery time of a delayed message, or the next check time of a half message.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    checks: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    message: Option<MessageView>,
-    groups: Vec<GroupView>,
-    copies: Vec<PositionView>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    history: Option<HistoryView>,
-}
-
-/// The state of the message in one consumer group.
-#[derive(Serialize)]
-struct GroupView {
-    group: String,
-    state: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    attempt: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    until: Option<String>,
-    /// The position to which an outcome applies.
-    #[serde(flatten)]
-    place: Option<PositionView>,
-}
-
-impl FoundView {
-    fn new(found: FoundMessage) -> Self {
-        let (message_state, is_pending) = match found.message_state() {
-            MessageState::InQueue => ("in queue", false),
-            MessageState::Delayed => ("delayed", true),
-            MessageState::Half => ("in a pending transaction", true),
-            MessageState::Recalled => ("recalled", false),
-            MessageState::RolledBack => ("rolled back", false),
-            MessageState::ChecksExhausted => ("rolled back without an answer", false),
-            MessageState::Gone => ("gone", false),
-            MessageState::Expired => ("expired", false),
-        };
-        Self {
-            broker_group: found.broker_group.clone(),
-            message_state,
-            queue_id: found.queue_id,
-            queue_offset: found.offset,
-            since: output::time_ms(found.since_ms),
-            next: is_pending.then(|| output::time_ms(found.next_ms)),
-            checks: (found.message_state() == MessageState::Half).then_some(found.checks),
-            message: found.message.map(|message| MessageView::new(&found.broker_group, message)),
-            groups: found.groups.into_iter().map(GroupView::from).collect(),
-            copies: found.copies.into_iter().map(PositionView::from).collect(),
-            history: None,
-        }
-    }
-}
-
-impl From<GroupState> for GroupView {
-    fn from(group_state: GroupState) -> Self {
-        Self {
-            state: match group_state.state() {
-                State::NotReached => "not reached",
-                State::InFlight => "in flight",
-                State::HeldBack => "held back",
-                State::Passed => "passed",
-                State::Acknowledged => "acknowledged",
-                State::Filtered => "filtered out",
-                State::SkippedByReset => "skipped by an offset reset",
-                State::StartedAfter => "skipped, because the group started after it",
-                State::OffsetCommitted => "passed by the committed offset of a pull consumer",
-                State::SentBack => "sent back for a retry",
-                State::DeadLettered => "in the dead-letter queue",
-                State::Redriven => "dead-lettered, then redriven",
-                State::Purged => "dead-lettered, then purged",
-                State::DeadLetterExpired => "dead-lettered, then expired",
-                State::DeadLetterRemoved => "dead-lettered, then removed",
-            },
-            attempt: (group_state.attempt > 0).then_some(group_state.attempt),
-            until: (group_state.until_ms > 0).then(|| output::time_ms(group_state.until_ms)),
-            place: group_state.place.map(PositionView::from),
-            group: group_state.group,
-        }
-    }
-}
-
-fn text(found: &FoundView) -> String {
-    let mut text = found.message.as_ref().map(peek::text).unwrap_or_default();
-    if found.message_state == "expired" {
-        text += &format!("  stored {}, and since deleted by retention\n", found.since);
-    } else if found.message_state != "in queue" {
-        let next = found.next.as_ref().map(|next| format!(", next at {next}")).unwrap_or_default();
-        let checks =
-            found.checks.map(|count| format!(", checked {}", output::plural(count, "time")));
-        let checks = checks.unwrap_or_default();
-        text += &format!("  {} since {}{next}{checks}\n", found.message_state, found.since);
-    }
-    for group in &found.groups {
-        let attempt =
-            group.attempt.map(|attempt| format!(", attempt {attempt}")).unwrap_or_default();
-        let until = group.until.as_ref().map(|time| format!(", until {time}")).unwrap_or_default();
-        let note = match (group.state, &found.history, &group.place) {
-            ("passed", None, _) => " (--history shows how)".to_owned(),
-            ("passed", ..) => " (the scanned part of the log does not show how)".to_owned(),
-            (_, _, Some(place)) => format!("  ({})", place.text()),
-            _ => String::new(),
-        };
-        let line = format!("  group {}: {}{attempt}{until}{note}", group.group, group.state);
-        text += &output::lines([line]);
-    }
+/// Formats a message. With its history, the outcomes replace the states of the consumer groups.
+fn text(found: &FoundMessage, history: Option<&MessageHistoryResponse>) -> String {
+    let message = found.message.as_ref().map(|message| peek::text(&found.broker_group, message));
+    let mut text = message.unwrap_or_default() + &message_state_text(found);
+    let groups = history.map_or(&found.groups, |history| &history.outcomes);
+    text += &output::lines(groups.iter().map(|group| group_text(group, history.is_some())));
     for copy in &found.copies {
-        text += &output::lines([format!("  also in {}", copy.text())]);
+        text += &output::lines([format!("  also in {}", history::place_text(copy))]);
     }
-    if let Some(history) = &found.history {
-        text += &history.text();
+    text + &history.map(history::text).unwrap_or_default()
+}
+
+/// Returns a line that says where a message is, or an empty string if it is in its queue.
+fn message_state_text(found: &FoundMessage) -> String {
+    let since = output::time_ms(found.since_ms);
+    let next = output::time_ms(found.next_ms);
+    match found.message_state() {
+        MessageState::InQueue => String::new(),
+        MessageState::Delayed => format!("  delayed since {since}, next at {next}\n"),
+        MessageState::Half => format!(
+            "  in a pending transaction since {since}, next at {next}, checked {}\n",
+            output::plural(found.checks, "time")
+        ),
+        MessageState::Recalled => format!("  recalled since {since}\n"),
+        MessageState::RolledBack => format!("  rolled back since {since}\n"),
+        MessageState::ChecksExhausted => format!("  rolled back without an answer since {since}\n"),
+        MessageState::Gone => format!("  gone since {since}\n"),
+        MessageState::Expired => format!("  stored {since}, and since deleted by retention\n"),
     }
-    text
+}
+
+/// Formats the state of a message in one consumer group.
+fn group_text(group: &GroupState, has_history: bool) -> String {
+    let mut text = format!("  group {}: {}", group.group, state_name(group.state()));
+    if group.attempt > 0 {
+        text += &format!(", attempt {}", group.attempt);
+    }
+    if group.until_ms > 0 {
+        text += &format!(", until {}", output::time_ms(group.until_ms));
+    }
+    match (group.state(), &group.place) {
+        (State::Passed, _) if has_history => {
+            text + " (the scanned part of the log does not show how)"
+        }
+        (State::Passed, _) => text + " (--history shows how)",
+        (_, Some(place)) => format!("{text}  ({})", history::place_text(place)),
+        (_, None) => text,
+    }
+}
+
+fn state_name(state: State) -> &'static str {
+    match state {
+        State::NotReached => "not reached",
+        State::InFlight => "in flight",
+        State::HeldBack => "held back",
+        State::Passed => "passed",
+        State::Acknowledged => "acknowledged",
+        State::Filtered => "filtered out",
+        State::SkippedByReset => "skipped by an offset reset",
+        State::StartedAfter => "skipped, because the group started after it",
+        State::OffsetCommitted => "passed by the committed offset of a pull consumer",
+        State::SentBack => "sent back for a retry",
+        State::DeadLettered => "in the dead-letter queue",
+        State::Redriven => "dead-lettered, then redriven",
+        State::Purged => "dead-lettered, then purged",
+        State::DeadLetterExpired => "dead-lettered, then expired",
+        State::DeadLetterRemoved => "dead-lettered, then removed",
+    }
 }
 
 #[cfg(test)]
@@ -423,7 +371,7 @@ mod tests {
     fn delayed_message_shows_its_delivery_time() {
         let mut found = FoundMessage { next_ms: 1_609_459_200_000, ..FoundMessage::default() };
         found.set_message_state(MessageState::Delayed);
-        let shown = text(&FoundView::new(found));
+        let shown = text(&found, None);
         let expected = "  delayed since 1970-01-01T00:00:00Z, next at 2021-01-01T00:00:00Z\n";
         assert_eq!(shown, expected);
     }
@@ -437,7 +385,7 @@ mod tests {
         };
         let inflight = GroupState { attempt: 2, until_ms: 1000, ..state("one", State::InFlight) };
         let groups = vec![inflight, state("two", State::Passed)];
-        let shown = text(&FoundView::new(FoundMessage { groups, ..FoundMessage::default() }));
+        let shown = text(&FoundMessage { groups, ..FoundMessage::default() }, None);
         let expected = "  group one: in flight, attempt 2, until 1970-01-01T00:00:01Z\n  \
                         group two: passed (--history shows how)\n";
         assert_eq!(shown, expected);
