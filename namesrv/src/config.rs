@@ -13,6 +13,8 @@ pub struct Config {
     /// An additional `host:port` for remoting clients, so that they can keep their configured port.
     /// They can also connect to `listen`.
     pub remoting_listen: Option<String>,
+    /// Whether Java push consumers of the remoting protocol are recognized from their route lookups.
+    pub detect_consumers: bool,
     /// The `host:port` that serves metrics and health probes.
     pub http_listen: String,
     /// The server's certificate and the CA that verifies broker certificates.
@@ -42,6 +44,7 @@ impl Default for Config {
         Self {
             listen: "127.0.0.1:8081".to_owned(),
             remoting_listen: None,
+            detect_consumers: true,
             http_listen: "127.0.0.1:8080".to_owned(),
             tls: Tls::SelfSigned,
             plaintext: None,

@@ -42,6 +42,7 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) async fn serve(
     table: SharedTable,
     mut connections: impl Stream<Item = Connection> + Unpin,
+    detects_consumers: bool,
     stop: CancellationToken,
 ) {
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
@@ -49,7 +50,9 @@ pub(crate) async fn serve(
         let stop = stop.clone();
         tokio::spawn(async move {
             let address = connection.connection_info().address;
-            let result = stop.run_until_cancelled(serve_connection(&table, connection)).await;
+            let serving =
+                serve_connection(&table, connection, RouteRequester::new(detects_consumers));
+            let result = stop.run_until_cancelled(serving).await;
             if let Some(Err(error)) = result {
                 debug!(%error, %address, "remoting connection closed with an error");
             }
@@ -57,11 +60,14 @@ pub(crate) async fn serve(
     }
 }
 
-async fn serve_connection(table: &SharedTable, connection: Connection) -> io::Result<()> {
+async fn serve_connection(
+    table: &SharedTable,
+    connection: Connection,
+    mut requester: RouteRequester,
+) -> io::Result<()> {
     let mut connection = BufReader::new(connection);
     let mut read_timeout = FIRST_REQUEST_TIMEOUT;
     let address = connection.get_ref().connection_info().address;
-    let mut requester = RouteRequester::default();
     loop {
         let mut bytes = 0;
         let is_small = |read| {

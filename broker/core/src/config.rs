@@ -87,6 +87,12 @@ macro_rules! broker_settings {
              timeout of the clients, which is 3 s by default"
             => remoting_request_timeout: Duration = Duration::from_millis(2_450);
 
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        detect_consumers("BOOL"): bool,
+            "Recognize Java push consumers of the remoting protocol from their route lookups, so \
+             that they find new broker addresses within seconds instead of 30 s"
+            => detect_consumers: bool = true;
+
         peer_listen("HOST:PORT"): String,
             "Listen address for the other nodes of the broker group"
             => peer_listen: String = "127.0.0.1:8082".to_owned();

@@ -136,6 +136,7 @@ impl Session {
         let (client, joined_groups, is_java, disconnected) = Default::default();
         let outlet =
             Outlet { address: address_strings[0].clone(), notifications: notifications.clone() };
+        let route_requester = Mutex::new(RouteRequester::new(service.config().detect_consumers));
         let connections = service.extension::<ConnectionTable>();
         service.extension::<SharedIdFinder>().install(local_shared_ids);
         Self {
@@ -157,7 +158,7 @@ impl Session {
             first_group_query: OnceLock::new(),
             is_rebalance_scheduled: Arc::default(),
             notifications,
-            route_requester: Mutex::default(),
+            route_requester,
             is_java,
             disconnected,
         }

@@ -22,6 +22,12 @@ declare_settings! {
          address in `listen`"
         => remoting_listen;
 
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    detect_consumers("BOOL"): bool,
+        "Recognize Java push consumers of the remoting protocol from their route lookups, so \
+         that they find new broker addresses within seconds instead of 30 s"
+        => detect_consumers;
+
     http_listen("HOST:PORT"): String,
         "Listen address for metrics and health probes"
         => http_listen;

@@ -19,6 +19,8 @@
 //!   at startup, and after a reconnect the passes are two polls.
 //! - It looks up its retry topic first, and sends the next lookup within [`TOOL_PAUSE`]. With this
 //!   order of topics, the second pattern would match only after the retry topic's last lookup.
+//!
+//! The setting `detect_consumers` of brokers and name servers disables these patterns.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -46,6 +48,8 @@ const STREAM_FIELD: &str = "ReqT";
 /// The history of one connection's requests, from which the kind of client is inferred.
 #[derive(Debug, Default)]
 pub struct RouteRequester {
+    /// Whether no client is recognized as a push consumer from the pattern of its lookups.
+    ignores_patterns: bool,
     first_lookup: Option<Instant>,
     last_lookup: Option<Lookup>,
     /// The lookups of the first topic that is not a retry topic.
@@ -100,6 +104,12 @@ impl Tally {
 }
 
 impl RouteRequester {
+    /// Creates an empty history. Unless `detects_consumers` is set, a Java push consumer gets the
+    /// plain routes.
+    pub fn new(detects_consumers: bool) -> Self {
+        Self { ignores_patterns: !detects_consumers, ..Self::default() }
+    }
+
     /// Records a request to a name server, and returns the format for a route in its response.
     pub fn observe(&mut self, request: &Frame, now: Instant) -> RouteFormat {
         let plain =
@@ -139,7 +149,8 @@ impl RouteRequester {
         let has_all_passes = has_two_passes(&self.topic)
             && (is_starting_consumer || has_two_passes(&self.retry_topic));
         self.is_push_consumer |= !self.has_other_retry_topic && (follows_first || has_all_passes);
-        let is_push_consumer = self.is_push_consumer || is_starting_consumer;
+        let is_push_consumer =
+            !self.ignores_patterns && (self.is_push_consumer || is_starting_consumer);
         let starts_series =
             self.last_lookup.as_ref().is_none_or(|last| now >= last.at + SERIES_GAP);
         self.last_lookup = Some(Lookup { at: now, opaque: request.opaque, starts_series });
@@ -188,6 +199,17 @@ mod tests {
             requester.observe(&lookup(topic, *opaque), now).has_refresh_entries
         });
         matching.map(|(_, opaque)| *opaque).collect()
+    }
+
+    #[test]
+    fn detection_can_be_disabled() {
+        for detects_consumers in [true, false] {
+            let mut requester = RouteRequester::new(detects_consumers);
+            let now = Instant::now();
+            requester.observe(&lookup(RETRY, 0), now);
+            let format = requester.observe(&lookup(RETRY, 2), now);
+            assert_eq!(format.has_refresh_entries, detects_consumers);
+        }
     }
 
     /// Two threads of a starting push consumer each look up all its topics.

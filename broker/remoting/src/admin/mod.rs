@@ -41,7 +41,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
 pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let target = || TargetBroker::from_request(request);
-    if follows_retry_lookup(request) {
+    if request.service().config().detect_consumers && follows_retry_lookup(request) {
         request.session.pause_tool().await;
     }
     if reads_state(request.code) {
