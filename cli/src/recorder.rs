@@ -43,8 +43,6 @@ pub fn install() -> Result<PrometheusHandle, Failure> {
         // The exporter keeps help texts by name, regardless of the type of the metric.
         metrics::describe_gauge!(*name, *help);
     }
-    let process = metrics_process::Collector::default();
-    process.describe();
     let upkeep = handle.clone();
     tokio::spawn(async move {
         let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
@@ -54,9 +52,33 @@ pub fn install() -> Result<PrometheusHandle, Failure> {
             metrics::counter!("raftmq_dropped_log_lines_total").absolute(dropped);
             upkeep.run_upkeep();
             // Counting the open files reads a directory with an entry for each connection.
-            let process = process.clone();
-            let _ = tokio::task::spawn_blocking(move || process.collect()).await;
+            let _ = tokio::task::spawn_blocking(record_process_metrics).await;
         }
     });
     Ok(handle)
+}
+
+/// Samples Prometheus's standard `process_` metrics. `metrics_process::Collector` cannot do that,
+/// because it reports to the recorder of an older version of `metrics`.
+fn record_process_metrics() {
+    let process = metrics_process::collector::collect();
+    if let Some(seconds) = process.cpu_seconds_total {
+        metrics::describe_counter!("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.");
+        metrics::counter!("process_cpu_seconds_total").absolute(seconds as u64);
+    }
+    let gauges = [
+("process_max_fds", process.max_fds, "Maximum number of open file descriptors."),
+("process_open_fds", process.open_fds, "Number of open file descriptors."),
+("process_resident_memory_bytes", process.resident_memory_bytes, "Resident memory size in bytes."),
+("process_start_time_seconds", process.start_time_seconds, "Start time of the process since unix epoch in seconds."),
+("process_threads", process.threads, "Number of OS threads in the process."),
+("process_virtual_memory_bytes", process.virtual_memory_bytes, "Virtual memory size in bytes."),
+("process_virtual_memory_max_bytes", process.virtual_memory_max_bytes, "Maximum amount of virtual memory available in bytes."),
+];
+    for (name, value, help) in gauges {
+        if let Some(value) = value {
+            metrics::describe_gauge!(name, help);
+            metrics::gauge!(name).set(value as f64);
+        }
+    }
 }

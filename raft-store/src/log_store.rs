@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt};
+use futures::Stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 
@@ -23,6 +23,9 @@ const REPLICATION_BYTES_MAX: usize = 1 << 20;
 /// The byte budget of one read for applying or for Raft's startup scan. The backlog can be large
 /// after a crash.
 const APPLY_BYTES_MAX: usize = 4 << 20;
+/// The maximum number of entries that Raft holds in memory for one call of `apply`. It is far above
+/// the number of entries that the proposer has in flight.
+const APPLY_HEADERS_MAX: u64 = 4096;
 
 /// The delay after a failed read of an entry.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,6 +78,15 @@ impl LogStore {
         }
     }
 
+    /// Reads at least one committed entry from `start`, and at most about [`APPLY_BYTES_MAX`].
+    pub(crate) async fn committed_entries(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let entries = self.entries(start, end).await?;
+        if entries.is_empty() {
+            return Err(io::Error::other(format!("entry {start} is not in the log")));
+        }
+        Ok(entries)
+    }
+
     /// Returns whether Raft's startup search for term boundaries can read the entries it needs.
     pub(crate) async fn has_terms(&mut self) -> bool {
         let first = self.log.first_unpurged_index();
@@ -108,8 +120,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// Drops the commands of an entry. At startup Raft needs only log ids and memberships, and it reads
-/// 64 entries at a time, whose commands can take 1 GiB.
+/// Drops the commands of an entry. Except for replication, Raft needs only log ids and memberships,
+/// and it reads many entries at a time, whose commands can take gigabytes.
 fn without_commands(mut entry: Entry) -> Entry {
     if let EntryPayload::Normal(body) = &mut entry.payload {
         *body = Body::new(Bytes::new(), false);
@@ -127,7 +139,6 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut entries: Vec<Entry> = Vec::new();
         let mut from = start.max(self.log.first_unpurged_index());
         while from < end.min(next) {
-            // Raft needs the whole range. It calls this only at startup, for at most 64 entries.
             let more = self.entries(from, end.min(next)).await?;
             let Some(last) = more.last() else { break };
             from = last.log_id.index + 1;
@@ -136,6 +147,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(entries)
     }
 
+    /// Returns the last entries of a committed range, without their commands.
+    ///
+    /// openraft collects this stream in memory, attaches the responders of pending proposals, and
+    /// passes it to `StateMachine::apply`. The range can be the whole log, so the state machine
+    /// reads the commands and any earlier entries itself, in steps.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -144,21 +160,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        let steps =
-            futures::stream::try_unfold((self.clone(), start), move |(store, next)| async move {
-                if next >= end {
-                    return Ok(None);
-                }
-                let entries = store.entries(next, end).await?;
-                let Some(last) = entries.last() else {
-                    let end = store.log.next_index();
-                    let missing = || io::Error::other(format!("entry {next} is not in the log"));
-                    return if next < end { Err(missing()) } else { Ok(None) };
-                };
-                let after = last.log_id.index + 1;
-                Ok(Some((futures::stream::iter(entries.into_iter().map(Ok)), (store, after))))
-            });
-        steps.try_flatten()
+        let end = end.min(self.log.next_index());
+        let start = start.max(end.saturating_sub(APPLY_HEADERS_MAX));
+        let results: Vec<_> = match self.try_get_log_entries(start..end).await {
+            Ok(entries) => entries.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        };
+        futures::stream::iter(results)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {

@@ -118,7 +118,7 @@ impl Voter {
         let message = wire::VoteRequest {
             vote: Some(wire::Vote { term, node_id: candidate, committed: false }),
             last_log_id,
-            leadership_transfer: false,
+            leadership_transfer_from: None,
             pre_vote,
             ..Default::default()
         };

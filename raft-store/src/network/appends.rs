@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::stream::Fuse;
 use futures::{Stream, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use raftmq_proto::framed::{FramedStream, Purpose};
 use raftmq_proto::raftmq as wire;
 use tokio::time::{Instant, Sleep};
@@ -22,8 +22,6 @@ use crate::types::TypeConfig;
 /// The timeout for the response to an in-flight append, which allows for several slow flushes.
 /// Until it expires, Raft cannot purge the entries being sent.
 const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay after a failed connection. It is short so that a restarted follower rejoins quickly.
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which the connection of an ended pipeline is reused. It sends no keepalives until
 /// then, so the follower closes it a few seconds later.
 const REUSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,13 +52,7 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
             Some((stream, _)) => stream,
             None => match connection.connect(Purpose::Append).await {
                 Ok(stream) => stream,
-                Err(status) => {
-                    // openraft backs off only after it has sent something, so it would retry a
-                    // refused connection thousands of times per second.
-                    let error = connection.failure(status_text(&status));
-                    tokio::time::sleep(RECONNECT_INTERVAL).await;
-                    return Err(error);
-                }
+Err(status) => return Err(connection.failure(status_text(&status))),
             },
         };
         Ok(Self {
@@ -123,7 +115,7 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Pipeline<'_, S> {
-    type Item = RpcResult<StreamAppendResult<TypeConfig>>;
+    type Item = RpcResult<AppendResult<TypeConfig>>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();

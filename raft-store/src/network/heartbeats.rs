@@ -1,6 +1,6 @@
 //! The leader's side of the heartbeat connection to a follower.
 //!
-//! openraft abandons a heartbeat when the next one is due. The connection, and an attempt to open
+//! The leader abandons a heartbeat when the next one is due. The connection, and an attempt to open
 //! it, therefore outlive each heartbeat. Heartbeats are numbered, so that a late response neither
 //! delays nor completes a later heartbeat.
 
@@ -8,7 +8,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use raftmq_env::task;
 use raftmq_proto::framed::{FramedStream, Purpose};
 use raftmq_proto::raftmq as wire;
@@ -34,7 +34,7 @@ impl Connection {
     pub(super) async fn send_heartbeat(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         self.follow_address_change();
         self.heartbeats.last_number += 1;
         let (append, entries) = append_to_wire(&rpc);

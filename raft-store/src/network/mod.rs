@@ -27,11 +27,11 @@ use futures::{Stream, StreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
+use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, AppendError,
+    AppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, OptionalSend, RaftNetworkFactory};
 use raftmq_proto::checksum::Checksummed;
@@ -174,35 +174,26 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        // openraft sends no further heartbeat until this one has ended, and does not time it out.
         let response = tokio::time::timeout(option.hard_ttl(), self.send_heartbeat(rpc)).await;
-        let Ok(response) = response else { return Err(unreachable("append response timed out")) };
-        Ok(match response? {
-            Ok(_) => AppendEntriesResponse::Success,
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        response.unwrap_or_else(|_| Err(unreachable("heartbeat response timed out")))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<'s, RpcResult<AppendStream<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
+        if self.purpose == Purpose::Heartbeat {
+            return stream_append_sequential(self, input, option);
+        }
         Box::pin(async move {
-            let results: AppendStream<'s> = if self.purpose == Purpose::Heartbeat {
-                // openraft applies the timeout of a heartbeat.
-                Box::pin(futures::stream::unfold((self, input), |(this, mut input)| async move {
-                    let result = this.send_heartbeat(input.next().await?).await;
-                    Some((result, (this, input)))
-                }))
-            } else {
-                Box::pin(Pipeline::start(self, CoalesceCommits::new(input)).await?)
-            };
-            Ok(results)
+            let pipeline = Pipeline::start(self, CoalesceCommits::new(input)).await?;
+            Ok(Box::pin(pipeline) as AppendStream<'s>)
         })
     }
 
@@ -259,7 +250,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
-type AppendStream<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>;
+type AppendStream<'s> = BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>;
 
 impl Connection {
     /// Closes all connections if the peer's address or volume has changed.
@@ -301,7 +292,7 @@ impl Connection {
         let message = wire::VoteRequest {
             vote: Some(types::vote_to_wire(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(types::position),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer_from: rpc.leadership_transfer_from.as_ref().map(types::vote_to_wire),
             pre_vote,
             crc32c: 0,
         };
@@ -459,13 +450,16 @@ fn verified<M: Checksummed>(response: M) -> RpcResult<M> {
 }
 
 #[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
-fn append_result(response: wire::AppendResponse) -> RpcResult<StreamAppendResult<TypeConfig>> {
+fn append_result(response: wire::AppendResponse) -> RpcResult<AppendResult<TypeConfig>> {
     use wire::append_response::Result as Outcome;
     Ok(match response.result {
         Some(Outcome::Flushed(flushed)) => Ok(flushed.log_id.map(types::from_position)),
-        Some(Outcome::Conflict(id)) => Err(StreamAppendError::Conflict(types::from_position(id))),
+        Some(Outcome::Conflict(id)) => {
+// Without a hint, the leader finds the last matching entry by binary search.
+Err(AppendError::Conflict { log_id: types::from_position(id), hint: None })
+}
         Some(Outcome::HigherVote(vote)) => {
-            Err(StreamAppendError::HigherVote(types::vote_from_wire(vote)))
+            Err(AppendError::HigherVote(types::vote_from_wire(vote)))
         }
         None => return Err(unreachable("empty append response")),
     })

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::{ReadPolicy, ServerState};
 use tokio::sync::{oneshot, watch};
@@ -70,7 +69,7 @@ fn log_change(node_id: NodeId, leadership: &Leadership) {
 pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
     let (sender, receiver) = watch::channel(Leadership::None);
     member.peer_runtime.clone().spawn(async move {
-        let mut metrics = member.raft.server_metrics();
+        let mut changes = member.role_changes.clone();
         loop {
             let published = sender.borrow().clone();
             let leadership = current(&member, &published).await;
@@ -82,7 +81,7 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
             // The timeout makes a new leader retry if it could not confirm its leadership yet.
             let must_poll = !member.is_admitted() || *sender.borrow() == Leadership::None;
             let wait_max = if must_poll { CONFIRM_INTERVAL } else { Duration::MAX };
-            let changed = tokio::time::timeout(wait_max, WatchReceiver::changed(&mut metrics));
+            let changed = tokio::time::timeout(wait_max, changes.changed());
             let has_ended = tokio::select! {
                 biased;
                 changed = changed => matches!(changed, Ok(Err(_))),

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
@@ -264,7 +263,7 @@ impl Member {
             | RaftError::Fatal(Fatal::Stopped) => ChangeError::NotLeader,
             RaftError::APIError(
                 ClientWriteError::PreconditionFailed(_)
-                | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
+                | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
             ) => ChangeError::Busy,
             error => ChangeError::Raft(error.to_string()),
         })
@@ -503,11 +502,11 @@ fn log_membership(member: &Member) {
 /// On the leader, advances pending membership changes, even if an earlier leader started them.
 pub(super) async fn reconcile(member: Arc<Member>) {
     let mut last_indexes = VecDeque::new();
-    let mut server_metrics = member.raft.server_metrics();
+    let mut changes = member.role_changes.clone();
     loop {
         while member.server_metrics().state != ServerState::Leader {
             last_indexes.clear();
-            if WatchReceiver::changed(&mut server_metrics).await.is_err() {
+            if changes.changed().await.is_err() {
                 return;
             }
         }

@@ -41,6 +41,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::metrics::RaftServerMetrics;
@@ -158,6 +159,8 @@ impl StartError {
 pub struct Member {
     pub(crate) config: RaftConfig,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
+    /// Signals each change of the role, the vote, the leader or the membership. It closes when Raft stops.
+    role_changes: watch::Receiver<()>,
     pub(crate) log: CommitLog,
     pub(crate) shared: Arc<SharedState>,
     pub(crate) incoming: Incoming,
@@ -285,6 +288,7 @@ impl RaftGroup {
         let replica = state_machine.replica.clone();
         let mut log_store = LogStore::new(log.clone(), Some(incoming.clone()));
         log_store.segments = Some(segments.clone());
+        state_machine.reader = Some(log_store.clone());
 
         let [maintenance, peer, replica_thread] =
             ["maintenance", "peer", "replica"].map(DedicatedRuntime::new);
@@ -313,9 +317,12 @@ impl RaftGroup {
             .map_err(|error| StartError::Raft(error.to_string()))?;
 
         let rate = config.recovery_bytes_per_second.load(Ordering::Relaxed);
+        let (role_sender, role_changes) = watch::channel(());
+        runtime.spawn(signal_role_changes(raft.server_metrics(), role_sender));
         let member = Arc::new(Member {
             config,
             raft,
+            role_changes,
             log,
             shared,
             incoming,
@@ -444,7 +451,7 @@ impl Member {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Returns the subset of Raft's metrics that changes only with votes and membership.
+    /// Returns the subset of Raft's metrics that describes the role, the vote and the membership.
     fn server_metrics(&self) -> RaftServerMetrics<TypeConfig> {
         self.raft.server_metrics().borrow_watched().clone()
     }
@@ -606,9 +613,8 @@ impl Member {
 
     /// Waits until Raft stops, and returns the reason.
     pub async fn failed(&self) -> FatalError {
-        // The full metrics change on every entry and tick, so watch the server metrics instead.
-        let mut metrics = self.raft.server_metrics();
-        while WatchReceiver::changed(&mut metrics).await.is_ok() {}
+        let mut changes = self.role_changes.clone();
+        while changes.changed().await.is_ok() {}
         if let Some(reason) = self.exit_reason.get() {
             return FatalError::Rejected(reason.clone());
         }
@@ -623,6 +629,27 @@ impl Member {
             biased;
             reason = self.failed() => Err(io::Error::other(reason)),
             result = work => result,
+        }
+    }
+}
+
+/// Signals the changes of Raft's server metrics, except for the time of the last contact with the
+/// leader. That time changes with every append, which must not wake other threads, so this task
+/// runs on Raft's thread.
+async fn signal_role_changes(
+    mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    changes: watch::Sender<()>,
+) {
+    let mut previous = None;
+    loop {
+        let mut current = WatchReceiver::borrow_and_update(&mut metrics).clone();
+        current.last_leader_contact = None;
+        if previous.as_ref() != Some(&current) {
+            previous = Some(current);
+            changes.send_replace(());
+        }
+        if WatchReceiver::changed(&mut metrics).await.is_err() {
+            return;
         }
     }
 }
@@ -657,7 +684,7 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
         // A restarted leader must be re-elected, because its state may be behind the writes that it
         // acknowledged.
         enable_leader_restore: Some(false),
-        backoff: "50ms 100ms 200ms ...1s".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
         // A member that returns with a new volume, or an older copy of it, keeps its node id, so
         // its log can shrink. This is safe because it rejoins as a learner under a new volume id,
         // and rejects Raft messages that are addressed to the old volume id.

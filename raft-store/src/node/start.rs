@@ -156,8 +156,6 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
         );
         log.purge(applied).await?;
     }
-    // Raft fails if its snapshot is older than the log's start, but replaces a missing snapshot.
-    snapshots.remove_before(log.purged())?;
     initialize_recovered_group(config, &log, &shared).await?;
     ballast::ensure(directory);
     let segment_bytes = config.segment_bytes.min(disk_bytes / SEGMENTS_PER_DISK);

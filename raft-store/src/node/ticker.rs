@@ -9,7 +9,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{Instant as _, ServerState};
 
@@ -19,10 +18,10 @@ use crate::types::TypeConfig;
 /// Drives the timers until Raft stops. It should run on Raft's thread, so that a heartbeat wakes no
 /// other thread.
 pub(super) async fn run(member: Arc<Member>) {
-    let mut metrics = member.raft.server_metrics();
+    let mut changes = member.role_changes.clone();
     while let Ok(pause) = step(&member).await {
         // A change of the role, the vote or the membership ends the pause.
-        let changed = tokio::time::timeout(pause, WatchReceiver::changed(&mut metrics)).await;
+        let changed = tokio::time::timeout(pause, changes.changed()).await;
         if matches!(changed, Ok(Err(_))) {
             return;
         }

@@ -307,16 +307,6 @@ impl SnapshotDirectory {
         builder.build_snapshot().await
     }
 
-    /// Deletes all snapshots that end before `position`, even if they are pinned.
-    pub(crate) fn remove_before(&self, position: Option<LogPosition>) -> io::Result<()> {
-        for files in list_snapshots(&self.directory) {
-            if files.last() < position {
-                fs::remove_dir_all(&files.directory)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Deletes the snapshots whose recorded Raft group id differs from `group_id`. `is_expected`
     /// is true at the first start after a restore, which leaves the backup's snapshot behind.
     pub(crate) fn remove_foreign(&self, group_id: u64, is_expected: bool) -> io::Result<()> {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::{Stream, TryStreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -25,6 +25,7 @@ pub use self::apply::Apply;
 use self::entry_cache::EntryCache;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
 use crate::commit_log::{CommitLog, LogPosition};
+use crate::log_store::LogStore;
 use crate::snapshot::{SnapshotBuilder, SnapshotDirectory, SnapshotFiles};
 use crate::state::{Applied, Batch, StateStore, group_file};
 use crate::types::{
@@ -181,6 +182,8 @@ pub struct StateMachine {
     snapshots: SnapshotDirectory,
     /// If set, entries must be applied without gaps, and only after this log has flushed them.
     pub(crate) log: Option<CommitLog>,
+    /// If set, the commands of the entries are read from here (see `LogStore::entries_stream`).
+    pub(crate) reader: Option<LogStore>,
     /// The id and description of this node, and the slot for the reason why it must exit. Applying
     /// fails at a membership that requires a higher feature level (format version) than it has.
     pub(crate) local_node: Option<(NodeId, Node, Arc<OnceLock<String>>)>,
@@ -194,7 +197,7 @@ impl StateMachine {
         snapshots: SnapshotDirectory,
     ) -> Self {
         let replica = Arc::new(Replica::new(shared.clone(), machine).into());
-        Self { shared, replica, snapshots, log: None, local_node: None }
+        Self { shared, replica, snapshots, log: None, reader: None, local_node: None }
     }
 
     fn check_feature_level(&self, membership: &Membership) -> io::Result<()> {
@@ -206,8 +209,37 @@ impl StateMachine {
         })
     }
 
+    /// Applies all entries up to the last of `headers`, which have no commands. The entries are read
+    /// in steps, so memory does not grow with the backlog.
+    async fn apply_from_log(
+        &self,
+        reader: &LogStore,
+        mut headers: VecDeque<EntryResponder<TypeConfig>>,
+    ) -> io::Result<()> {
+        let Some(end) = headers.back().map(|(last, _)| last.log_id.index + 1) else { return Ok(()) };
+        let mut next = self.shared.applied().next_index();
+        let first = headers[0].0.log_id.index;
+        assert!(first >= next, "Raft applies entry {first} again; the next index is {next}");
+        while next < end {
+            let entries = reader.committed_entries(next, end).await?;
+            next += entries.len() as u64;
+            let mut entries = entries.into_iter().map(|entry| {
+                let header = headers.pop_front_if(|(header, _)| header.log_id == entry.log_id);
+                (entry, header.and_then(|(_, responder)| responder))
+            });
+            while entries.len() > 0 {
+                self.apply_chunk(entries.by_ref().take(APPLY_ENTRIES_MAX).collect()).await?;
+            }
+        }
+        assert!(headers.is_empty(), "a committed entry before index {end} has changed in the log");
+        Ok(())
+    }
+
     /// Applies `entries` and sends their replies, then lets the broker wake waiting consumers.
     async fn apply_chunk(&self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        if let (Some(log), Some((last, _))) = (&self.log, entries.last()) {
+            log.wait_flushed(last.log_id.index).await;
+        }
         let mut replica = self.replica.clone().lock_owned().await;
         let mut busy = Duration::ZERO;
         for (entry, responder) in entries {
@@ -280,15 +312,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(APPLY_ENTRIES_MAX);
-        while let Some(chunk) = chunks.next().await {
-            let entries = chunk.into_iter().collect::<io::Result<Vec<_>>>()?;
-            if let (Some(log), Some((last, _))) = (&self.log, entries.last()) {
-                log.wait_flushed(last.log_id.index).await;
-            }
-            self.apply_chunk(entries).await?;
+        let given: Vec<_> = entries.try_collect().await?;
+        match &self.reader {
+            Some(reader) => self.apply_from_log(reader, given.into()).await,
+            None => self.apply_chunk(given).await,
         }
-        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -408,20 +436,4 @@ mod tests {
         assert_eq!(built.meta.last_log_id, Some(types::log_id(1, 0)));
     }
 
-    /// Raft fails to start if its snapshot is older than the start of its log.
-    #[tokio::test]
-    async fn snapshots_older_than_the_log_are_removed() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut machine = open(directory.path());
-        let mut guards = Vec::new();
-        for index in 0..2 {
-            apply(&mut machine, index).await;
-            machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
-            // The guard keeps the first snapshot alive, as if a follower were fetching it.
-            guards.push(machine.snapshots.pin_newest().unwrap());
-        }
-        drop(guards);
-        machine.snapshots.remove_before(Some(LogPosition { term: 1, index: 2 })).unwrap();
-        assert!(machine.snapshots.pin_newest().is_none());
-    }
-}
+    /// Raft fails to start if its snapshot is older than the start of its log.}

@@ -162,7 +162,7 @@ fn peer_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
             let request = wire::VoteRequest {
                 vote,
                 last_log_id: log_id(random),
-                leadership_transfer: random.random(),
+                leadership_transfer_from: random.random::<bool>().then(Default::default),
                 pre_vote: random.random(),
                 ..Default::default()
             };

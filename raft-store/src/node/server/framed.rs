@@ -15,7 +15,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use raftmq_env::{net, task};
 use raftmq_proto::framed::{FramedStream, PREAMBLE_BYTES, Purpose};
 use raftmq_proto::raftmq as wire;
@@ -247,7 +247,7 @@ impl PeerService {
         target: &str,
         heartbeat: &wire::Heartbeat,
         entries: Bytes,
-    ) -> Result<StreamAppendResult<TypeConfig>, Status> {
+    ) -> Result<AppendResult<TypeConfig>, Status> {
         self.check_target(target)?;
         let request =
             append_from_wire(&self.member, heartbeat.append.unwrap_or_default(), entries)?;
@@ -255,30 +255,7 @@ impl PeerService {
         self.member.address_book.read_heartbeat(heartbeat);
         let rate = heartbeat.recovery_bytes_per_second;
         self.member.backlog_throttle.bytes_per_second.store(rate, Ordering::Relaxed);
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let is_heartbeat = request.entries.is_empty();
-        let vote = request.vote;
-        // Raft responds only once earlier entries are flushed. Respond to a heartbeat from the current
-        // leader sooner, because a slow follower disk would otherwise cost the leader its lease.
-        Ok(tokio::select! {
-            biased;
-            response = self.member.raft.append_entries(request) => {
-                response.map_err(internal)?.into_stream_result(previous, last)
-            }
-            true = self.follows(vote), if is_heartbeat => Ok(last),
-        })
-    }
-
-    /// Returns whether this node follows the leader with `vote`, after Raft has processed all
-    /// earlier messages.
-    async fn follows(&self, vote: types::Vote) -> bool {
-        let (sender, receiver) = tokio::sync::oneshot::channel();
-        // `Raft::with_raft_state` is equivalent, but logs an error if the caller is dropped.
-        let request = self.member.raft.external_request(move |state| {
-            let _ = sender.send(*state.vote_ref() == vote);
-        });
-        request.await.is_ok() && receiver.await == Ok(true)
+        self.member.raft.append_entries(request).await.map_err(internal)
     }
 }
 
@@ -309,11 +286,11 @@ fn decode_entries(frames: Bytes) -> Result<Vec<types::Entry>, Status> {
     frames.into_iter().map(|frame| types::entry_from_frame(frame).map_err(internal)).collect()
 }
 
-fn append_response(result: &StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
+fn append_response(result: &AppendResult<TypeConfig>) -> wire::AppendResponse {
     let outcome = match result {
         Ok(id) => Outcome::Flushed(wire::Flushed { log_id: id.as_ref().map(types::position) }),
-        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(types::position(id)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_to_wire(vote)),
+        Err(AppendError::Conflict { log_id, hint: _ }) => Outcome::Conflict(types::position(log_id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_to_wire(vote)),
     };
     wire::AppendResponse { result: Some(outcome) }
 }
