@@ -19,7 +19,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::future::{join_all, try_join_all};
 use raftmq_client::{Consumer, ConsumerOptions, Producer, ProducerOptions, RpcError};
-use rand::RngCore;
+use rand::Rng;
 use serde::Serialize;
 
 use crate::commands::EndpointArgs;

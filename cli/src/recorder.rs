@@ -63,18 +63,37 @@ pub fn install() -> Result<PrometheusHandle, Failure> {
 fn record_process_metrics() {
     let process = metrics_process::collector::collect();
     if let Some(seconds) = process.cpu_seconds_total {
-        metrics::describe_counter!("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.");
+        metrics::describe_counter!(
+            "process_cpu_seconds_total",
+            "Total user and system CPU time spent in seconds."
+        );
         metrics::counter!("process_cpu_seconds_total").absolute(seconds as u64);
     }
     let gauges = [
-("process_max_fds", process.max_fds, "Maximum number of open file descriptors."),
-("process_open_fds", process.open_fds, "Number of open file descriptors."),
-("process_resident_memory_bytes", process.resident_memory_bytes, "Resident memory size in bytes."),
-("process_start_time_seconds", process.start_time_seconds, "Start time of the process since unix epoch in seconds."),
-("process_threads", process.threads, "Number of OS threads in the process."),
-("process_virtual_memory_bytes", process.virtual_memory_bytes, "Virtual memory size in bytes."),
-("process_virtual_memory_max_bytes", process.virtual_memory_max_bytes, "Maximum amount of virtual memory available in bytes."),
-];
+        ("process_max_fds", process.max_fds, "Maximum number of open file descriptors."),
+        ("process_open_fds", process.open_fds, "Number of open file descriptors."),
+        (
+            "process_resident_memory_bytes",
+            process.resident_memory_bytes,
+            "Resident memory size in bytes.",
+        ),
+        (
+            "process_start_time_seconds",
+            process.start_time_seconds,
+            "Start time of the process since unix epoch in seconds.",
+        ),
+        ("process_threads", process.threads, "Number of OS threads in the process."),
+        (
+            "process_virtual_memory_bytes",
+            process.virtual_memory_bytes,
+            "Virtual memory size in bytes.",
+        ),
+        (
+            "process_virtual_memory_max_bytes",
+            process.virtual_memory_max_bytes,
+            "Maximum amount of virtual memory available in bytes.",
+        ),
+    ];
     for (name, value, help) in gauges {
         if let Some(value) = value {
             metrics::describe_gauge!(name, help);

@@ -157,7 +157,7 @@ pub fn resource(name: &str) -> Resource {
 /// hex. Other digest types are not checked.
 fn is_corrupted(system: &SystemProperties, body: &[u8]) -> bool {
     let md5 = system.body_digest.as_ref().filter(|digest| digest.r#type() == DigestType::Md5);
-    md5.is_some_and(|digest| format!("{:X}", Md5::digest(body)) != digest.checksum)
+    md5.is_some_and(|digest| hex::encode_upper(Md5::digest(body)) != digest.checksum)
 }
 
 #[cfg(test)]

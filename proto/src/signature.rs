@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use prost_types::Timestamp;
 use sha1::Sha1;
 use tonic::codegen::http::HeaderMap;

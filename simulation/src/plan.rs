@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmq_broker::{FlushMode, Timing};
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::loss::Loss;

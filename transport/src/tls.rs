@@ -479,6 +479,7 @@ async fn reload_operator_tls_periodically() {
     }
 }
 
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but aws-lc builds slowly")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }

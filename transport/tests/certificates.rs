@@ -87,6 +87,10 @@ async fn connect(
 ) -> io::Result<u8> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but aws-lc builds slowly"
+    )]
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()

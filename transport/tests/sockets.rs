@@ -219,6 +219,10 @@ fn plaintext(port: SocketAddr) -> Channel {
 fn encrypted(port: SocketAddr, certificate: &Path) -> Channel {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(certificate).unwrap()).unwrap();
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but aws-lc builds slowly"
+    )]
     let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -103,7 +103,7 @@ pub fn to_client(message: Record) -> v2::Message {
     // Clients verify the body against this digest.
     let digest = v2::Digest {
         r#type: v2::DigestType::Md5.into(),
-        checksum: format!("{:X}", Md5::digest(&message.body)),
+        checksum: hex::encode_upper(Md5::digest(&message.body)),
     };
     let check_after =
         Some(Duration::from_millis(message.check_after_ms)).filter(|duration| !duration.is_zero());

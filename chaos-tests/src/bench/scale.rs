@@ -33,7 +33,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::{MessageQueue, MessageType, PullMessageRequest, Resource};
-use rand::RngCore;
+use rand::Rng;
 use rustix::process::{Resource as Limit, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use rand::Rng;
+use rand::RngExt;
 
 const SECTOR_BYTES: usize = 512;
 const SECTORS_MAX: usize = 8;

@@ -11,7 +11,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use raftmq_proto::v2::Code;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use serde_json::json;
 

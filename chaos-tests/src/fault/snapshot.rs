@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use rand::Rng;
+use rand::RngExt;
 
 use super::network::network_links;
 use super::process::{Target, kill_at_applied_index, wait_for_purge};

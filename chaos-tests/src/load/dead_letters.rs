@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq as wire;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::{ClientType, LiteSubscriptionAction, MessageType};
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 

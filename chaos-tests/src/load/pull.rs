@@ -12,7 +12,7 @@ use std::time::Duration;
 use raftmq_client::{PullOptions, RpcError};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::ClientType;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

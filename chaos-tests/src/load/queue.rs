@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use raftmq_client::OutgoingMessage;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_client::OutgoingMessage;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 

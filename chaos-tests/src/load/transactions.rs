@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use raftmq_client::wire::TransactionCheck;
 use raftmq_proto::v2::MessageType;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -179,7 +179,7 @@ impl Content {
 }
 
 pub fn md5(bytes: &[u8]) -> String {
-    format!("{:x}", Md5::digest(bytes))
+    hex::encode(Md5::digest(bytes))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateUserRequest, DeleteUserRequest, ListUsersRequest, Secret, UpdateUserRequest, User,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::Alphanumeric;
 
 use super::{AdminCommand, ReadArgs};

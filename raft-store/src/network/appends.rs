@@ -52,7 +52,7 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
             Some((stream, _)) => stream,
             None => match connection.connect(Purpose::Append).await {
                 Ok(stream) => stream,
-Err(status) => return Err(connection.failure(status_text(&status))),
+                Err(status) => return Err(connection.failure(status_text(&status))),
             },
         };
         Ok(Self {

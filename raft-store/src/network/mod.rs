@@ -27,11 +27,11 @@ use futures::{Stream, StreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::network::v2::RaftNetworkV2;
+use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, AppendError,
-    AppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, OptionalSend, RaftNetworkFactory};
 use raftmq_proto::checksum::Checksummed;
@@ -292,7 +292,10 @@ impl Connection {
         let message = wire::VoteRequest {
             vote: Some(types::vote_to_wire(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(types::position),
-            leadership_transfer_from: rpc.leadership_transfer_from.as_ref().map(types::vote_to_wire),
+            leadership_transfer_from: rpc
+                .leadership_transfer_from
+                .as_ref()
+                .map(types::vote_to_wire),
             pre_vote,
             crc32c: 0,
         };
@@ -455,9 +458,9 @@ fn append_result(response: wire::AppendResponse) -> RpcResult<AppendResult<TypeC
     Ok(match response.result {
         Some(Outcome::Flushed(flushed)) => Ok(flushed.log_id.map(types::from_position)),
         Some(Outcome::Conflict(id)) => {
-// Without a hint, the leader finds the last matching entry by binary search.
-Err(AppendError::Conflict { log_id: types::from_position(id), hint: None })
-}
+            // Without a hint, the leader finds the last matching entry by binary search.
+            Err(AppendError::Conflict { log_id: types::from_position(id), hint: None })
+        }
         Some(Outcome::HigherVote(vote)) => {
             Err(AppendError::HigherVote(types::vote_from_wire(vote)))
         }

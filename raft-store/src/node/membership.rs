@@ -263,7 +263,10 @@ impl Member {
             | RaftError::Fatal(Fatal::Stopped) => ChangeError::NotLeader,
             RaftError::APIError(
                 ClientWriteError::PreconditionFailed(_)
-                | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
+                | ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::InProgress(_)
+                    | ChangeMembershipError::UncommittedLeaderLog(_),
+                ),
             ) => ChangeError::Busy,
             error => ChangeError::Raft(error.to_string()),
         })

@@ -216,7 +216,9 @@ impl StateMachine {
         reader: &LogStore,
         mut headers: VecDeque<EntryResponder<TypeConfig>>,
     ) -> io::Result<()> {
-        let Some(end) = headers.back().map(|(last, _)| last.log_id.index + 1) else { return Ok(()) };
+        let Some(end) = headers.back().map(|(last, _)| last.log_id.index + 1) else {
+            return Ok(());
+        };
         let mut next = self.shared.applied().next_index();
         let first = headers[0].0.log_id.index;
         assert!(first >= next, "Raft applies entry {first} again; the next index is {next}");
@@ -435,5 +437,4 @@ mod tests {
         let built = machine.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(built.meta.last_log_id, Some(types::log_id(1, 0)));
     }
-
-    /// Raft fails to start if its snapshot is older than the start of its log.}
+}

@@ -2,7 +2,7 @@
 
 use raftmq_proto::framed::Purpose;
 use rand::seq::IndexedRandom;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
 
 use super::{Port, http2, invalid_request};

@@ -5,7 +5,7 @@ use prost_types::Duration;
 use raftmq_proto::checksum::Checksummed as _;
 use raftmq_proto::framed::{self, Purpose};
 use raftmq_proto::{raftmq as wire, v2};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 

@@ -234,6 +234,10 @@ pub fn connector(ca: &str, identity: &IssuedCertificate) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     roots.add(certificate(ca)).unwrap();
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap();
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but aws-lc builds slowly"
+    )]
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let config =
         config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);

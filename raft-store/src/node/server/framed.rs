@@ -289,7 +289,9 @@ fn decode_entries(frames: Bytes) -> Result<Vec<types::Entry>, Status> {
 fn append_response(result: &AppendResult<TypeConfig>) -> wire::AppendResponse {
     let outcome = match result {
         Ok(id) => Outcome::Flushed(wire::Flushed { log_id: id.as_ref().map(types::position) }),
-        Err(AppendError::Conflict { log_id, hint: _ }) => Outcome::Conflict(types::position(log_id)),
+        Err(AppendError::Conflict { log_id, hint: _ }) => {
+            Outcome::Conflict(types::position(log_id))
+        }
         Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_to_wire(vote)),
     };
     wire::AppendResponse { result: Some(outcome) }

@@ -75,7 +75,8 @@ impl Peer for PeerService {
         let vote = validate_vote(&self.member, message.vote)?;
         let last_log_id = message.last_log_id.map(types::from_position);
         let mut request = VoteRequest::<TypeConfig>::new(vote, last_log_id);
-        request.leadership_transfer_from = message.leadership_transfer_from.map(types::vote_from_wire);
+        request.leadership_transfer_from =
+            message.leadership_transfer_from.map(types::vote_from_wire);
         let response = if message.pre_vote {
             let mut response = self.member.raft.pre_vote(request).await.map_err(internal)?;
             if response.vote_granted {
