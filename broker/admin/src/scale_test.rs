@@ -11,13 +11,13 @@ use tonic::Request;
 
 use crate::service::{AdminOrigin, AdminService};
 use raftmq_core::consume::lite_topics;
+use raftmq_core::dispatch::{new_pop, take_new};
 use raftmq_core::gauges;
 use raftmq_core::gauges::TimerCache;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
 use raftmq_core::node::test_util::single_node_fixture;
 use raftmq_core::tasks::redelivery;
-use raftmq_core::tasks::redelivery::tests::deliver;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, LONG_READS};
 
@@ -78,8 +78,15 @@ async fn state_lock_is_never_held_for_long() {
     // because the client `gone` is not connected.
     let visible_at_ms = clock::now_ms() + 9_000;
     for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
-        deliver(&node, u64::from(begin)..u64::from(begin + BATCH_SIZE), "gone", visible_at_ms)
-            .await;
+        let first_offset = u64::from(begin);
+        let pop = wire::Pop {
+            renew_client_id: "gone".to_owned(),
+            ..new_pop(
+                vec![take_new(0, first_offset..first_offset + u64::from(BATCH_SIZE))],
+                visible_at_ms,
+            )
+        };
+        node.proposer.execute(pop).await.unwrap().unwrap();
     }
 
     let stop = CancellationToken::new();

@@ -12,8 +12,9 @@ use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 
+use raftmq_core::compat::sent_back::sent_back_id;
 use raftmq_core::consume::{count_dead_letter, ensure_internal_topic};
-use raftmq_core::log::{Record, clock, sent_back_id};
+use raftmq_core::log::{Record, clock};
 use raftmq_core::node::Node;
 use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state::command;

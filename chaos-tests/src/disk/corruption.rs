@@ -51,7 +51,7 @@ pub fn frames_end(segment: &Path) -> anyhow::Result<u64> {
 
 /// Writes 1 to 8 sectors after the last frame of the newest segment. At least one holds random
 /// bytes and the rest hold zeros, like an unacknowledged write after a power cut.
-pub fn torn_write(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
+pub fn torn_write(data: &Path, random: &mut impl RngExt) -> anyhow::Result<String> {
     let file = newest_segment(data)?;
     let sectors = random.random_range(1..=SECTORS_MAX);
     let garbage_sector = random.random_range(0..sectors);
@@ -70,7 +70,7 @@ pub fn torn_write(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> 
 ///
 /// # Errors
 /// Fails on an I/O error, or if the segment contains no flushed frame.
-pub fn truncate_tail(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
+pub fn truncate_tail(data: &Path, random: &mut impl RngExt) -> anyhow::Result<String> {
     let file = newest_segment(data)?;
     let length = flushed_bytes(data, &file)?;
     let max_bytes = TAIL_CUT_BYTES_MAX.min(length - SEGMENT_HEADER_BYTES);
@@ -93,7 +93,7 @@ fn flushed_bytes(data: &Path, segment: &Path) -> anyhow::Result<u64> {
 ///
 /// # Errors
 /// Fails on an I/O error, or if the segment contains no flushed frame.
-pub fn flip_bit(data: &Path, random: &mut impl Rng) -> anyhow::Result<String> {
+pub fn flip_bit(data: &Path, random: &mut impl RngExt) -> anyhow::Result<String> {
     let file = newest_segment(data)?;
     let opened = File::options().read(true).write(true).open(&file)?;
     let offset = random.random_range(SEGMENT_HEADER_BYTES..flushed_bytes(data, &file)?);

@@ -122,7 +122,7 @@ impl LinkFault {
         }
     }
 
-    fn quality(self, random: &mut impl Rng) -> Quality {
+    fn quality(self, random: &mut impl RngExt) -> Quality {
         match self {
             Self::Lossy => Quality { loss: random.random_range(0.03..0.15), ..Quality::PERFECT },
             Self::Slow => {

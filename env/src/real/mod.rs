@@ -43,7 +43,9 @@ pub mod fs {
 
 /// Locks.
 pub mod sync {
-    pub use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+    pub use parking_lot::{
+        Mutex, RecursiveRwLock, RecursiveRwLockReadGuard, RwLock, RwLockReadGuard, RwLockWriteGuard,
+    };
 }
 
 /// Clocks.

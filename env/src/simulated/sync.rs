@@ -36,13 +36,14 @@ impl<T> RwLock<T> {
         thread::wait_for(|| self.0.try_read())
     }
 
-    /// Acquires a read lock, without deadlocking if the caller already holds one.
-    pub fn read_recursive(&self) -> RwLockReadGuard<'_, T> {
-        thread::wait_for(|| self.0.try_read_recursive())
-    }
-
     /// Acquires the write lock, waiting in virtual time.
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
         thread::wait_for(|| self.0.try_write())
     }
 }
+
+/// A simulated `parking_lot::RecursiveRwLock`. A simulated writer polls instead of queueing, so it
+/// never blocks a reader that already holds the lock.
+pub type RecursiveRwLock<T> = RwLock<T>;
+/// The read guard of a [`RecursiveRwLock`].
+pub type RecursiveRwLockReadGuard<'a, T> = RwLockReadGuard<'a, T>;

@@ -483,7 +483,7 @@ fn lag(metrics: &Metrics, node_id: NodeId) -> (u64, u64) {
 fn check_idle(metrics: &Metrics, except: NodeId) -> Result<(), ChangeError> {
     let membership = metrics.membership_config.membership();
     for (&node_id, node) in membership.nodes().filter(|(node_id, _)| **node_id != except) {
-        if node.leaving || membership.learner_ids().any(|id| id == node_id) {
+        if node.leaving || membership.non_write_voter_ids().any(|id| id == node_id) {
             return Err(ChangeError::Rejected(format!(
                 "node {node_id} is being {}; wait until that finishes (see `raftmq cluster \
                  status`), or remove that node",

@@ -619,7 +619,7 @@ impl Member {
             return FatalError::Rejected(reason.clone());
         }
         let fatal = self.metrics().running_state.err().map(|fatal| fatal.to_string());
-        FatalError::Failed(fatal.unwrap_or_else(|| MemberError::Stopped))
+        FatalError::Failed(fatal.unwrap_or_else(|| MemberError::Stopped.to_string()))
     }
 
     /// Runs `work`, and cancels it when Raft stops. A future on a blocking thread needs this: a

@@ -33,7 +33,7 @@ use crate::files::{
     DISK_FULL_RETRY_INTERVAL, list_directory, remove_if_exists, retry_on_disk_full, track_disk_full,
 };
 use crate::types::{self, StoredMembership};
-use raftmq_env::sync::{Mutex, RwLock, RwLockReadGuard};
+use raftmq_env::sync::{Mutex, RecursiveRwLock, RecursiveRwLockReadGuard};
 use raftmq_env::{KvStore, fs, task};
 
 const APPLIED_KEY: &[u8] = &[0, 0];
@@ -93,7 +93,7 @@ pub struct StateStore {
 /// The parts of the state store that the checkpoint thread uses.
 #[derive(Default)]
 struct Shared {
-    db: RwLock<Option<KvStore>>,
+    db: RecursiveRwLock<Option<KvStore>>,
     cache: Cache,
     /// Serializes checkpoints and replacements of the database. Readers and the writer never wait
     /// for it.
@@ -155,7 +155,7 @@ impl StateStore {
         for older in generations {
             remove_if_exists(&generation_path(directory, older))?;
         }
-        let db = RwLock::new(Some(KvStore::open(&generation_path(directory, newest))?));
+        let db = RecursiveRwLock::new(Some(KvStore::open(&generation_path(directory, newest))?));
         let shared = Arc::new(Shared { db, ..Shared::default() });
         // At most one request is pending, so sending never blocks.
         let (checkpoint_requests, queue) = task::queue(4);
@@ -322,10 +322,10 @@ impl StateStore {
         drop(self.switch_to(None));
     }
 
-    fn db(&self) -> RwLockReadGuard<'_, Option<KvStore>> {
-        // A scan callback may read other keys. A non-recursive `read` would then deadlock with a
+    fn db(&self) -> RecursiveRwLockReadGuard<'_, Option<KvStore>> {
+        // A scan callback may read other keys. A non-recursive lock would then deadlock with a
         // `replace` that is waiting for the scan.
-        self.shared.db.read_recursive()
+        self.shared.db.read()
     }
 }
 
@@ -352,7 +352,7 @@ fn decode_membership(value: Option<Vec<u8>>) -> io::Result<StoredMembership> {
     types::stored_membership_from_wire(stored)
 }
 
-fn expect_open<'a>(db: &'a RwLockReadGuard<'_, Option<KvStore>>) -> &'a KvStore {
+fn expect_open<'a>(db: &'a RecursiveRwLockReadGuard<'_, Option<KvStore>>) -> &'a KvStore {
     db.as_ref().expect("the state store is closed")
 }
 

@@ -413,7 +413,9 @@ mod tests {
             leader_peer_address: peers.local_addr().unwrap().to_string(),
             ..Default::default()
         };
-        target_raft.serve_peers(peers, 100, peer_routes(&target)).unwrap();
+        target_raft
+            .serve_peers(peers, 100, peer_routes(&target, raftmq_core::service::core_requests()))
+            .unwrap();
         // The move completes even if the drain is cancelled.
         let topics = movable_topics(&node, true);
         move_topics(&node, &topics, std::slice::from_ref(&other), false).await.unwrap();

@@ -18,6 +18,7 @@ use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_raft_store::LogIndex;
 use tonic::Status;
 
+use super::replay::QueuePosition;
 use super::scan::Scan;
 use super::{
     check_response_size, find_topic, lite, read_if_present, run_blocking, unavailable,
@@ -26,7 +27,6 @@ use super::{
 use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::api_types;
 use raftmq_core::consume::QueuedMessage;
-use raftmq_core::log::history::QueuePosition;
 use raftmq_core::log::{Record, clock};
 use raftmq_core::node::Node;
 use raftmq_core::request::compression::Conversion;

@@ -16,11 +16,10 @@ use super::{
 use crate::shared_ids::shared_client_ids;
 use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
+use raftmq_core::service::create::ATTEMPTS_DEFAULT;
 use raftmq_state as state;
 use raftmq_state::{LITE_SUBSCRIPTIONS_DEFAULT, Queue, QueueCursor};
 
-/// The default maximum number of delivery attempts.
-pub(crate) const ATTEMPTS_DEFAULT: u32 = 17;
 /// The highest allowed maximum number of delivery attempts.
 pub const ATTEMPTS_MAX: u32 = 1000;
 /// The maximum number of delays in a custom backoff list.

@@ -18,8 +18,9 @@ use raftmq_raft_store::commit_log::format::FrameKind;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use super::replay::{History, Names, QueuePosition};
 use super::{data_loss, find, find_topic, read_if_present, run_blocking};
-use raftmq_core::log::history::{History, Names, QueuePosition, sent_back_from};
+use raftmq_core::compat::sent_back::sent_back_from;
 use raftmq_core::node::Node;
 use raftmq_core::peers::PEER_MESSAGE_BYTES_MAX;
 use raftmq_state as state;

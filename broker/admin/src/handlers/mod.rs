@@ -20,12 +20,12 @@ pub(crate) mod lite;
 pub mod losses;
 pub(crate) mod messages;
 pub(crate) mod offsets;
+mod replay;
 pub(crate) mod scan;
 pub(crate) mod topics;
 pub(crate) mod transactions;
 pub(crate) mod users;
 
-use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use tonic::Status;

@@ -53,7 +53,7 @@ fn topic_change_scope(is_preview: bool) -> Scope {
 }
 
 pub(super) fn update_topic_scope(request: &wire::UpdateTopicRequest) -> Scope {
-    topic_change_scope(admin::topics::is_update_preview(request))
+    topic_change_scope(handlers::topics::is_update_preview(request))
 }
 
 pub(super) fn delete_topic_scope(request: &wire::DeleteTopicRequest) -> Scope {
@@ -235,7 +235,7 @@ fn cut_lite_topics(page: &mut wire::ListLiteTopicsResponse, count: u32) {
     let wire::ListLiteTopicsResponse { lite_topics, next_name, .. } = page;
     lite_topics.retain(|lite| next_name.is_empty() || lite.name < *next_name);
     lite_topics.sort_by(|left, right| left.name.cmp(&right.name));
-    let count = if count == 0 { admin::lite::PAGE_DEFAULT } else { count } as usize;
+    let count = if count == 0 { handlers::lite::PAGE_DEFAULT } else { count } as usize;
     let starts_name = |index: &usize| lite_topics[*index].name != lite_topics[index - 1].name;
     if let Some(end) = (count..lite_topics.len()).find(starts_name) {
         next_name.clone_from(&lite_topics[end].name);
@@ -359,7 +359,7 @@ merge! {
     finish |merged| {
         let count = Some(request.count).filter(|count| *count > 0);
         merged.transactions.sort_by_key(|transaction| transaction.stored_ms);
-        merged.transactions.truncate(count.unwrap_or(admin::transactions::COUNT_DEFAULT) as usize);
+        merged.transactions.truncate(count.unwrap_or(handlers::transactions::COUNT_DEFAULT) as usize);
     },
 }
 
@@ -378,7 +378,7 @@ pub(super) fn peeked(
         sum.messages.extend(part.messages);
         sum.broker_groups.extend(part.broker_groups);
     });
-    admin::check_response_size(merged.messages.iter().map(|message| message.body.len()).sum())?;
+    handlers::check_response_size(merged.messages.iter().map(|message| message.body.len()).sum())?;
     Ok(wire::PeekMessagesResponse { missing_broker_groups, ..merged })
 }
 
@@ -392,7 +392,7 @@ merge! {
         merged.messages.sort_by_key(|found| Reverse(found.since_ms));
         merged.messages.truncate(request.count.max(1) as usize);
         if merged.messages.len() > 1 {
-            admin::check_response_size(merged.encoded_len())?;
+            handlers::check_response_size(merged.encoded_len())?;
         }
     },
 }

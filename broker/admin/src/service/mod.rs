@@ -10,6 +10,8 @@
 //! `service::permissions` defines the required permissions, and `crate::handlers` implements the
 //! handlers.
 
+#[cfg(all(test, not(feature = "simulation")))]
+mod broker_groups_test;
 pub mod fan_out;
 mod merge;
 mod server;
@@ -672,8 +674,9 @@ mod tests {
         tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
         let remote = Leadership::Remote { term: 1, node_id: 2, peer_address };
         let (_leaders, leadership) = watch::channel(remote);
-        let follower =
-            AdminService::new(Node { leadership, ..node.clone() }, AdminOrigin::AdminPort);
+        let mut follower = node.clone();
+        follower.leadership = leadership;
+        let follower = AdminService::new(follower, AdminOrigin::AdminPort);
         let create = wire::CreateTopicRequest { name: "t".to_owned(), ..Default::default() };
         let mut create = Request::new(create);
         // The timeout expires before the leader is elected.

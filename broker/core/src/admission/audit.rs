@@ -71,7 +71,8 @@ impl RequestJson {
         Self(truncate(json).replace(is_control, "\u{fffd}"))
     }
 
-    pub(crate) fn as_str(&self) -> &str {
+    /// Returns the JSON text.
+    pub fn as_str(&self) -> &str {
         &self.0
     }
 }
@@ -126,7 +127,7 @@ impl AuditLimiter {
 }
 
 /// Shortens a value that a client controls to the length that an audit line may have.
-pub(crate) fn truncate(value: &str) -> &str {
+pub fn truncate(value: &str) -> &str {
     &value[..value.floor_char_boundary(VALUE_BYTES_MAX)]
 }
 

@@ -32,7 +32,7 @@ const OVERHEAD_BYTES: usize = 200;
 /// Returns the reserve for a disk of `total_bytes`: a tenth of the disk, clamped to the range that
 /// compacting a large state store needs. A small disk has a small state store and reserves at most
 /// a quarter.
-pub(crate) fn reserve_bytes(total_bytes: u64) -> u64 {
+pub fn reserve_bytes(total_bytes: u64) -> u64 {
     (total_bytes / 10).clamp(512 << 20, 2 << 30).min(total_bytes / 4)
 }
 
@@ -152,13 +152,13 @@ impl DiskBudget {
     }
 
     /// Returns the reason why sends are rejected, or `None` if they are accepted.
-    pub(crate) fn send_block_reason(&self) -> Option<String> {
+    pub fn send_block_reason(&self) -> Option<String> {
         let is_exhausted = self.spare_bytes.load(Ordering::Relaxed) <= 0;
         is_exhausted.then(|| self.fullest_disk.read().to_string())
     }
 
     /// Returns the reason why deliveries are suspended, or `None` if they are allowed.
-    pub(crate) fn delivery_block_reason(&self) -> Option<String> {
+    pub fn delivery_block_reason(&self) -> Option<String> {
         if self.spare_bytes.load(Ordering::Relaxed) > 0 {
             return None;
         }

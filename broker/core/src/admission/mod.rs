@@ -7,7 +7,7 @@
 //! budgets. [`workers`] shares the CPU time for heavy steps between tenants. All state is local to
 //! the node.
 
-pub(crate) mod audit;
+pub mod audit;
 pub(crate) mod authentication;
 pub mod disk;
 pub mod limits;

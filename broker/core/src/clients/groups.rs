@@ -13,7 +13,7 @@ impl ClientRegistry {
     }
 
     /// Returns the clients of a consumer group with their IDs.
-    pub(crate) fn clients_in_group(&self, group: &str) -> Vec<(String, Client)> {
+    pub fn clients_in_group(&self, group: &str) -> Vec<(String, Client)> {
         // Lock once per client, because profiles can be large and every request contends for the
         // lock.
         let client = |id: String| {
@@ -87,13 +87,13 @@ impl ClientRegistry {
 
     /// Returns the sorted IDs of the live members that take part in the client-side rebalance of
     /// `group`.
-    pub(crate) fn rebalancing_members(&self, group: &str) -> Vec<String> {
+    pub fn rebalancing_members(&self, group: &str) -> Vec<String> {
         self.index.lock().rebalancing_members(group).map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns whether the group uses client-side rebalancing. Returns `false` if a pop consumer
     /// joined the group first.
-    pub(crate) fn uses_client_rebalance(&self, group: &str) -> bool {
+    pub fn uses_client_rebalance(&self, group: &str) -> bool {
         let index = self.index.lock();
         index.rebalancing_members(group).next().is_some() && !index.uses_pop(group)
     }
@@ -204,14 +204,14 @@ mod tests {
             for (since_ms, kind) in [(1, kinds[first]), (2, kinds[second])] {
                 let mut profile = test_profile(kind, &["g"]);
                 profile.groups.get_mut("g").unwrap().since_ms = since_ms;
-                clients.register(kind.name(), profile.clone(), Some(2)).unwrap();
+                clients.register(&format!("{kind:?}"), profile.clone(), Some(2)).unwrap();
                 // Another node reports the same client with a later join time.
                 profile.groups.get_mut("g").unwrap().since_ms = 9;
-                clients.register(kind.name(), profile, Some(3)).unwrap();
+                clients.register(&format!("{kind:?}"), profile, Some(3)).unwrap();
             }
             let modes = || (clients.uses_client_rebalance("g"), clients.uses_pop("g"));
             assert_eq!(modes(), (first == 1, first == 0));
-            clients.remove(kinds[first].name());
+            clients.remove(&format!("{:?}", kinds[first]));
             assert_eq!(modes(), (first == 0, first == 1), "the remaining member sets the mode");
         }
     }

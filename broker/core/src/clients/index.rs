@@ -37,7 +37,7 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(25);
 #[derive(Clone, Debug)]
 pub struct Client {
     pub profile: Profile,
-    pub(crate) last_seen: Instant,
+    pub last_seen: Instant,
     /// The open notification streams, each with its stream ID.
     pub(super) streams: Vec<(u64, mpsc::Sender<QueuedNotification>)>,
     /// The Unix time in milliseconds since which the client has had a stream without interruption.
@@ -90,7 +90,7 @@ impl Client {
         !self.streams.is_empty()
     }
 
-    pub(crate) fn is_alive(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         let is_recent = |reported_at: &Instant| reported_at.elapsed() < HEARTBEAT_TTL;
         self.is_connected()
             || if self.profile.options.needs_connection {

@@ -12,6 +12,7 @@
 
 pub(crate) mod reader;
 pub(crate) mod send_retries;
+pub mod sent_back;
 pub(crate) mod shared_filters;
 pub(crate) mod start;
 

@@ -342,7 +342,7 @@ async fn notify_displaced(node: Node, displaced: Vec<(Arc<str>, String)>) {
 }
 
 /// Removes the subscriptions of departed clients and expires idle lite topics.
-pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
+pub async fn sweep(node: &Node, leading_for: Duration) {
     if leading_for > NEW_LEADER_GRACE_PERIOD {
         let departed = node.spawn_blocking(find_departed_clients).await.unwrap_or_default();
         for (ids, client_id) in departed {

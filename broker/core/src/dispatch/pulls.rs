@@ -64,16 +64,16 @@ impl Drop for WaitingPull {
 /// The queues whose offsets were reset in the last few seconds and that the consumer group has not
 /// pulled since.
 #[derive(Debug, Default)]
-pub(crate) struct UnnoticedResets(Mutex<BTreeSet<(GroupTopic, QueueId)>>);
+pub struct UnnoticedResets(Mutex<BTreeSet<(GroupTopic, QueueId)>>);
 
 impl UnnoticedResets {
     /// Records a reset. The caller must remove each queue later.
-    pub(crate) fn add(&self, ids: GroupTopic, queue_ids: impl Iterator<Item = QueueId>) {
+    pub fn add(&self, ids: GroupTopic, queue_ids: impl Iterator<Item = QueueId>) {
         self.0.lock().extend(queue_ids.map(|queue_id| (ids, queue_id)));
     }
 
     /// Removes a queue, and returns whether its reset was still unnoticed.
-    pub(crate) fn remove(&self, ids: GroupTopic, queue_id: QueueId) -> bool {
+    pub fn remove(&self, ids: GroupTopic, queue_id: QueueId) -> bool {
         self.0.lock().remove(&(ids, queue_id))
     }
 }

@@ -17,8 +17,10 @@ const LAGGING_QUEUES_MAX: usize = 256;
 /// The lag of a consumer group in one topic.
 #[derive(Default)]
 pub struct Lag {
-    pub(crate) group: String,
-    pub(crate) topic: String,
+    /// The name of the consumer group.
+    pub group: String,
+    /// The name of the topic.
+    pub topic: String,
     /// The number of messages that the cursors have not reached yet. This is an upper bound,
     /// because some offsets may have no message.
     pub ready: u64,

@@ -73,8 +73,8 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
     page.add_gauge("raftmq_raft_snapshot_index", &[], status.snapshot_index);
     let members = node.raft.members();
     let voters = members.iter().filter(|member| member.voter);
-    let reachable = voters.filter(|member| !member.unreachable).count();
-    let voters = voters.clone().count();
+    let reachable = voters.clone().filter(|member| !member.unreachable).count();
+    let voters = voters.count();
     page.add_gauge("raftmq_raft_voters", &[], voters as u64);
     if node.leading_term().is_some() {
         let survivable = reachable.saturating_sub(voters / 2 + 1);

@@ -3,15 +3,12 @@
 //! - `proposer` batches commands into log entries.
 //! - `clock` provides the timestamps of the entries.
 //! - `record` holds a message together with its stored encoding.
-//! - `history` reconstructs the deliveries of one message from past entries.
 //!
 //! The `raftmq-state` crate defines the commands and their effects. The `raftmq-raft-store` crate
 //! implements the log itself.
 
 pub mod clock;
-pub(crate) mod history;
 pub mod proposer;
 mod record;
 
-pub use self::history::sent_back_id;
 pub use self::record::Record;

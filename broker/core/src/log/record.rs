@@ -39,7 +39,7 @@ impl Record {
     }
 
     /// Changes the message and encodes it again.
-    pub(crate) fn update(&mut self, change: impl FnOnce(&mut wire::Message)) {
+    pub fn update(&mut self, change: impl FnOnce(&mut wire::Message)) {
         let mut message = std::mem::take(&mut *self.message);
         change(&mut message);
         *self = Self::new(message);

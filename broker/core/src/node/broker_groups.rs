@@ -21,31 +21,28 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Another broker group of the cluster.
 #[derive(Clone)]
-pub(crate) struct OtherBrokerGroup {
+pub struct OtherBrokerGroup {
     /// Its registration, or what this node remembers of it.
-    pub(crate) route: wire::BrokerGroup,
+    pub route: wire::BrokerGroup,
     /// Whether a name server currently lists it.
-    pub(crate) is_listed: bool,
+    pub is_listed: bool,
 }
 
 impl OtherBrokerGroup {
     /// Returns a broker group of which only the name is known.
-    pub(crate) fn named(name: String) -> Self {
+    pub fn named(name: String) -> Self {
         Self { route: wire::BrokerGroup { name, ..Default::default() }, is_listed: false }
     }
 }
 
 impl Node {
     /// Returns the other broker groups that are listed or remembered, sorted by name.
-    pub(crate) async fn all_other_broker_groups(&self) -> Vec<OtherBrokerGroup> {
+    pub async fn all_other_broker_groups(&self) -> Vec<OtherBrokerGroup> {
         self.with_remembered(self.query_name_servers().await.unwrap_or_default())
     }
 
     /// Returns the other broker groups that are in `listed` or remembered, sorted by name.
-    pub(crate) fn with_remembered(
-        &self,
-        listed: wire::ListClusterResponse,
-    ) -> Vec<OtherBrokerGroup> {
+    pub fn with_remembered(&self, listed: wire::ListClusterResponse) -> Vec<OtherBrokerGroup> {
         // Without name servers, the broker group is not part of a cluster any more.
         if self.config.name_servers.is_empty() {
             return Vec::new();
@@ -72,13 +69,13 @@ impl Node {
     }
 
     /// Returns whether the broker group `name` was drained or given up.
-    pub(crate) fn has_forgotten(&self, name: &str) -> bool {
+    pub fn has_forgotten(&self, name: &str) -> bool {
         self.state.read().known_broker_groups.get(name).is_some_and(|known| known.is_forgotten)
     }
 
     /// Returns the remembered ID of `other` if a broker group that started with empty data
     /// directories has since taken its name.
-    pub(crate) fn lost_id_of(&self, other: &OtherBrokerGroup) -> Option<u64> {
+    pub fn lost_id_of(&self, other: &OtherBrokerGroup) -> Option<u64> {
         let known_id = self.state.read().known_broker_groups.get(&other.route.name)?.group_id;
         let id = other.route.broker_group_id;
         // A newer broker group has a larger ID.
@@ -91,10 +88,7 @@ impl Node {
     /// # Errors
     /// Returns `UNAVAILABLE` after at most `PROBE_TIMEOUT`, or `FAILED_PRECONDITION` unless
     /// [`Self::trusts_broker_groups`] holds.
-    pub(crate) async fn connect_to(
-        &self,
-        other: &OtherBrokerGroup,
-    ) -> Result<BrokerGroupChannel, Status> {
+    pub async fn connect_to(&self, other: &OtherBrokerGroup) -> Result<BrokerGroupChannel, Status> {
         if !self.trusts_broker_groups() {
             let text = "with require_auth, communication between broker groups requires tls_ca";
             return Err(Status::failed_precondition(text));

@@ -25,7 +25,7 @@ use crate::error::RequestError;
 use crate::peers::request_with_timeout;
 
 /// The timeout for a request to a name server.
-pub(crate) const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
+pub const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time to live of the cached broker group list that is used to forward sends and replies.
 const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The maximum wait for a name server to list a new topic. RocketMQ's tools time out topic creation
@@ -64,7 +64,7 @@ type BrokerGroups = Arc<Vec<wire::BrokerGroup>>;
 
 /// Node-local state about the other broker groups of the cluster.
 #[derive(Default)]
-pub(crate) struct ClusterView {
+pub struct ClusterView {
     /// The cached list of other broker groups and the time at which it was fetched.
     cached_groups: Mutex<Option<(Instant, BrokerGroups)>>,
     /// The IDs of topics that are being moved to another broker group. Sends to these topics wait.
@@ -78,11 +78,11 @@ pub(crate) struct ClusterView {
     /// The name of each other broker group, and whether the last response of a name server listed
     /// it. Only the leader keeps it up to date.
     pub(crate) is_group_up: Mutex<Vec<(String, bool)>>,
-    pub(super) remote_consumers: RemoteConsumers,
+    pub(crate) remote_consumers: RemoteConsumers,
 }
 
 /// A guard that marks a topic as moving to another broker group until it is dropped.
-pub(crate) struct TopicMoveGuard<'a> {
+pub struct TopicMoveGuard<'a> {
     cluster_view: &'a ClusterView,
     topic_id: TopicId,
 }
@@ -95,7 +95,7 @@ impl ClusterView {
         self.synced.send_replace(Some((term, Instant::now() + valid_for)));
     }
 
-    pub(crate) fn begin_move(&self, topic_id: TopicId) -> TopicMoveGuard<'_> {
+    pub fn begin_move(&self, topic_id: TopicId) -> TopicMoveGuard<'_> {
         self.moving.send_modify(|topics| {
             topics.insert(topic_id);
         });
@@ -161,7 +161,7 @@ impl Node {
     /// Queries all name servers concurrently for the broker groups of the cluster, so that a hung
     /// name server causes no delay. Returns the first response with both a group and a cluster ID,
     /// otherwise the most complete response, or `None` if no name server responds.
-    pub(crate) async fn query_name_servers(&self) -> Option<wire::ListClusterResponse> {
+    pub async fn query_name_servers(&self) -> Option<wire::ListClusterResponse> {
         let mut responses = FuturesUnordered::new();
         for address in &self.config.name_servers {
             responses.push(self.list_cluster(address, wire::ListClusterRequest::default()));
@@ -322,7 +322,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if other groups exist but [`Self::trusts_broker_groups`] is `false`.
-    pub(crate) async fn other_broker_groups(
+    pub async fn other_broker_groups(
         &self,
         request: wire::ListClusterRequest,
     ) -> Result<Vec<wire::BrokerGroup>, ClusterError> {
@@ -337,9 +337,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::other_broker_groups`].
-    pub(crate) async fn metadata_sync_targets(
-        &self,
-    ) -> Result<Vec<wire::BrokerGroup>, ClusterError> {
+    pub async fn metadata_sync_targets(&self) -> Result<Vec<wire::BrokerGroup>, ClusterError> {
         let (own, others) = self.broker_groups(Default::default()).await?;
         let is_own = |own: wire::BrokerGroup| {
             // The broker group ID is not enough, because a group that was started from copied data
@@ -378,7 +376,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::other_broker_groups`].
-    pub(crate) async fn first_usable_listing(
+    pub async fn first_usable_listing(
         &self,
         request: wire::ListClusterRequest,
     ) -> Result<Option<wire::ListClusterResponse>, ClusterError> {
@@ -407,7 +405,7 @@ impl Node {
     /// owner of an ordered (FIFO or compacted) topic. Only one group may have such a topic, but
     /// RocketMQ's tools create it in one group after another, so the next group must be able to
     /// find the owner.
-    pub(crate) async fn wait_for_topic_listed(&self, ordered_topic: &str) {
+    pub async fn wait_for_topic_listed(&self, ordered_topic: &str) {
         let request = wire::ListClusterRequest {
             ordered_topic: ordered_topic.to_owned(),
             ..Default::default()
@@ -481,66 +479,12 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
-
-    use raftmq_proto::raftmq::admin_server::AdminServer;
-    use raftmq_proto::raftmq::name_server_server::{NameServer, NameServerServer};
-    use raftmq_proto::route::BROKER_GROUP_HEADER;
-    use raftmq_transport::Listener;
-    use tonic::transport::Server;
-    use tonic::{Code, Request, Response, Status};
 
     use super::*;
     use crate::config::Config;
-    use crate::node::test_util::single_node_fixture;
+    use crate::node::test_util::{mock_name_server, single_node_fixture};
     use crate::request::{RequestContext, RequestError, Resources};
     use crate::service::Service;
-    use crate::service::admin_api::{AdminOrigin, AdminService};
-    use raftmq_state::command::Command;
-
-    /// A mock name server that responds to each request with the next list of broker groups.
-    struct MockNameServer(Mutex<VecDeque<Vec<wire::BrokerGroup>>>);
-
-    #[tonic::async_trait]
-    impl NameServer for MockNameServer {
-        async fn register(
-            &self,
-            _: Request<wire::RegisterRequest>,
-        ) -> Result<Response<wire::RegisterResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn announce_node(
-            &self,
-            _: Request<wire::DiscoveredNode>,
-        ) -> Result<Response<wire::AnnounceNodeResponse>, Status> {
-            Ok(Response::new(wire::AnnounceNodeResponse {}))
-        }
-
-        async fn list_routes(
-            &self,
-            _: Request<wire::ListRoutesRequest>,
-        ) -> Result<Response<wire::ListRoutesResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn list_cluster(
-            &self,
-            _: Request<wire::ListClusterRequest>,
-        ) -> Result<Response<wire::ListClusterResponse>, Status> {
-            let broker_groups = self.0.lock().pop_front().unwrap_or_default();
-            Ok(Response::new(wire::ListClusterResponse { broker_groups, ..Default::default() }))
-        }
-    }
-
-    async fn serve(responses: Vec<Vec<wire::BrokerGroup>>) -> String {
-        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let server = Server::builder()
-            .add_service(NameServerServer::new(MockNameServer(Mutex::new(responses.into()))));
-        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
-        address
-    }
 
     #[tokio::test]
     async fn next_name_server_is_queried_if_no_other_group_is_listed() {
@@ -550,7 +494,7 @@ mod tests {
         let own = broker_group(&node.config.broker_group);
         let other = broker_group("broker-b");
         let responses = [vec![vec![]], vec![vec![own]], vec![vec![other.clone()]]];
-        let name_servers = futures::future::join_all(responses.map(serve)).await;
+        let name_servers = futures::future::join_all(responses.map(mock_name_server)).await;
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };
         let request = wire::ListClusterRequest { ordered_topic: "t".into(), ..Default::default() };
@@ -562,7 +506,7 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let leaderless = wire::BrokerGroup { name: "broker-b".to_owned(), ..Default::default() };
-        let name_servers = vec![serve(vec![vec![leaderless]; 2]).await];
+        let name_servers = vec![mock_name_server(vec![vec![leaderless]; 2]).await];
         let config = Config { name_servers, auto_create_topics: true, ..(*node.config).clone() };
         let node = Node { config: Arc::new(config), ..node };
         let service = Service::new(node.clone());
@@ -588,89 +532,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn admin_error_names_the_unreachable_broker_group() {
-        let (node, _raft, _directory) = single_node_fixture().await;
-        let other = wire::BrokerGroup {
-            name: "broker-b".to_owned(),
-            leader_peer_address: "127.0.0.1:1".to_owned(),
-            ..Default::default()
-        };
-        let name_servers = vec![serve(vec![vec![other]]).await];
-        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
-        let node = AdminService::new(Node { config, ..node }, AdminOrigin::ThisNode);
-        let mut describe = Request::new(wire::DescribeTopicRequest::default());
-        describe.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
-        let error = node.describe_topic(describe).await.unwrap_err();
-        assert!(error.message().starts_with("broker group broker-b: "), "{error}");
-        // This request cannot be forwarded, so `Unavailable` makes the CLI try its next address.
-        let mut show = Request::new(wire::ListSettingsRequest::default());
-        show.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
-        assert_eq!(node.list_settings(show).await.unwrap_err().code(), Code::Unavailable);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn topic_in_a_leaderless_group_is_not_reported_as_missing() {
-        let (node, _raft, _directory) = single_node_fixture().await;
-        node.wait_for_leadership().await;
-        let leaderless = wire::BrokerGroup { name: "broker-b".to_owned(), ..Default::default() };
-        let name_servers = vec![serve(vec![vec![leaderless]]).await];
-        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
-        let node = AdminService::new(Node { config, ..node }, AdminOrigin::ThisNode);
-        let delete =
-            || Request::new(wire::DeleteTopicRequest { name: "t".to_owned(), execute: true });
-        let error = node.delete_topic(delete()).await.unwrap_err();
-        assert_eq!(error.message(), "topic t is in broker group broker-b, which has no leader");
-        assert_eq!(node.delete_topic(delete()).await.unwrap_err().code(), Code::NotFound);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn moved_topic_can_be_recreated_after_deletion_at_its_target() {
-        let (node, _raft, _directory) = single_node_fixture().await;
-        let (target, _target_raft, _other_directory) = single_node_fixture().await;
-        node.wait_for_leadership().await;
-        target.wait_for_leadership().await;
-        let broker_group_id = target.raft.broker_group_id();
-        let create = wire::CreateTopic {
-            name: "t".to_owned(),
-            queue_count: 1,
-            settings: Some(wire::TopicSettings {
-                message_types: vec![wire::MessageType::Fifo.into()],
-                ..Default::default()
-            }),
-        };
-        let moved =
-            wire::Drain { topic_id: 1, to_broker_group_id: broker_group_id, ..Default::default() };
-        for command in [Command::CreateTopic(create), Command::Drain(moved)] {
-            node.proposer.propose(&command).await.unwrap();
-        }
-        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-        let leader_peer_address = listener.local_addr().unwrap().to_string();
-        let admin = AdminServer::new(AdminService::new(target, AdminOrigin::PeerPort));
-        let server = Server::builder().add_service(admin);
-        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
-        let other =
-            wire::BrokerGroup { broker_group_id, leader_peer_address, ..Default::default() };
-        // The first response says that no other group owns the topic. The second lets the node find
-        // the target group, which no longer has the topic.
-        let name_servers = vec![serve(vec![vec![], vec![other]]).await];
-        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
-        let node = Node { config, ..node };
-        let create = wire::CreateTopicRequest { name: "t".to_owned(), ..Default::default() };
-        AdminService::new(node.clone(), AdminOrigin::ThisNode)
-            .create_topic(Request::new(create))
-            .await
-            .unwrap();
-        assert!(node.state.read().topic("t").unwrap().is_local());
-    }
-
-    #[tokio::test]
     async fn waits_until_a_name_server_lists_a_new_ordered_topic() {
         let (node, _raft, _directory) = single_node_fixture().await;
         let broker_group =
             |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
         let own = broker_group(&node.config.broker_group);
         let other = broker_group("broker-b");
-        let name_servers = vec![serve(vec![vec![], vec![own], vec![other.clone()]]).await];
+        let name_servers =
+            vec![mock_name_server(vec![vec![], vec![own], vec![other.clone()]]).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };
         node.wait_for_topic_listed("t").await;
@@ -683,7 +552,7 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         let term = node.wait_for_leadership().await;
         assert!(node.is_synced(), "a group without name servers is always synced");
-        let name_servers = vec![serve(Vec::new()).await];
+        let name_servers = vec![mock_name_server(Vec::new()).await];
         let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
         let node = Node { config, ..node };
         assert!(!node.is_synced());

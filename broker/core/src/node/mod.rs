@@ -8,8 +8,8 @@
 //! the disk: it uses `Node::spawn_blocking` or the async read methods.
 
 mod assemble;
-pub(crate) mod broker_groups;
-pub(crate) mod cluster_view;
+pub mod broker_groups;
+pub mod cluster_view;
 mod extensions;
 pub(crate) mod remote_consumers;
 mod reservations;
@@ -106,7 +106,8 @@ pub struct Node {
     /// The number of retention rounds that this node has started.
     pub(crate) retention_rounds: Arc<AtomicU64>,
     pub(crate) pull_commits: Arc<PullCommitBuffer>,
-    pub(crate) unnoticed_resets: Arc<UnnoticedResets>,
+    /// The offset resets that pull consumers have not learned of yet.
+    pub unnoticed_resets: Arc<UnnoticedResets>,
     /// The last time that this node, as a follower, took too long to read messages for a pull.
     pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
     /// The send ID of each retry that this node has inferred as the leader, by the send ID of the
@@ -116,14 +117,16 @@ pub struct Node {
     pub(crate) throughput: Arc<Throughput>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) request_latencies: Arc<RequestLatencies>,
-    pub(crate) disk_budget: Arc<DiskBudget>,
+    /// The bytes that the disks of the broker group can still take.
+    pub disk_budget: Arc<DiskBudget>,
     /// The budgets for the memory of requests and responses.
     pub memory: Arc<MemoryBudget>,
     /// The scheduler of the CPU-heavy steps of requests.
     pub workers: Arc<Workers>,
     /// The pooled connections to other brokers and to name servers.
     pub peers: Arc<PeerPool>,
-    pub(crate) cluster_view: Arc<ClusterView>,
+    /// This node's view of the other broker groups.
+    pub cluster_view: Arc<ClusterView>,
     /// Signals each change to a topic or consumer group.
     pub metadata: watch::Receiver<()>,
     /// The due time of the next timer (such as a delayed message or a transaction check) as Unix
@@ -133,8 +136,10 @@ pub struct Node {
     pub acl: watch::Receiver<Arc<AccessControl>>,
     pub(crate) audit_limiter: Arc<AuditLimiter>,
     pub(crate) failed_authentications: Arc<FailedAuthentications>,
-    pub(crate) missing_topics: Arc<Mutex<MissingTopics>>,
-    pub(crate) missing_consumer_groups: Arc<Mutex<MissingTopics>>,
+    /// The missing topics that clients have recently requested.
+    pub missing_topics: Arc<Mutex<MissingTopics>>,
+    /// The missing consumer groups that clients have recently requested.
+    pub missing_consumer_groups: Arc<Mutex<MissingTopics>>,
     /// Renders the metrics page. The code that serves the HTTP port sets it.
     pub metrics_renderer: Arc<std::sync::OnceLock<MetricsRenderer>>,
     pub(crate) read_rounds: Arc<ReadRounds>,
@@ -476,7 +481,7 @@ impl Node {
 
     /// Waits until the other nodes have sent this leader the lists of their connected clients, or
     /// until the wait times out. Fails if this node is not the leader.
-    pub(crate) async fn wait_for_client_lists(&self) -> Result<(), HandleError> {
+    pub async fn wait_for_client_lists(&self) -> Result<(), HandleError> {
         let term = self.leading_term().ok_or(ProposeError::NotLeader)?;
         // Every filtered pull calls this function, so avoid listing the nodes once the wait is over.
         if self.clients.client_lists_age(term).is_some_and(|age| age >= CLIENT_LIST_TIMEOUT) {

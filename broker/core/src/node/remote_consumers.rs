@@ -52,10 +52,7 @@ impl Node {
     /// Returns the cursors that a first receive would create now. Returns `None` if the consumer
     /// group has started in this broker group, or if it or the topic is gone. Blocks on the state
     /// store.
-    pub(crate) fn start_cursors(
-        &self,
-        ids: GroupTopic,
-    ) -> Option<Vec<(QueueId, Queue, QueueCursor)>> {
+    pub fn start_cursors(&self, ids: GroupTopic) -> Option<Vec<(QueueId, Queue, QueueCursor)>> {
         let (start, queues) = {
             let state = self.state.read();
             if state.consumer_states.get(&ids).is_some() {

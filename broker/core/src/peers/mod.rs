@@ -36,7 +36,7 @@ pub(crate) const FORWARDED_FRAME_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX + (1 
 pub type BrokerGroupChannel = InterceptedService<Channel, BrokerGroupTag>;
 
 /// Wraps `message` in a gRPC request with the given timeout.
-pub(crate) fn request_with_timeout<T>(timeout: Duration, message: T) -> Request<T> {
+pub fn request_with_timeout<T>(timeout: Duration, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
     request
@@ -100,7 +100,7 @@ impl PeerPool {
     }
 
     /// Returns a channel to the peer at `address`, for use with any gRPC service.
-    pub(crate) fn peer_channel(&self, address: &str) -> Option<BrokerGroupChannel> {
+    pub fn peer_channel(&self, address: &str) -> Option<BrokerGroupChannel> {
         let interceptor = BrokerGroupTag::new(self.raft.broker_group_id());
         Some(InterceptedService::new(self.channel(address)?, interceptor))
     }
@@ -111,7 +111,7 @@ impl PeerPool {
     ///
     /// # Errors
     /// Returns an error if the peer is unreachable or does not respond within `timeout`.
-    pub(crate) async fn peer_status(
+    pub async fn peer_status(
         &self,
         address: &str,
         timeout: Duration,
@@ -130,10 +130,7 @@ impl PeerPool {
     }
 
     /// Returns a channel to the leader of another broker group.
-    pub(crate) fn leader_channel(
-        &self,
-        broker_group: &wire::BrokerGroup,
-    ) -> Option<BrokerGroupChannel> {
+    pub fn leader_channel(&self, broker_group: &wire::BrokerGroup) -> Option<BrokerGroupChannel> {
         let channel = self.channel(&broker_group.leader_peer_address)?;
         Some(InterceptedService::new(channel, BrokerGroupTag::new(broker_group.broker_group_id)))
     }

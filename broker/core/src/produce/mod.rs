@@ -15,6 +15,5 @@ mod send;
 pub(crate) mod transaction;
 
 pub use self::recall::Recall;
-pub(crate) use self::send::choose_queue;
-pub use self::send::{SendMessages, SendOptions, Stored};
+pub use self::send::{SendMessages, SendOptions, Stored, choose_queue};
 pub use self::transaction::EndTransaction;

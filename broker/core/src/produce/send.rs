@@ -307,7 +307,7 @@ fn visibility(node: &Node, record: &Record, now_ms: impl FnOnce() -> u64) -> Vis
 /// Chooses the queue for a message. A priority maps to the queue with that id, and higher queues
 /// are consumed first. A message group is hashed to a queue, independently of the client's
 /// language. Other messages are spread round-robin.
-pub(crate) fn choose_queue(
+pub fn choose_queue(
     topic: &wire::TopicRecord,
     message_group_hash: u64,
     priority: Option<u32>,

@@ -48,7 +48,7 @@ impl BrokerRequest for EndTransaction {
 
 impl EndTransaction {
     /// Ends the transaction, for a producer or an operator. Must run on the leader.
-    pub(crate) async fn execute(&self, node: &Node) -> Result<(), HandleError> {
+    pub async fn execute(&self, node: &Node) -> Result<(), HandleError> {
         let resolution = if self.commit {
             TransactionResolution::Commit
         } else {

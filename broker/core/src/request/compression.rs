@@ -267,7 +267,7 @@ pub(crate) fn decompressed_body(message: &Message) -> io::Result<Bytes> {
 ///
 /// # Errors
 /// Fails like [`decompressed_body`].
-pub(crate) fn with_decompressed_body<T>(
+pub fn with_decompressed_body<T>(
     node: &Node,
     message: &Message,
     inspect: impl FnOnce(&[u8]) -> T,

@@ -136,14 +136,14 @@ impl Node {
 
     /// Returns the revision of the request's user on this node. It is 0 if the request has no user
     /// or the user does not exist.
-    pub(super) fn user_revision(&self, access: &AuthContext) -> u64 {
+    pub fn user_revision(&self, access: &AuthContext) -> u64 {
         let revision = |name: &str| Some(self.acl.borrow().user(name)?.revision);
         access.user.as_deref().and_then(revision).unwrap_or(0)
     }
 
     /// Returns whether the request was authorized against another revision of its user than this
     /// node has.
-    pub(super) fn has_stale_revision(&self, access: &AuthContext) -> bool {
+    pub fn has_stale_revision(&self, access: &AuthContext) -> bool {
         access.revision != 0 && access.revision != self.user_revision(access)
     }
 

@@ -14,7 +14,6 @@ use raftmq_proto::{names, raftmq as wire, route};
 use serde::{Deserialize, Serialize};
 
 use super::Service;
-use crate::admin::groups::ATTEMPTS_DEFAULT;
 use crate::admission::state::{GROUP_BYTES, Item, TOPIC_BYTES};
 use crate::consume;
 use crate::node::Node;
@@ -24,6 +23,8 @@ use raftmq_state::ApplyError;
 use raftmq_state::command::Command;
 use raftmq_state::metadata::AUTO_CREATED_VERSION;
 
+/// The default maximum number of delivery attempts.
+pub const ATTEMPTS_DEFAULT: u32 = 17;
 /// The topic count at which automatic creation of topics and consumer groups stops; each consumer
 /// group counts as two topics. A client that generates names must not exhaust the memory of every
 /// node or bloat the routes sent to name servers.

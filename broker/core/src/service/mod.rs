@@ -16,7 +16,7 @@ pub(crate) mod access;
 mod authorization;
 mod budgets;
 mod clients;
-pub(crate) mod create;
+pub mod create;
 mod deferred;
 pub mod discovery;
 mod forward;

@@ -130,7 +130,7 @@ impl RequestName {
 
     /// Returns whether the request modifies topics, groups or nodes, or is restricted to super
     /// users. These requests are written to the audit log.
-    pub(crate) fn is_audited(self) -> bool {
+    pub fn is_audited(self) -> bool {
         let RequiredPermission { topic, group, cluster, super_user } = self.required_permission();
         let mut actions = [topic, group, cluster].into_iter().flatten();
         super_user || actions.any(|action| matches!(action, Create | Update | Delete))

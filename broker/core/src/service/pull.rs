@@ -92,7 +92,12 @@ impl Service {
             tokio::time::timeout_at(deadline, request)
         });
         let responses = join_all(requests.collect::<Vec<_>>()).await;
-        Ok(responses.into_iter().flatten().flatten().any(is_earlier))
+        Ok(responses
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(super::registry::downcast::<GetSubscriptionTime>)
+            .any(is_earlier))
     }
 
     /// Returns whether the locally read messages may be delivered. Requests a lease from the leader

@@ -30,7 +30,7 @@ struct RequestType {
 }
 
 impl RequestRegistry {
-    pub(super) fn empty() -> Self {
+    pub(crate) fn empty() -> Self {
         Self { types: BTreeMap::new() }
     }
 

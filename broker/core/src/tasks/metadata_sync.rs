@@ -22,7 +22,7 @@ use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::timer::sleep_aligned;
-use raftmq_raft_store::{Leadership, ProposeError};
+use raftmq_raft_store::{Leadership, Problem, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -337,7 +337,7 @@ async fn pull_any(node: &Node, groups: Vec<wire::BrokerGroup>) -> Result<(), Clu
 
 /// Returns whether broker groups share users. User records contain secret keys, so they are shared
 /// only between nodes that authenticate with certificates.
-pub(crate) fn shares_users(node: &Node) -> bool {
+pub fn shares_users(node: &Node) -> bool {
     node.config.authenticates_peers()
 }
 
@@ -377,7 +377,7 @@ async fn pull(
 
 /// Pushes the current state of a topic, consumer group or user to all broker groups that sync from
 /// the local group. Returns the names of the groups that did not respond.
-pub(crate) async fn broadcast(node: &Node, kind: Kind, name: &str) -> Vec<String> {
+pub async fn broadcast(node: &Node, kind: Kind, name: &str) -> Vec<String> {
     let definition = {
         let state = node.state.read();
         let is_shared = state.is_shared(kind, name) && (kind != Kind::User || shares_users(node));
@@ -748,56 +748,65 @@ fn list_page(node: &Node, request: &wire::ListMetadataRequest) -> wire::ListMeta
 #[cfg(not(feature = "simulation"))]
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
-    use raftmq_transport::Listener;
-    use tonic::transport::Server;
+    use raftmq_env::net::Listener;
+    use raftmq_raft_store::RaftGroup;
 
     use super::*;
     use crate::node::test_util::single_node_fixture;
+    use crate::service::{RequestRegistry, peer_routes};
     use raftmq_state::State;
 
-    /// A mock broker group whose metadata changes between its first and last page.
-    struct ChangingGroup;
+    /// Replaces [`ListMetadata`] in a broker group whose metadata changes between its first and last page.
+    #[derive(Serialize, Deserialize)]
+    struct ListChanging(Protobuf<wire::ListMetadataRequest>);
 
     #[tonic::async_trait]
-    impl Definitions for ChangingGroup {
-        async fn list(
+    impl BrokerRequest for ListChanging {
+        const NAME: &'static str = ListMetadata::NAME;
+        type Response = Protobuf<wire::ListMetadataResponse>;
+
+        fn resources(&self) -> Resources<'_> {
+            Resources::default()
+        }
+
+        async fn handle(
             &self,
-            request: Request<wire::ListMetadataRequest>,
-        ) -> Result<Response<wire::ListMetadataResponse>, Status> {
-            let is_last = !request.get_ref().after_name.is_empty();
+            _: &Node,
+            _: &RequestContext,
+        ) -> Result<Self::Response, HandleError> {
+            let is_last = !self.0.0.after_name.is_empty();
             let hash: u64 = if is_last { 2 } else { 1 };
             let definition = wire::MetadataEntry { name: hash.to_string(), ..Default::default() };
-            Ok(Response::new(wire::ListMetadataResponse {
+            Ok(Protobuf(wire::ListMetadataResponse {
                 definitions: vec![definition],
                 is_last,
                 version: Some(wire::DefinitionsVersion { hash, ..Default::default() }),
             }))
         }
-
-        async fn take(
-            &self,
-            _: Request<wire::MergeMetadataRequest>,
-        ) -> Result<Response<wire::MergeMetadataResponse>, Status> {
-            Err(Status::unimplemented(""))
-        }
     }
 
-    /// Starts a [`ChangingGroup`] server and returns its broker group record.
-    async fn start_changing_group() -> wire::BrokerGroup {
-        let listener = Listener::bind("127.0.0.1:0", None).await.expect("a free port");
+    /// Serves [`ListChanging`] on the peer port of `node`, and returns its broker group record.
+    fn start_changing_group(node: &Node, raft: &RaftGroup) -> wire::BrokerGroup {
+        let listener = Listener::bind("127.0.0.1:0").expect("a free port");
         let leader_peer_address = listener.local_addr().expect("an address").to_string();
-        let server = Server::builder().add_service(DefinitionsServer::new(ChangingGroup));
-        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
+        let mut requests = RequestRegistry::empty();
+        requests.register::<ListChanging>();
+        raft.serve_peers(listener, 100, peer_routes(node, requests)).unwrap();
         let definitions = Some(wire::DefinitionsVersion { hash: 1, ..Default::default() });
-        wire::BrokerGroup { leader_peer_address, definitions, ..Default::default() }
+        let broker_group_id = node.raft.broker_group_id();
+        wire::BrokerGroup {
+            leader_peer_address,
+            broker_group_id,
+            definitions,
+            ..Default::default()
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn pull_returns_the_version_of_the_first_page() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        assert_eq!(pull(&node, &start_changing_group().await, 0).await.unwrap().hash, 1);
+        assert_eq!(pull(&node, &start_changing_group(&node, &raft), 0).await.unwrap().hash, 1);
         raft.shutdown().await;
     }
 
@@ -811,7 +820,7 @@ mod tests {
             wire::BrokerGroup { leader_peer_address, definitions, ..Default::default() };
         let mut merged = MergedVersions::default();
         let outcome =
-            merged.pull_changes(&node, 0, &[unreachable, start_changing_group().await]).await;
+            merged.pull_changes(&node, 0, &[unreachable, start_changing_group(&node, &raft)]).await;
         assert!(outcome.is_err(), "the failure must be reported");
         assert_eq!(merged.remote, HashSet::from([1]));
         raft.shutdown().await;

@@ -18,7 +18,8 @@ use raftmq_proto::raftmq::history_event::Kind;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::LogIndex;
 
-use super::Record;
+use raftmq_core::compat::sent_back::sent_back_from;
+use raftmq_core::log::Record;
 use raftmq_state::command::{Command, NewMessage, Visibility};
 use raftmq_state::{Delivery, IndexEntry, Inflight, PopContext, SharedState, command};
 
@@ -36,23 +37,6 @@ impl QueuePosition {
         (self.topic_id, self.queue_id, self.offset)
             == (other.topic_id, other.queue_id, other.offset)
     }
-}
-
-/// Returns the deduplication ID of the copy that is stored when a pull consumer sends back the
-/// message at a position. It is also the only link from the copy to that message.
-pub fn sent_back_id(
-    (topic_id, queue_id, offset): (TopicId, QueueId, QueueOffset),
-    reset_at: LogIndex,
-) -> String {
-    format!("{topic_id}-{queue_id}-{offset}-{reset_at}")
-}
-
-/// Returns the position in an ID that [`sent_back_id`] has created.
-pub(crate) fn sent_back_from(id: &[u8]) -> Option<(TopicId, QueueId, QueueOffset)> {
-    let mut parts = str::from_utf8(id).ok()?.split('-');
-    let topic_id = parts.next()?.parse().ok()?;
-    let queue_id = parts.next()?.parse().ok()?;
-    Some((TopicId(topic_id), QueueId(queue_id), QueueOffset(parts.next()?.parse().ok()?)))
 }
 
 /// The names of topics and consumer groups, by ID.
