@@ -179,7 +179,7 @@ impl Broker {
         for (name, listener) in remoting {
             tasks.spawn(remoting::serve(service.clone(), listener, name, stop.clone()));
         }
-        tasks.spawn(console.clone().run_sampler(stop.clone()));
+        tasks.spawn(raftmq_admin::statistics::run_sampler(node.clone(), stop.clone()));
         let http_routes = console.router(http::router(node.clone(), metrics));
         tasks.spawn(serve_http(http_listener, http_routes, stop.clone()));
         tasks.spawn(remoting::serve_shared_port(

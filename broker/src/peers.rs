@@ -10,7 +10,7 @@ pub(crate) fn requests() -> RequestRegistry {
     let mut registry = service::core_requests();
     raftmq_admin::shared_ids::register_requests(&mut registry);
     raftmq_remoting::register_requests(&mut registry);
-    raftmq_console::register_requests(&mut registry);
+    raftmq_admin::statistics::register_requests(&mut registry);
     registry
 }
 

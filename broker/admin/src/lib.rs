@@ -6,7 +6,9 @@
 //! - [`shared_ids`] asks all nodes for the client IDs that several processes use.
 //! - [`health`] derives the problems of a broker group from the statuses of its nodes.
 //! - [`replica`] reads this node's state for a protocol that has its own admin responses.
+//! - [`statistics`] computes the lists, rates and time series that the console shows.
 
+pub mod client_error;
 pub mod handlers;
 pub mod health;
 pub mod replica;
@@ -14,3 +16,4 @@ pub mod replica;
 mod scale_test;
 pub mod service;
 pub mod shared_ids;
+pub mod statistics;

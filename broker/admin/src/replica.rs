@@ -110,6 +110,16 @@ impl Replica {
         self.node.state.read().cluster_id
     }
 
+    /// Returns whether this node's TLS settings allow requests to other broker groups.
+    pub fn trusts_broker_groups(&self) -> bool {
+        self.node.trusts_broker_groups()
+    }
+
+    /// Queries all name servers concurrently for what they know about this cluster.
+    pub async fn name_server_statuses(&self) -> Vec<wire::NameServerStatus> {
+        self.node.name_server_statuses().await
+    }
+
     /// Returns the status of this node's Raft replica and disk.
     pub fn raft_status(&self) -> wire::NodeStatusResponse {
         self.node.raft.status()

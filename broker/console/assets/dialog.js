@@ -106,7 +106,8 @@ export function formDialog({
   const onInput = () => {
     for (const { element, hasOption } of controls.filter((it) => it.hasOption)) {
       const select = element.querySelector('select');
-      for (const it of select.options) it.hidden = it.disabled = !hasOption(it.value, Object.fromEntries(new FormData(form)));
+      const current = Object.fromEntries(new FormData(form));
+      for (const it of select.options) it.hidden = it.disabled = !hasOption(it.value, current);
       if (select.selectedOptions[0]?.disabled) select.value = [...select.options].find((it) => !it.disabled)?.value;
     }
     for (const { element, when } of controls.filter((it) => it.when)) {

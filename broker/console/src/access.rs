@@ -33,8 +33,8 @@ use tonic::Status;
 use crate::Console;
 use crate::error::error_response;
 use raftmq_admin::service as admin_api;
-use raftmq_core::node::Node;
 use raftmq_core::request::{AuthContext, RequestName};
+use raftmq_core::service::Service;
 
 /// The lifetime of a browser session.
 const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
@@ -95,13 +95,13 @@ impl Sessions {
         id
     }
 
-    fn lookup(&self, node: &Node, id: &str) -> Option<AuthContext> {
+    fn lookup(&self, service: &Service, id: &str) -> Option<AuthContext> {
         let sessions = self.0.lock();
         let session = sessions
             .by_digest
             .get(&digest(id))
             .filter(|session| session.created_at.elapsed() < SESSION_TTL)?;
-        (!node.has_stale_key(&session.access)).then(|| session.access.clone())
+        (!service.has_stale_key(&session.access)).then(|| session.access.clone())
     }
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn authenticate(
     parts: &Parts,
     permission: &'static str,
 ) -> Result<AuthContext, Status> {
-    let node = &console.service.node;
+    let service = &console.service;
     let headers = &parts.headers;
     if parts.method != Method::GET && is_cross_site(headers) {
         return Err(Status::permission_denied("cross-site requests are not allowed"));
@@ -125,21 +125,21 @@ pub(super) async fn authenticate(
     let connection = parts.extensions.get::<ConnectionInfo>();
     let from = connection.map(|connection| connection.address.ip().to_canonical());
     let from = from.unwrap_or(AuthContext::default().from);
-    if !node.config.require_auth {
-        let is_local = is_loopback(&node.config.http_listen) && !is_forwarded(headers);
+    if !service.config().require_auth {
+        let is_local = is_loopback(&service.config().http_listen) && !is_forwarded(headers);
         return if is_local || request.reads_metadata_only() {
             Ok(AuthContext { from, request, ..AuthContext::default() })
         } else {
             Err(Status::permission_denied(STATISTICS_ONLY))
         };
     }
-    let session = cookie(node, headers).and_then(|id| console.sessions.lookup(node, id));
+    let session = cookie(service, headers).and_then(|id| console.sessions.lookup(service, id));
     if let Some(access) = session {
         return Ok(AuthContext { from, request, ..access });
     }
     let credentials = basic_credentials(headers);
     let signed = || SignedRequest::from_credentials(credentials.as_ref()?);
-    let access = node.authenticate(request, connection, signed).await;
+    let access = service.authenticate(request, connection, signed).await;
     access.map_err(|error| admin_api::auth_status(&error))
 }
 
@@ -189,13 +189,13 @@ fn basic_credentials(headers: &HeaderMap) -> Option<Credentials> {
 
 /// Returns the name of the session cookie. It includes the port, because browsers send a cookie to
 /// all ports of a host.
-fn cookie_name(node: &Node) -> String {
-    let port = node.config.http_listen.rsplit_once(':').map_or("", |(_, port)| port);
+fn cookie_name(service: &Service) -> String {
+    let port = service.config().http_listen.rsplit_once(':').map_or("", |(_, port)| port);
     format!("raftmq-{port}")
 }
 
-fn cookie<'a>(node: &Node, headers: &'a HeaderMap) -> Option<&'a str> {
-    let name = cookie_name(node);
+fn cookie<'a>(service: &Service, headers: &'a HeaderMap) -> Option<&'a str> {
+    let name = cookie_name(service);
     let mut cookies = header_str(headers, header::COOKIE)?.split("; ");
     cookies.find_map(|cookie| cookie.strip_prefix(&name)?.strip_prefix('='))
 }
@@ -206,24 +206,24 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         Ok(access) => access,
         Err(status) => return error_response(&status),
     };
-    let node = &console.service.node;
+    let service = &console.service;
     // Without access control, only local requests may make changes. Test for that with
     // `create_user`, which is refused to all others.
-    let may_change =
-        node.config.require_auth || authenticate(&console, &parts, "create_user").await.is_ok();
+    let may_change = service.config().require_auth
+        || authenticate(&console, &parts, "create_user").await.is_ok();
     // Only a name server returns the routes of all broker groups.
-    let endpoint = match &node.config.name_servers[..] {
-        [] => node.config.client_advertise.to_string(),
+    let endpoint = match &service.config().name_servers[..] {
+        [] => service.config().client_advertise.to_string(),
         name_servers => name_servers.join(","),
     };
     let session = json!({
         "user": access.user.as_deref(),
         "may_change": may_change,
-        "cluster": node.config.cluster,
-        "broker_group": node.config.broker_group,
-        "node_id": node.config.node_id,
+        "cluster": service.config().cluster,
+        "broker_group": service.config().broker_group,
+        "node_id": service.config().node_id,
         // The pages use the addresses in example commands.
-        "admin": node.config.advertised_admin_address(),
+        "admin": service.config().advertised_admin_address(),
         "endpoint": endpoint,
         "version": env!("CARGO_PKG_VERSION"),
     });
@@ -249,16 +249,16 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
     if let Ok(keys) = format!("Basic {keys}").parse() {
         parts.headers.insert(header::AUTHORIZATION, keys);
     }
-    let node = &console.service.node;
+    let service = &console.service;
     match authenticate(&console, &parts, SESSION_PERMISSION).await {
         Ok(access) if access.user.is_some() => {
             let user = access.user.as_deref();
             let from = access.from;
-            if node.may_audit(&access) {
+            if service.may_audit(&access) {
                 tracing::info!(target: "audit", user, %from, "signed in to the console");
             }
             let id = console.sessions.create(access);
-            cookie_response(&parts, node, &id, SESSION_TTL)
+            cookie_response(&parts, service, &id, SESSION_TTL)
         }
         // No sign-in is required, so there is no session to create.
         Ok(_) => StatusCode::NO_CONTENT.into_response(),
@@ -267,19 +267,19 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
 }
 
 pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Response {
-    let node = &console.service.node;
-    if let Some(id) = cookie(node, &parts.headers).filter(|_| !is_cross_site(&parts.headers)) {
+    let service = &console.service;
+    if let Some(id) = cookie(service, &parts.headers).filter(|_| !is_cross_site(&parts.headers)) {
         console.sessions.0.lock().by_digest.remove(&digest(id));
     }
-    cookie_response(&parts, node, "", Duration::ZERO)
+    cookie_response(&parts, service, "", Duration::ZERO)
 }
 
-fn cookie_response(parts: &Parts, node: &Node, id: &str, age: Duration) -> Response {
+fn cookie_response(parts: &Parts, service: &Service, id: &str, age: Duration) -> Response {
     let is_secure = header_str(&parts.headers, header::ORIGIN)
         .is_some_and(|origin| origin.starts_with("https:"));
     let cookie = format!(
         "{}={id}; Path=/; HttpOnly; SameSite=Strict; Max-Age={}{}",
-        cookie_name(node),
+        cookie_name(service),
         age.as_secs(),
         if is_secure { "; Secure" } else { "" }
     );

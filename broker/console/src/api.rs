@@ -29,12 +29,14 @@ use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{Service, http};
 
-use crate::error::{client_code, error_response, to_status};
+use crate::error::error_response;
 use crate::handlers::{ConsoleHandler, client_key};
-use crate::routes::{HttpRoute, ROUTES, has_raw_body, method};
+use crate::routes::{BROKER_GROUP_PARAMETER, HttpRoute, ROUTES, has_raw_body, method};
 use crate::{Console, access, openapi};
+use raftmq_admin::client_error::{client_code, to_status};
 use raftmq_admin::handlers::MESSAGE_BYTES_MAX;
-use raftmq_admin::service::{AdminOrigin, AdminService};
+use raftmq_admin::replica::Replica;
+use raftmq_admin::service::AdminOrigin;
 use raftmq_core::admission::memory::{
     MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, parsed_json_bytes,
     request_budget_exceeded, response_budget_exceeded,
@@ -52,8 +54,6 @@ const MESSAGE_RESPONSES: [&str; 3] =
 /// The methods of producers and consumers, which count in the request metrics. The permission of
 /// their routes is the name of the equivalent gRPC request.
 const CLIENT_METHODS: [&str; 4] = ["Send", "Receive", "Acknowledge", "RecallDelayed"];
-/// The query parameter that restricts any request to one broker group.
-pub(super) const BROKER_GROUP_PARAMETER: &str = "broker_group";
 /// The size up to which a protobuf-encoded response is converted to JSON without a worker.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
@@ -111,7 +111,7 @@ async fn handle_request(
     let result = route.execute(&console, &params, request).await;
     if CLIENT_METHODS.contains(&route.method.name()) {
         let code = result.as_ref().err().map_or("ok", |status| client_code(status).as_str_name());
-        console.service.node.record_request("http", route.permission, code, started.elapsed());
+        console.service.record_request("http", route.permission, code, started.elapsed());
     }
     match result {
         Ok((body, response_permit)) => {
@@ -134,16 +134,16 @@ impl Route {
         params: &RawPathParams,
         request: Request,
     ) -> Result<(Vec<u8>, Arc<ResponsePermit>), Status> {
-        let node = &console.service.node;
+        let service = &console.service;
         let (parts, body) = request.into_parts();
         let mut access = access::authenticate(console, &parts, self.permission).await?;
-        node.confirm_users(&mut access).await.map_err(|error| to_status(&error))?;
+        service.confirm_users(&mut access).await.map_err(|error| to_status(&error))?;
         let address = parts.extensions.get::<ConnectionInfo>().map(|connection| connection.address);
-        let response_permit = node.memory.response_permit_on(address, &client_key(&access));
+        let response_permit = service.response_permit(address, &client_key(&access));
         if !response_permit.has_capacity() {
             return Err(to_status(&response_budget_exceeded()));
         }
-        let request_permit = node.memory.request_permit(response_permit.requester());
+        let request_permit = service.request_permit_for(&response_permit);
         let body =
             tokio::time::timeout(TRANSFER_TIMEOUT, self.read_body(body, &request_permit)).await;
         let body =
@@ -168,8 +168,8 @@ impl Route {
         let path = self.grpc_path.clone();
         let response = match self.method.parent_service().name() {
             "Admin" => {
-                let service = AdminService::new(node.clone(), AdminOrigin::Client(access));
-                call(AdminServer::new(service.cluster_wide()), path, message).await?
+                let admin = Replica::new(service).into_admin_service(AdminOrigin::Client(access));
+                call(AdminServer::new(admin.cluster_wide()), path, message).await?
             }
             _ => {
                 let is_from_browser = parts.headers.contains_key(header::ORIGIN);
@@ -198,14 +198,9 @@ impl Route {
             return Ok((to_json(output, response, &missing)?, response_permit));
         }
         response_permit.resize(json::expected_bytes(&response));
-        let permit = response_permit.clone();
-        let memory = node.memory.clone();
-        let convert = move || {
-            // The conversion continues if the request is cancelled.
-            let _permits = (permit, memory.working_permit(response.len()));
-            to_json(output, response, &missing)
-        };
-        let json = node.workers.run(response_permit.requester(), convert).await;
+        let working_bytes = response.len();
+        let convert = move || to_json(output, response, &missing);
+        let json = service.encode_on_worker(&response_permit, working_bytes, convert).await;
         let json = json.map_err(|error| to_status(&error))??;
         Ok((json, response_permit))
     }

@@ -12,32 +12,24 @@
 //! - `access` authenticates requests and manages browser sessions.
 //! - `routes` maps each route to its gRPC method and permission.
 //! - `api` transcodes between JSON and protobuf, and `error` builds error responses.
-//! - `handlers` implements the `Console` service, which exists only on the HTTP port.
-//! - `part` computes one broker group's statistics, and `merge` combines those of all.
-//! - `health` derives the topology and the problems, and `clients` pages the connected clients.
-//! - `stats` caches statistics about topics and consumer groups.
-//! - `sampler` records the time series, and `series` compacts and resamples them.
+//! - `handlers` implements the `Console` service, which exists only on the HTTP port. It
+//!   authorizes each request, and takes the numbers from [`raftmq_admin::statistics`].
+//! - `health` derives the topology and the problems of the overview.
 //! - `openapi` generates the OpenAPI document from the routes.
 //!
 //! The pages are static files in `assets/`, embedded in the binary without a build step (see
 //! `docs/decisions/0020-console.md`). `raftmq-broker` serves metrics and probes on the same port.
 //!
-//! Sessions and statistics are kept in the memory of each node, and are lost on restart. Handlers
+//! Sessions are kept in the memory of each node, and are lost on restart. Handlers
 //! run on the Tokio runtime, and move state scans and JSON encoding to the blocking thread pool.
 
 mod access;
 mod api;
-mod clients;
 mod error;
 mod handlers;
 mod health;
-mod merge;
 mod openapi;
-mod part;
 mod routes;
-mod sampler;
-mod series;
-mod stats;
 
 use std::sync::Arc;
 
@@ -47,14 +39,12 @@ use axum::http::{HeaderValue, header};
 use axum::middleware::{Next, from_fn, map_response};
 use axum::response::Response;
 use raftmq_transport::{ConnectionInfo, Plaintext, is_loopback};
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::access::Sessions;
 #[cfg(feature = "fuzzing")]
 pub use self::api::fuzz;
 pub use self::routes::HttpRoute;
-use self::stats::Stats;
 use raftmq_core::service::Service;
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -112,8 +102,6 @@ const FILES: &[(&str, &str, &str)] = &[
     asset!(SCRIPT, "zh-messages.js"),
 ];
 
-pub use self::part::register_requests;
-
 /// The content security policy. It forbids third-party resources, inline scripts and framing.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
@@ -122,22 +110,13 @@ const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 
 #[derive(Clone)]
 pub struct Console {
     service: Service,
-    stats: Arc<Stats>,
     sessions: Arc<Sessions>,
 }
 
 impl Console {
-    /// Creates a console without sessions or samples. Requests are executed through `service`.
+    /// Creates a console without sessions. Requests are executed through `service`.
     pub fn new(service: Service) -> Self {
-        let stats = service.node.extension();
-        Self { service, stats, sessions: Arc::default() }
-    }
-
-    /// Samples statistics for rates and time series until `stop` is cancelled.
-    pub async fn run_sampler(self, stop: CancellationToken) {
-        let node = &self.service.node;
-        let both = futures::future::join(self.stats.run(node), self.stats.sampler.run(node));
-        stop.run_until_cancelled(both).await;
+        Self { service, sessions: Arc::default() }
     }
 
     /// Returns the table of the console's routes: the API and the pages.
@@ -152,7 +131,7 @@ impl Console {
     /// Returns the router of the HTTP port: the pages, the API and the `public` routes, which need
     /// neither TLS nor authentication.
     pub fn router(self, public: Router) -> Router {
-        let config = &self.service.node.config;
+        let config = self.service.config();
         let needs_tls = config.plaintext == Some(Plaintext::None);
         let trusts_local_users = !config.require_auth && is_loopback(&config.http_listen);
         let mut router = HttpRoute::router(Self::routes())

@@ -8,7 +8,7 @@ use axum::http::{HeaderName, header};
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
-use crate::routes::{ROUTES, has_raw_body, method};
+use crate::routes::{BROKER_GROUP_PARAMETER, ROUTES, has_raw_body, method};
 
 const ABOUT: &str = "Request fields may also be passed as query parameters: use a dot for a nested \
                      field (`scan.tags=paid`), and repeat the parameter for a list. Responses cover \
@@ -39,7 +39,7 @@ fn build_document() -> Value {
         let parameters = fields.flat_map(|field| parameters(&field, &in_path, &mut schemas));
         let mut parameters = parameters.collect::<Vec<_>>();
         parameters.push(json!({
-            "name": crate::api::BROKER_GROUP_PARAMETER,
+            "name": BROKER_GROUP_PARAMETER,
             "in": "query",
             "description": "Selects one broker group. A change to shared metadata still reaches all.",
             "schema": text,
@@ -193,7 +193,8 @@ mod tests {
             std::fs::write(&file, format!("{handwritten}{MARKER}{table}")).unwrap();
             panic!("{PAGE} was out of date and has been regenerated; commit it");
         }
-        for route in crate::api::routes() {
+        for route in crate::Console::routes().iter().filter(|route| route.name().contains(" /v1/"))
+        {
             let row = format!("| {}` |", route.name().replace(' ', " | `"));
             assert!(page.contains(&row), "{PAGE} has no row for {}", route.name());
         }

@@ -108,6 +108,9 @@ pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("POST", "/v1/users/{user}/policies", "Admin/UpdatePolicies", "update_policies"),
 ];
 
+/// The query parameter that restricts any request to one broker group.
+pub(super) const BROKER_GROUP_PARAMETER: &str = "broker_group";
+
 /// Returns the descriptor of a method such as `Admin/ListUsers`. Panics if it does not exist.
 pub(super) fn method(name: &str) -> MethodDescriptor {
     let (service, method) = name.split_once('/').expect("the name has the form Service/Method");

@@ -1,5 +1,7 @@
-//! Conversions for the message and filter types of RocketMQ's gRPC API. Both the client API and
-//! `admin.proto` use these types.
+//! Conversions for the messages, filters and status codes of RocketMQ's gRPC API. Both the client
+//! API and `admin.proto` use these types.
+
+mod codes;
 
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use raftmq_proto::limits::TIME_MS_MAX;
 use raftmq_proto::{raftmq as wire, v2};
 use raftmq_transport::Requester;
 
+pub use self::codes::code;
 use crate::consume::QueuedMessage;
 use crate::error::RequestError;
 use crate::log::Record;

@@ -37,5 +37,4 @@ mod subscribe_lite;
 mod telemetry;
 
 pub use self::admission::{AdmissionLayer, STREAM_BYTES};
-pub use self::codes::code;
 pub use self::messaging::MessagingService;

@@ -57,6 +57,12 @@ impl Service {
         self.node.has_stale_key(access)
     }
 
+    /// Counts an audit line against the quota of the user of `access`, and returns whether it may be
+    /// logged.
+    pub fn may_audit(&self, access: &AuthContext) -> bool {
+        self.node.may_audit(access)
+    }
+
     /// Waits until the audit log's rate limit admits a change by the user of `access`.
     pub async fn admit_change(&self, access: &AuthContext) {
         self.node.admit_change(access).await;

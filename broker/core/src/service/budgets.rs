@@ -43,6 +43,11 @@ impl Service {
         self.node.memory.requests.begin_on(connection)
     }
 
+    /// Starts accounting for the request whose response has the permit `response`.
+    pub fn request_permit_for(&self, response: &ResponsePermit) -> RequestPermit {
+        self.node.memory.request_permit(response.requester())
+    }
+
     /// Starts accounting for a response to the client `client_key` on `connection`.
     pub fn response_permit(
         &self,
@@ -79,6 +84,26 @@ impl Service {
     /// Returns the permits that all connections share, one for each queue whose consumer they track.
     pub fn tracked_queue_permits(&self) -> Arc<Semaphore> {
         self.node.memory.tracked_queues.clone()
+    }
+
+    /// Runs `encode` on a worker, for a large response with the permit `response`. The permit and
+    /// `working_bytes` stay charged until `encode` returns, even if the request is cancelled.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    pub async fn encode_on_worker<T: Send + 'static>(
+        &self,
+        response: &Arc<ResponsePermit>,
+        working_bytes: usize,
+        encode: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let permit = response.clone();
+        let memory = self.node.memory.clone();
+        let work = move || {
+            let _permits = (permit, memory.working_permit(working_bytes));
+            encode()
+        };
+        self.node.workers.run(response.requester(), work).await
     }
 
     /// Parses a filter expression, on a worker if it is long.

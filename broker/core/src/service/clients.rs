@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use raftmq_proto::ClientKey;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -15,6 +16,12 @@ use crate::consume;
 use crate::request::{RequestContext, RequestError};
 
 impl Service {
+    /// Creates the context of an unauthenticated request from `address` that must complete within
+    /// `timeout`.
+    pub fn context(&self, id: ClientKey, address: String, timeout: Duration) -> RequestContext {
+        RequestContext::new(&self.node, id, address, timeout)
+    }
+
     /// Refreshes the liveness of a client after a request.
     pub fn touch_client(&self, id: &str) {
         self.node.clients.touch(id);

@@ -9,6 +9,9 @@
 //! once `LEADER_FAILURES_MAX` leaders have failed while handling the request, because the request
 //! itself may be crashing them.
 //!
+//! A protocol has no access to the node itself. What it needs besides requests is in `authorization`,
+//! `clients`, `budgets` and `lookup`.
+//!
 //! Admin requests have their own entry point, `raftmq-admin`. A protocol that instead serves an admin
 //! read from this node's state calls [`Service::catch_up`] first.
 
@@ -72,8 +75,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(480);
 /// Admits client requests and routes them to the leader. Cheap to clone.
 #[derive(Clone)]
 pub struct Service {
-    /// The local node, for requests that are served without contacting the leader.
-    pub node: Node,
+    /// The local node. It is private, so that a protocol depends only on the methods of this type.
+    node: Node,
     request_permits: Arc<Quota>,
     /// Long polls have a separate limit, so that many idle consumers cannot lock out producers.
     long_poll_permits: Arc<Quota>,

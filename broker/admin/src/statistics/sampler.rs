@@ -16,7 +16,7 @@ use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq::SeriesSpan as Span;
 use raftmq_raft_store::timer::sleep_aligned;
 
-use crate::series::{self, Kind};
+use super::series::{self, Kind};
 use raftmq_core::gauges::Lag;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;

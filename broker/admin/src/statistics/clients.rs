@@ -1,18 +1,17 @@
 //! Converts the client listings of the nodes, and merges them into one page.
 
-use raftmq_admin::handlers::validate_limit;
-use raftmq_admin::service::fan_out::{Parts, combine};
+use crate::service::fan_out::{Parts, combine};
 use raftmq_core::clients::listing::{ClientFilter, ClientPage, ClientSummary, NAMES_MAX};
 use raftmq_proto::raftmq::list_clients_request::Role;
 use raftmq_proto::{ClientKey, raftmq as wire};
 use tonic::Status;
 
-use crate::handlers::{COUNT_DEFAULT, COUNT_MAX};
+use super::listing::page_size;
 
 /// Validates a request. The filter selects one more client than the page holds, which shows whether
 /// there is another page.
 pub(super) fn filter(request: &wire::ListClientsRequest) -> Result<ClientFilter, Status> {
-    let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)? as usize;
+    let count = page_size(request.count)? as usize;
     Ok(ClientFilter {
         search: request.search.to_lowercase(),
         only_producers: request.role() == Role::Producer,

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use raftmq_admin::service::fan_out::{Parts, combine};
+use crate::service::fan_out::{Parts, combine};
 use raftmq_core::request::handle;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;

@@ -1,5 +1,5 @@
 //! Computes one broker group's part of the console's statistics, for this node or for a peer.
-//! `handlers` authorizes the request and merges the parts.
+//! The parent module merges the parts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +11,14 @@ use raftmq_proto::raftmq::topic_stats::RetentionSource;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Request, Status};
 
-use crate::error::to_status;
-use crate::handlers::{COUNT_DEFAULT, COUNT_MAX};
-use crate::sampler::Subject;
-use crate::stats::{Stats, StatsSnapshot};
-use crate::{clients, stats};
-use raftmq_admin::handlers as admin;
-use raftmq_admin::handlers::{run_blocking, validate_limit};
-use raftmq_admin::service::fan_out;
-use raftmq_admin::service::{AdminOrigin, AdminService};
+use super::clients;
+use super::listing::{self, Listing};
+use super::sampler::Subject;
+use super::snapshot::{Stats, StatsSnapshot};
+use crate::client_error::to_status;
+use crate::handlers as admin;
+use crate::handlers::run_blocking;
+use crate::service::{AdminOrigin, AdminService, fan_out};
 use raftmq_core::gauges::Lag;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
@@ -35,10 +34,7 @@ use raftmq_state as state;
 /// The maximum number of timers to scan for one page of delayed messages. Each delayed message has
 /// a timer in the state store, but the scan also passes timers of other kinds and other topics.
 const TIMERS_MAX: usize = 10_000;
-/// The time for which the overview waits for the leader. It is short, because the overview is also
-/// useful without a leader.
-pub(super) const LEADER_TIMEOUT: Duration = Duration::from_millis(800);
-/// The time for which any other read waits for a leader. It exceeds the duration of an election.
+/// The time for which a read waits for a leader. It exceeds the duration of an election.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum age of the log for a meaningful estimate of its growth rate.
 const LOG_AGE_MIN_MS: u64 = 600_000;
@@ -57,9 +53,9 @@ pub(super) trait Part: prost::Message + Default + 'static {
 
 /// Implements [`Part`] with a method of [`PartHandler`] for each row, and registers the requests.
 macro_rules! parts {
-    ($($method:ident($request:ident) -> $part:ident;)+) => {
+    ($($name:literal: $method:ident($request:ident) -> $part:ident;)+) => {
         $(impl Part for wire::$part {
-            const NAME: &'static str = concat!("console/", stringify!($method));
+            const NAME: &'static str = concat!("statistics/", $name);
             type Request = wire::$request;
 
             fn compute(handler: &PartHandler, request: Self::Request) -> fan_out::Part<'_, Self> {
@@ -75,14 +71,14 @@ macro_rules! parts {
 }
 
 parts! {
-    get_overview(GetOverviewRequest) -> OverviewPart;
-    get_series(GetSeriesRequest) -> Series;
-    get_topic_stats(GetTopicStatsRequest) -> TopicStats;
-    list_clients(ListClientsRequest) -> ListClientsResponse;
-    page_topics(PageRequest) -> PageTopicsResponse;
-    page_groups(PageRequest) -> PageGroupsResponse;
-    list_delayed(ListDelayedRequest) -> ListDelayedResponse;
-    recall_delayed(RecallDelayedRequest) -> RecallDelayedResponse;
+    "get_overview": get_overview(GetOverviewRequest) -> OverviewPart;
+    "get_series": get_series(GetSeriesRequest) -> Series;
+    "get_topic_stats": get_topic_stats(GetTopicStatsRequest) -> TopicStats;
+    "list_clients": list_clients(ListClientsRequest) -> ListClientsResponse;
+    "page_topics": search(PageRequest) -> PageTopicsResponse;
+    "page_groups": search(PageRequest) -> PageGroupsResponse;
+    "list_delayed": list_delayed(ListDelayedRequest) -> ListDelayedResponse;
+    "recall_delayed": recall_delayed(RecallDelayedRequest) -> RecallDelayedResponse;
 }
 
 /// Requests a part from another broker group. The sending node has authorized the request.
@@ -123,7 +119,7 @@ impl PartHandler {
         Self { stats: node.extension(), node, caller }
     }
 
-    fn node(&self) -> &Node {
+    pub(super) fn node(&self) -> &Node {
         &self.node
     }
 
@@ -301,30 +297,12 @@ impl PartHandler {
         Ok(clients::part(&self.node().config.broker_group, pages))
     }
 
-    async fn page_topics(
-        &self,
-        request: wire::PageRequest,
-    ) -> Result<wire::PageTopicsResponse, Status> {
+    /// Returns all rows of the list `L` that match the request's search text.
+    async fn search<L: Listing>(&self, request: wire::PageRequest) -> Result<L, Status> {
         let snapshot = self.snapshot().await?;
-        let search = request.search;
         let found = run_blocking(self.node(), move |_| {
-            let all = snapshot.topics.iter().map(|row| &row.stats);
-            let topics = stats::search(all, &search, stats::topic_key).cloned().collect();
-            Ok(wire::PageTopicsResponse { topics, ..Default::default() })
-        });
-        found.await
-    }
-
-    async fn page_groups(
-        &self,
-        request: wire::PageRequest,
-    ) -> Result<wire::PageGroupsResponse, Status> {
-        let snapshot = self.snapshot().await?;
-        let search = request.search;
-        let found = run_blocking(self.node(), move |_| {
-            let all = snapshot.groups.iter().map(|row| &row.stats);
-            let groups = stats::search(all, &search, stats::group_key).cloned().collect();
-            Ok(wire::PageGroupsResponse { groups, ..Default::default() })
+            let rows = listing::search(L::local_rows(&snapshot), &request.search, L::KEY);
+            Ok(L::default().with_rows(rows.cloned().collect(), 0))
         });
         found.await
     }
@@ -335,7 +313,7 @@ impl PartHandler {
     ) -> Result<wire::ListDelayedResponse, Status> {
         let wire::ListDelayedRequest { topic, count, after } = request;
         self.catch_up().await?;
-        let count = validate_limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
+        let count = listing::page_size(count)? as usize;
         let (topic_id, next_due_ms) = {
             let state = self.node().state.read();
             let topic_id = match topic.as_str() {

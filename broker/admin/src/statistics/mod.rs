@@ -1,0 +1,240 @@
+//! The statistics that the console shows: lists with rates and lag, time series, and the overview.
+//!
+//! [`Statistics`] serves a request that its caller has authorized, from all selected broker groups.
+//!
+//! - `part` computes one broker group's part of a response, and `merge` combines the parts.
+//! - `snapshot` caches statistics about topics and consumer groups, and `listing` pages them.
+//! - `sampler` records the time series, and `series` compacts and resamples them.
+//! - `clients` pages the connected clients.
+//!
+//! Snapshots and time series are kept in the memory of each node, and are lost on restart.
+
+mod clients;
+mod listing;
+mod merge;
+mod part;
+mod sampler;
+mod series;
+mod snapshot;
+
+use std::sync::Arc;
+
+use raftmq_core::log::clock::now_ms;
+use raftmq_core::node::Node;
+use raftmq_core::request::RequestContext;
+use raftmq_core::service::Service;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::get_series_request::Subject;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use self::listing::Listing;
+pub use self::part::register_requests;
+use self::part::{Part, PartHandler};
+use self::series::{Kind, RANGE_MAX_MS, Resampled};
+use self::snapshot::Stats;
+use crate::handlers::run_blocking;
+use crate::replica::Replica;
+use crate::service::fan_out::{BrokerGroups, Parts};
+
+/// The default length of the time range of a history.
+const RANGE_DEFAULT_MS: u64 = 900_000;
+const RANGE_MIN_MS: u64 = 60_000;
+
+/// Samples the statistics of `node` for rates and time series until `stop` is cancelled.
+pub async fn run_sampler(node: Node, stop: CancellationToken) {
+    let stats: Arc<Stats> = node.extension();
+    let both = futures::future::join(stats.run(&node), stats.sampler.run(&node));
+    stop.run_until_cancelled(both).await;
+}
+
+/// The statistics of the broker groups that one request covers.
+///
+/// Every method fails if its arguments are invalid, or if no broker group responds. Otherwise, the
+/// response lists the broker groups that are missing from it.
+pub struct Statistics {
+    local: PartHandler,
+    /// The broker group that the request selects, or `None` for all.
+    broker_group: Option<String>,
+}
+
+impl Statistics {
+    /// Prepares a request of `caller` for `broker_group`, or for all broker groups if that is `None`.
+    pub fn new(service: &Service, caller: RequestContext, broker_group: Option<String>) -> Self {
+        let local = PartHandler::new(Replica::new(service).node, Some((service.clone(), caller)));
+        Self { local, broker_group }
+    }
+
+    /// Returns the overview, without the topology and the problems.
+    pub async fn overview(&self) -> Result<wire::Overview, Status> {
+        let parts = self
+            .parts::<wire::OverviewPart>("cluster_status", &wire::GetOverviewRequest {})
+            .await?;
+        Ok(merge::overview(parts))
+    }
+
+    /// Returns the message rates of `topic`, or of all topics, in the last `range_ms` milliseconds.
+    pub async fn traffic_history(
+        &self,
+        topic: Option<String>,
+        range_ms: u64,
+    ) -> Result<wire::TrafficHistory, Status> {
+        Ok(self.history(topic.map(Subject::Topic), range_ms).await?.into_traffic())
+    }
+
+    /// Returns the lag of a consumer group in the last `range_ms` milliseconds.
+    pub async fn lag_history(
+        &self,
+        group: String,
+        range_ms: u64,
+    ) -> Result<wire::LagHistory, Status> {
+        Ok(self.history(Some(Subject::Group(group)), range_ms).await?.into_lag())
+    }
+
+    /// Returns the statistics of a topic, with all its consumer groups sorted by descending lag.
+    pub async fn topic(
+        &self,
+        request: &wire::GetTopicStatsRequest,
+    ) -> Result<wire::TopicStats, Status> {
+        Ok(merge::topic_stats(self.parts::<wire::TopicStats>("describe_topic", request).await?))
+    }
+
+    /// Returns a page of the connected clients.
+    pub async fn clients(
+        &self,
+        request: &wire::ListClientsRequest,
+    ) -> Result<wire::ListClientsResponse, Status> {
+        let filter = clients::filter(request)?;
+        let parts = self.parts::<wire::ListClientsResponse>("cluster_status", request).await?;
+        Ok(clients::merge(parts, &filter))
+    }
+
+    /// Returns a page of the topics.
+    pub async fn topics(
+        &self,
+        request: wire::PageRequest,
+    ) -> Result<wire::PageTopicsResponse, Status> {
+        self.page(request).await
+    }
+
+    /// Returns a page of the consumer groups.
+    pub async fn groups(
+        &self,
+        request: wire::PageRequest,
+    ) -> Result<wire::PageGroupsResponse, Status> {
+        self.page(request).await
+    }
+
+    /// Returns a page of the delayed messages.
+    pub async fn delayed_messages(
+        &self,
+        request: &wire::ListDelayedRequest,
+    ) -> Result<wire::ListDelayedResponse, Status> {
+        let count = listing::page_size(request.count)? as usize;
+        let parts = self.parts::<wire::ListDelayedResponse>("list_transactions", request).await?;
+        Ok(merge::delayed(parts, count))
+    }
+
+    /// Recalls a message that [`Self::delayed_messages`] lists, in the broker group that stores it.
+    pub async fn recall(
+        &self,
+        request: &wire::RecallDelayedRequest,
+    ) -> Result<wire::RecallDelayedResponse, Status> {
+        let broker_groups = self.broker_groups("recall_message").await;
+        self.local.first::<wire::RecallDelayedResponse>(&broker_groups, request).await
+    }
+
+    /// Returns the broker groups that the request covers. `method` is its permission key.
+    async fn broker_groups(&self, method: &'static str) -> BrokerGroups<'_> {
+        BrokerGroups::select(self.local.node(), method, self.broker_group.as_deref()).await
+    }
+
+    async fn parts<P: Part>(
+        &self,
+        method: &'static str,
+        request: &P::Request,
+    ) -> Result<Parts<P>, Status> {
+        let broker_groups = self.broker_groups(method).await;
+        self.local.all::<P>(&broker_groups, request).await
+    }
+
+    async fn page<L>(&self, request: wire::PageRequest) -> Result<L, Status>
+    where
+        L: Listing + Part<Request = wire::PageRequest>,
+    {
+        let count = listing::validate::<L>(&request)?;
+        let broker_groups = self.broker_groups(L::METHOD).await;
+        // The rows of a single broker group are paged in place, because there may be millions.
+        let (snapshot, parts) = if broker_groups.is_local_only() {
+            (Some(self.local.snapshot().await?), None)
+        } else {
+            (None, Some(self.local.all::<L>(&broker_groups, &request).await?))
+        };
+        let page = run_blocking(self.local.node(), move |_| {
+            let merged = parts.map(L::merge_parts).unwrap_or_default();
+            let local = snapshot.as_deref().map(L::local_rows);
+            let all = local.into_iter().flatten().chain(merged.rows());
+            let (rows, total_count) = listing::page(all, &request, count, L::KEY);
+            Ok(merged.with_rows(rows, total_count))
+        });
+        page.await
+    }
+
+    /// Merges the last `range_ms` of a series from all broker groups.
+    async fn history(&self, subject: Option<Subject>, range_ms: u64) -> Result<History, Status> {
+        let (method, kind) = match &subject {
+            None => ("cluster_status", Kind::Rates),
+            Some(Subject::Topic(_)) => ("describe_topic", Kind::Rates),
+            Some(Subject::Group(_)) => ("describe_group", Kind::Lag),
+        };
+        let range_ms = if range_ms == 0 { RANGE_DEFAULT_MS } else { range_ms };
+        if !(RANGE_MIN_MS..=RANGE_MAX_MS).contains(&range_ms) {
+            return Err(Status::invalid_argument(format!(
+                "range_ms {range_ms} must be between {RANGE_MIN_MS} (1 minute) and {RANGE_MAX_MS} \
+                 (24 hours)"
+            )));
+        }
+        let broker_groups = self.broker_groups(method).await;
+        let to_ms = now_ms();
+        let from_ms = to_ms.saturating_sub(range_ms);
+        let request = wire::GetSeriesRequest { subject, from_ms };
+        let parts = self.local.all::<wire::Series>(&broker_groups, &request).await?;
+        let spans: Vec<_> = parts.found.iter().map(|(_, part)| part.spans.as_slice()).collect();
+        let resampled = series::resample(&spans, from_ms, to_ms, kind);
+        Ok(History { from_ms, to_ms, resampled, missing_broker_groups: parts.missing })
+    }
+}
+
+/// The merged series of all broker groups that have responded.
+struct History {
+    from_ms: u64,
+    to_ms: u64,
+    resampled: Resampled,
+    missing_broker_groups: Vec<wire::MissingBrokerGroup>,
+}
+
+impl History {
+    fn into_traffic(self) -> wire::TrafficHistory {
+        let Self { from_ms, to_ms, resampled, missing_broker_groups } = self;
+        let sample = |(time_ms, rates): (u64, Option<[f64; 2]>)| wire::TrafficSample {
+            time_ms,
+            sent_per_second: rates.map(|[sent, _]| sent),
+            received_per_second: rates.map(|[_, received]| received),
+        };
+        let samples = resampled.steps.into_iter().map(sample).collect();
+        let step_ms = resampled.step_ms;
+        wire::TrafficHistory { samples, from_ms, to_ms, step_ms, missing_broker_groups }
+    }
+
+    fn into_lag(self) -> wire::LagHistory {
+        let Self { from_ms, to_ms, resampled, missing_broker_groups } = self;
+        let sample = |(time_ms, lag): (u64, Option<[f64; 2]>)| wire::LagSample {
+            time_ms,
+            lag_count: lag.map(|[count, _]| count as u64),
+            lag_ms: lag.map(|[_, age_ms]| age_ms as u64),
+        };
+        let samples = resampled.steps.into_iter().map(sample).collect();
+        let step_ms = resampled.step_ms;
+        wire::LagHistory { samples, from_ms, to_ms, step_ms, missing_broker_groups }
+    }
+}
