@@ -11,7 +11,6 @@ use tonic::Request;
 
 use crate::service::{AdminOrigin, AdminService};
 use raftmq_core::consume::lite_topics;
-use raftmq_core::dispatch::{new_pop, take_new};
 use raftmq_core::gauges;
 use raftmq_core::gauges::TimerCache;
 use raftmq_core::log::clock;
@@ -78,13 +77,20 @@ async fn state_lock_is_never_held_for_long() {
     // because the client `gone` is not connected.
     let visible_at_ms = clock::now_ms() + 9_000;
     for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
-        let first_offset = u64::from(begin);
+        let offsets = u64::from(begin)..u64::from(begin + BATCH_SIZE);
+        let queue = wire::QueuePop {
+            from_offset: offsets.start,
+            next_offset: offsets.end,
+            taken: offsets.collect(),
+            ..Default::default()
+        };
         let pop = wire::Pop {
+            group_id: 1,
+            topic_id: 1,
+            queues: vec![queue],
+            visible_at_ms,
             renew_client_id: "gone".to_owned(),
-            ..new_pop(
-                vec![take_new(0, first_offset..first_offset + u64::from(BATCH_SIZE))],
-                visible_at_ms,
-            )
+            ..Default::default()
         };
         node.proposer.execute(pop).await.unwrap().unwrap();
     }

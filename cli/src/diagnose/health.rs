@@ -12,7 +12,7 @@ use raftmq_proto::raftmq::{
     ClusterStatusResponse, FilterConflict, MemberStatus, MissingTopic, NodeStatusResponse,
     RouteTopic, SharedClientId, Transaction,
 };
-use raftmq_proto::route::broker_group_of;
+use raftmq_proto::route::{broker_group_of, is_ordered};
 use raftmq_transport::is_loopback;
 use serde::Serialize;
 
@@ -470,7 +470,8 @@ fn check_ordered_topics(topology: &Topology) -> Vec<Finding> {
     // duplicate is expected.
     for route in topology.routes().filter(|route| !route.is_draining) {
         let ordered = |topic: &&RouteTopic| {
-            topic.settings().is_ordered() && names::validate_new_topic(&topic.name).is_ok()
+            is_ordered(&topic.message_types, topic.compacted)
+                && names::validate_new_topic(&topic.name).is_ok()
         };
         for topic in route.topics.iter().filter(ordered) {
             broker_groups

@@ -95,6 +95,7 @@ impl ClusterView {
         self.synced.send_replace(Some((term, Instant::now() + valid_for)));
     }
 
+    /// Marks a topic as moving until the guard is dropped.
     pub fn begin_move(&self, topic_id: TopicId) -> TopicMoveGuard<'_> {
         self.moving.send_modify(|topics| {
             topics.insert(topic_id);
