@@ -1,5 +1,5 @@
 # Builds the image of `make release` on any machine that has a container builder:
-#   docker build -f deploy/Dockerfile -t raftmq:0.1.0 .
+#   docker build -f deploy/Dockerfile -t raftmq:0.2.0 .
 # The project's tests do not build this file, because the test machines cannot pull the base image.
 FROM rust:1-bookworm AS build
 RUN apt-get update \

@@ -10,7 +10,7 @@
 name: raftmq
 
 x-raftmq: &raftmq
-  image: ${IMAGE:-raftmq:0.1.0}
+  image: ${IMAGE:-raftmq:0.2.0}
   # No image is published, so an image with this name in a registry is somebody else's.
   pull_policy: never
   read_only: true

@@ -23,7 +23,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
     raftmq/broker-group: broker-a
 spec:
   podSelector:
@@ -62,7 +62,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
     raftmq/broker-group: broker-a
 spec:
   # A three-node broker group keeps its quorum with one node down.
@@ -78,7 +78,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 automountServiceAccountToken: false
 ---
 apiVersion: v1
@@ -89,7 +89,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
     raftmq/broker-group: broker-a
 spec:
   # The headless Service of the StatefulSet. Metrics scrapers use it to discover the pods.
@@ -107,7 +107,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -133,7 +133,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -159,7 +159,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -185,7 +185,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
     raftmq/broker-group: broker-a
 spec:
   serviceName: raftmq-broker
@@ -202,7 +202,7 @@ spec:
         app.kubernetes.io/component: broker
         app.kubernetes.io/instance: raftmq
         app.kubernetes.io/name: raftmq
-        app.kubernetes.io/version: 0.1.0
+        app.kubernetes.io/version: 0.2.0
         raftmq/broker-group: broker-a
       annotations:
         prometheus.io/port: "8084"
@@ -232,7 +232,7 @@ spec:
       terminationGracePeriodSeconds: 180
       containers:
         - name: broker
-          image: "raftmq:0.1.0"
+          image: "raftmq:0.2.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
