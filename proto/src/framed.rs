@@ -84,7 +84,7 @@ impl Purpose {
     /// Returns the first bytes of a connection: a magic number, the protocol version, the purpose
     /// and its complement. The listener detects the protocol by the first byte.
     pub fn preamble(self) -> [u8; PREAMBLE_BYTES] {
-        [0xff, b'R', b'M', b'Q', b'F', 1, self as u8, !(self as u8)]
+        [0xff, b'R', b'M', b'Q', b'F', 2, self as u8, !(self as u8)]
     }
 
     /// Returns the purpose that `preamble` announces, or `None` if it is invalid.
