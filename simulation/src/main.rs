@@ -341,10 +341,10 @@ fn selftest(
         let suite = Suite { plan, ..suite(Some((*bug).to_owned()), false, true) };
         let mut caught: Option<(u64, String)> = None;
         suite.run(1..=SELFTEST_SEEDS, |report| {
-            if let (seed, Some(violation)) = (report.seed, report.violation.clone())
-                && caught.as_ref().is_none_or(|(first, _)| seed < *first)
+            if let Some(violation) = report.violation.clone()
+                && caught.as_ref().is_none_or(|(first, _)| report.seed < *first)
             {
-                caught = Some((seed, violation));
+                caught = Some((report.seed, violation));
             }
         })?;
         let elapsed_s = started.elapsed().as_secs_f64();

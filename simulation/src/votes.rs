@@ -59,9 +59,8 @@ struct VoteLayer;
 
 impl<S: Subscriber> Layer<S> for VoteLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (Some(process), mut vote) = (Process::try_current(), VoteFields::default()) else {
-            return;
-        };
+        let Some(process) = Process::try_current() else { return };
+        let mut vote = VoteFields::default();
         event.record(&mut vote);
         if let (Some(term), Some(voted_for)) = (vote.term, vote.voted_for) {
             record_vote(
