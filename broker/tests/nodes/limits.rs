@@ -1,7 +1,7 @@
 //! Tests of the limits on request size, memory and connections. Exceeding a limit must not affect
 //! other clients.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftmq_proto::raftmq::admin_client::AdminClient;
@@ -196,8 +196,7 @@ async fn a_client_that_does_not_read_responses_is_throttled_alone() {
     let follower = (leader + 1) % 3;
     let lazy = cluster.client(follower).await;
     let mut eager = cluster.client(follower).await;
-    let started = Instant::now();
-    let _unread = loop {
+    let _unread = cluster::wait_for_ok("the buffered responses reach 32 MiB", async || {
         let pulls = (0..60).map(|_| {
             let mut lazy = lazy.clone();
             let pull = pull_request("lazy", 2, 20);
@@ -210,14 +209,15 @@ async fn a_client_that_does_not_read_responses_is_throttled_alone() {
             }
         };
         if tokio::time::timeout(TEST_TIMEOUT / 4, full).await.is_ok() {
-            break unread;
+            return Ok(unread);
         }
         // If the pulls arrive slowly, the follower rejects most of them before they reach the leader.
-        assert!(started.elapsed() < TEST_TIMEOUT, "the buffered responses did not reach 32 MiB");
         drop(unread);
         let is_released = async || memory_bytes(&cluster, follower, "responses").await < 1 << 20;
         cluster::wait_for("the memory is released", is_released).await;
-    };
+        Err("too few pulls reached the leader")
+    })
+    .await;
     for number in 0..100 {
         let sent = cluster::send(&mut eager, vec![message("t", &format!("small-{number}"), "x")]);
         let sent = tokio::time::timeout(TEST_TIMEOUT / 2, sent).await;

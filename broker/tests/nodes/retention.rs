@@ -411,21 +411,19 @@ async fn an_abandoned_delivery_pins_the_log_for_one_more_retention_period() {
     assert_eq!(stored.message_state(), MessageState::InQueue);
     let body = "x".repeat(100 << 10);
     let mut number = 0;
-    loop {
+    cluster::wait_for("the abandoned message expires", async || {
         send(&cluster, message("traffic", &format!("traffic-{number}"), &body)).await;
         number += 1;
+        // This pause limits the traffic.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let found = find(&cluster, 0, "abandoned").await.message_state();
-        let since_visible = Instant::now().saturating_duration_since(visible);
-        if found == MessageState::Expired {
-            assert!(
-                since_visible > Duration::from_secs(2),
-                "the message was deleted after only {since_visible:?}"
-            );
-            return;
-        }
-        assert!(since_visible < TEST_TIMEOUT, "the abandoned message still pins the log");
-    }
+        find(&cluster, 0, "abandoned").await.message_state() == MessageState::Expired
+    })
+    .await;
+    let since_visible = Instant::now().saturating_duration_since(visible);
+    assert!(
+        since_visible > Duration::from_secs(2),
+        "the message was deleted after only {since_visible:?}"
+    );
 }
 
 /// Regression test: retention deleted nothing as long as any message was in flight.

@@ -199,6 +199,10 @@ impl Cluster {
             launch::broker_args(node.id, &node.dir, &node.host, PORT, &members, &self.name_server);
         let mut command = command(&[]);
         command.args(args).args(&self.options).envs(self.node_env.clone());
+        // The default timeout is too short for a busy machine.
+        if !self.options.iter().any(|option| option.starts_with("--remoting-request-timeout")) {
+            command.arg("--remoting-request-timeout=20s");
+        }
         if !self.options.iter().any(|option| option.starts_with("--tls")) {
             command.arg("--tls=off");
         }

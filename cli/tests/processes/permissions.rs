@@ -280,14 +280,21 @@ impl Matrix<'_> {
             }
             for (request, mut outcome, mut text) in self.send_all(target, user, requests).await {
                 // A healthy node cannot confirm the user during an election.
-                let deadline = Instant::now() + TEST_TIMEOUT / 4;
-                while outcome == Outcome::Unavailable
+                if outcome == Outcome::Unavailable
                     && !target.is_lagging
                     && !needs_no_permission(&request)
-                    && Instant::now() < deadline
                 {
                     (outcome, text) =
-                        request.send(target.node, self.operator, user, TEST_TIMEOUT).await;
+                        wait_for("the node confirms the user", async || {
+                            match request.send(target.node, self.operator, user, TEST_TIMEOUT).await
+                            {
+                                (Outcome::Unavailable, text) => {
+                                    Err(format!("{}: {text}", target.name))
+                                }
+                                response => Ok(response),
+                            }
+                        })
+                        .await;
                 }
                 let is_expected = outcome == Outcome::Denied
                     || target.is_lagging && outcome == Outcome::Unavailable

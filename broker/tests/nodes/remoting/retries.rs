@@ -1,6 +1,6 @@
 //! Tests of the retries of a consumer group that changes between pulling and popping.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::history_event::Kind;
@@ -46,16 +46,16 @@ async fn send_retry(client: &mut Client, topic: &str, body: &str, retries: u32) 
 
 /// Waits for the next gRPC response with messages of `topic`, which must contain exactly one.
 async fn receive(cluster: &Cluster, topic: &str) -> v2::Message {
-    let started = Instant::now();
-    loop {
-        let mut client = cluster.client(cluster.leader().await).await;
-        let mut received = cluster::receive(&mut client, topic, "g", Duration::from_secs(1)).await;
-        if let Some(message) = received.pop() {
-            assert_eq!((received.len(), &*message.topic.as_ref().unwrap().name), (0, topic));
-            return message;
-        }
-        assert!(started.elapsed() < TEST_TIMEOUT, "no message arrived from {topic}");
-    }
+    let mut received =
+        cluster::wait_for_ok(&format!("a message arrives from {topic}"), async || {
+            let mut client = cluster.client(cluster.leader().await).await;
+            let received = cluster::receive(&mut client, topic, "g", Duration::from_secs(1)).await;
+            if received.is_empty() { Err("no message") } else { Ok(received) }
+        })
+        .await;
+    let message = received.remove(0);
+    assert_eq!((received.len(), &*message.topic.as_ref().unwrap().name), (0, topic));
+    message
 }
 
 fn body_and_attempt(message: &v2::Message) -> (&str, i32) {
@@ -165,16 +165,12 @@ async fn history_includes_a_consumers_rewind_after_a_restart() {
 }
 
 async fn receive_dead_letter(cluster: &Cluster) -> v2::Message {
-    let started = Instant::now();
     let wait = Duration::from_secs(1);
     let mut client = cluster.client(cluster.leader().await).await;
-    loop {
-        if let Some(letter) = cluster::receive(&mut client, "%DLQ%g", "other", wait).await.pop() {
-            return letter;
-        }
-        assert!(started.elapsed() < TEST_TIMEOUT, "no dead letter arrived");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    cluster::wait_for_ok("a dead letter arrives", async || {
+        cluster::receive(&mut client, "%DLQ%g", "other", wait).await.pop().ok_or("no message")
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,8 +11,9 @@
 use std::fs::File;
 use std::io::Write;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use raftmq_chaos_tests::eventually_blocking;
 use raftmq_chaos_tests::process::Process;
 use raftmq_state::command::TEST_FEATURE_LEVEL;
 use serde_json::Value;
@@ -319,15 +320,13 @@ fn run_scenario(nodes: u64, cases: &'static [Case], timeout: Duration) -> Vec<Ve
     let mut verdicts = Vec::new();
     for case in cases {
         (case.inject)(&mut scenario);
-        let injected = Instant::now();
-        verdicts.push(loop {
+        let mut reported = String::new();
+        let diagnosed = eventually_blocking("the correct diagnosis", timeout, || {
             let causes = scenario.diagnose(case.command);
-            let is_correct = causes.iter().all(|cause| cause.contains(case.cause));
-            if is_correct || injected.elapsed() > timeout {
-                break Verdict { case, reported: causes.join("; "), is_correct };
-            }
-            std::thread::sleep(Duration::from_millis(300));
+            reported = causes.join("; ");
+            causes.iter().all(|cause| cause.contains(case.cause)).then_some(()).ok_or("it is wrong")
         });
+        verdicts.push(Verdict { case, reported, is_correct: diagnosed.is_ok() });
         scenario.clients.clear();
     }
     verdicts
