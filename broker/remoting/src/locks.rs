@@ -341,3 +341,51 @@ impl ReleaseLocks {
         Ok(by_client)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raftmq_core::node::test_util::single_node_fixture;
+    use raftmq_proto::ids::TopicId;
+    use raftmq_state::command::Command;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn lock_is_rejected_only_for_a_user_at_its_share_of_the_state() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic =
+            wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
+        let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };
+        for command in [Command::CreateTopic(topic), Command::CreateGroup(group)] {
+            node.proposer.propose(&command).await.unwrap().into_result().unwrap();
+        }
+        let client_id = |user: &str| ClientKey::new(Some(user), "c").to_string();
+        // Ever smaller reservations in other topics use up the share of one user.
+        let greedy = client_id("greedy");
+        let mut ids = GroupTopic::new(node.group_id("g").unwrap(), TopicId(100));
+        for exponent in (0..24).rev() {
+            while node.reserve_client_records(&greedy, ids, 1 << exponent).is_ok() {
+                ids.topic = TopicId(ids.topic.get() + 1);
+            }
+        }
+
+        let context = RequestContext::for_test(&node);
+        for (user, is_locked) in [("greedy", false), ("other", true)] {
+            let lock = LockQueues {
+                group: "g".to_owned(),
+                client_id: client_id(user),
+                connection: LockConnection {
+                    node_id: 1,
+                    broker_index: None,
+                    id: ConnectionId(1),
+                    request_number: 1,
+                },
+                queues: vec![("t".to_owned(), QueueId(0))],
+                release: false,
+            };
+            assert_eq!(lock.handle(&node, &context).await.unwrap(), [is_locked], "{user}");
+        }
+        raft.shutdown().await;
+    }
+}

@@ -302,3 +302,34 @@ async fn topics_and_groups_keep_their_creation_settings() {
     let listed = admin.list_transactions(none).await.unwrap().into_inner();
     assert_eq!((listed.total_count, listed.transactions.len()), (0, 0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_cannot_change_an_immutable_setting() {
+    let cluster = start_with_one_queue().await;
+    let mut admin = cluster.admin(0).await;
+    for settings in [
+        wire::TopicSettings { message_types: vec![MessageType::Lite.into()], ..Default::default() },
+        wire::TopicSettings { compacted: Some(true), ..Default::default() },
+    ] {
+        let update = wire::UpdateTopicRequest {
+            name: "t".into(),
+            settings: Some(settings),
+            ..Default::default()
+        };
+        let error = admin.update_topic(update).await.unwrap_err();
+        assert_eq!(error.code(), Grpc::FailedPrecondition, "{error}");
+        assert!(error.message().contains("cannot be changed"), "{error}");
+    }
+    let update = |settings| wire::UpdateGroupRequest { name: "g".into(), settings: Some(settings) };
+    for settings in [
+        wire::GroupSettings { fifo: Some(true), ..Default::default() },
+        wire::GroupSettings { lite_exclusive: Some(true), ..Default::default() },
+    ] {
+        let error = admin.update_group(update(settings)).await.unwrap_err();
+        assert_eq!(error.code(), Grpc::FailedPrecondition, "{error}");
+        assert!(error.message().contains("cannot be changed"), "{error}");
+    }
+    // An update may repeat the current value.
+    let unchanged = wire::GroupSettings { fifo: Some(false), ..Default::default() };
+    admin.update_group(update(unchanged)).await.unwrap();
+}

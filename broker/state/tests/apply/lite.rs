@@ -13,7 +13,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::{Empty, From};
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state_machine::Apply;
-use raftmq_state::command::{Command, NewMessage};
+use raftmq_state::command::{Command, NewMessage, Visibility};
 use raftmq_state::{
     Applier, ApplyError, CommandReply, EMPTY_LITE_TOPIC_TTL_MS, FIRST_LITE_QUEUE_ID, LiteView,
     Popped, command,
@@ -244,6 +244,25 @@ fn idle_lite_topic_expires_with_its_messages_and_cursors() {
     assert_eq!(lite.iter().map(|view| &*view.name).collect::<Vec<_>>(), ["b", "a"]);
     assert_eq!(lite[1].queue.max, QueueOffset(0), "the recreated lite topic must be empty");
     assert!(consumer_state(&replica).due.is_empty());
+}
+
+#[test]
+fn commit_to_an_expired_lite_topic_is_rejected_and_keeps_the_timer() {
+    let mut replica = lite_replica(false);
+    setup::apply_one(&mut replica, 2, create(&["a"]));
+    let half = NewMessage {
+        queue_id: queue_id(&replica, "a"),
+        visibility: Visibility::OnCommit(5_000),
+        ..commands::message("x")
+    };
+    setup::expect_sent(setup::apply_one(&mut replica, 3, commands::send(vec![half])));
+    assert_eq!(expire(&mut replica, 1_000, "a"), 1);
+
+    let commit = commands::end_transaction("x", wire::TransactionResolution::Commit);
+    let reply = setup::apply_one(&mut replica, 1_001, commit);
+    assert!(matches!(reply, CommandReply::Rejected(ApplyError::LiteTopicGone)), "{reply:?}");
+    let fired = setup::apply_one(&mut replica, 5_000, commands::fire_timers(5_000));
+    assert_eq!(setup::expect_fired(fired).checks.len(), 1, "the transaction is still checked");
 }
 
 #[test]
