@@ -1,6 +1,9 @@
 //! Tests of the remoting protocol with hand-written frames, for cases that the official clients
 //! cannot be made to produce.
 
+mod admin_tools;
+mod failover;
+mod locks;
 mod retries;
 mod transactions;
 
@@ -751,148 +754,6 @@ async fn a_send_addressed_to_another_broker_group_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn admin_tools_get_accurate_responses_about_groups() {
-    let (_cluster, mut tool) = start().await;
-    // An unknown group has no offsets. It may be in another cluster, which the tools query next.
-    let fields = [("consumerGroup", "elsewhere".into())];
-    let progress = tool.invoke(codes::GET_CONSUME_STATS, &fields, "").await;
-    assert!(progress.body.ends_with(br#""offsetTable":{}}"#), "{progress:?}");
-    let heartbeat = json!({ "clientID": "p", "producerDataSet": [{ "groupName": "senders" }] });
-    tool.invoke(codes::HEART_BEAT, &[], heartbeat.to_string()).await;
-    for (group, expected) in [("senders", codes::SUCCESS), ("", codes::SYSTEM_ERROR)] {
-        let fields = [("producerGroup", group.into())];
-        let producers = tool.invoke(codes::GET_PRODUCER_CONNECTION_LIST, &fields, "").await;
-        assert_eq!(producers.code, expected, "{producers:?}");
-    }
-    // Name servers list the group's retry topic before it has any messages, so tools query it.
-    let retries = [("topic", "%RETRY%g".into())];
-    let stats = tool.invoke(codes::GET_TOPIC_STATS_INFO, &retries, "").await;
-    let text = String::from_utf8_lossy(&stats.body);
-    assert!(text.contains(r#""maxOffset":0"#), "{text}{}", stats.remark);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn admin_tools_list_a_broadcast_group_as_a_consumer_of_its_topic() {
-    let (cluster, mut tool) = start().await;
-    // Like a broadcast consumer, this member sends a heartbeat but never commits an offset.
-    tool.heartbeat("c", "*", 1).await;
-    let groups = tool.invoke(codes::QUERY_TOPIC_CONSUME_BY_WHO, &[("topic", "t".into())], "").await;
-    assert_eq!(&groups.body[..], br#"{"groupList":["g"]}"#, "{groups:?}");
-    let describe = wire::DescribeTopicRequest { name: "t".into(), local: false };
-    let topic = cluster.admin(0).await.describe_topic(describe).await.unwrap().into_inner();
-    assert_eq!(topic.groups, ["g"]);
-    for (topic, expected) in [("t", json!("*")), ("other", json!(null))] {
-        let fields = [("group", "g".into()), ("topic", topic.into())];
-        let found = tool.invoke(codes::QUERY_SUBSCRIPTION_BY_CONSUMER, &fields, "").await;
-        let found: serde_json::Value = serde_json::from_slice(&found.body).unwrap();
-        assert_eq!(found["subscriptionData"]["subString"], expected, "{found}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn admin_tools_can_set_the_retry_policy_of_a_group() {
-    let (_cluster, mut tool) = start().await;
-    let delays = json!({ "next": [1000, 5000] });
-    let exponential = json!({ "initial": 1000, "max": 9000, "multiplier": 3 });
-    let policies = [
-        json!({ "type": "CUSTOMIZED", "customizedRetryPolicy": delays }),
-        json!({ "type": "EXPONENTIAL", "exponentialRetryPolicy": exponential }),
-    ];
-    for policy in policies {
-        // Tools send the second value when they change an unrelated setting. It must keep the
-        // policy.
-        for requested in [policy.clone(), json!({ "type": "CUSTOMIZED" })] {
-            let config = json!({ "groupName": "g", "groupRetryPolicy": requested }).to_string();
-            let changed =
-                tool.invoke(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, &[], config).await;
-            assert_eq!(changed.code, codes::SUCCESS, "{changed:?}");
-            let group = [("group", "g".into())];
-            let stored = tool.invoke(codes::GET_SUBSCRIPTION_GROUP_CONFIG, &group, "").await;
-            let stored: serde_json::Value = serde_json::from_slice(&stored.body).unwrap();
-            assert_eq!(stored["groupRetryPolicy"], policy);
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_rocketmq_dashboard_can_create_and_update_topics() {
-    let (cluster, mut tool) = start().await;
-    let message_types = vec![wire::MessageType::Normal.into(), wire::MessageType::Delay.into()];
-    let mixed = wire::CreateTopicRequest {
-        name: "mixed".into(),
-        settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
-        ..Default::default()
-    };
-    cluster.admin(0).await.create_topic(mixed).await.unwrap();
-    let stored = tool.invoke(codes::GET_TOPIC_CONFIG, &[("topic", "mixed".into())], "").await;
-    let stored: serde_json::Value = serde_json::from_slice(&stored.body).unwrap();
-    let kind = stored["attributes"]["message.type"].as_str().unwrap();
-    for (topic, kind) in [("new", "NORMAL"), ("mixed", kind)] {
-        let fields = [
-            ("topic", topic.into()),
-            ("perm", "7".into()),
-            ("writeQueueNums", "8".into()),
-            ("attributes", format!("+message.type={kind}")),
-        ];
-        let changed = tool.invoke(codes::UPDATE_AND_CREATE_TOPIC, &fields, "").await;
-        assert_eq!(changed.code, codes::SUCCESS, "{topic}: {}", changed.remark);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn responses_contain_every_field_that_admin_tools_require() {
-    let (_cluster, mut tool) = start().await;
-    tool.heartbeat("c", "a || b", 1).await;
-    let group = [("consumerGroup", "g".into())];
-    let members = tool.invoke(codes::GET_CONSUMER_CONNECTION_LIST, &group, "").await;
-    let members: serde_json::Value = serde_json::from_slice(&members.body).unwrap();
-    assert_eq!(members["subscriptionTable"]["t"]["tagsSet"], json!(["a", "b"]), "{members}");
-
-    tool.send("RMQ_SYS_TRACE_TOPIC", &[], "trace").await;
-    let topics = tool.invoke(codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER, &[], "").await;
-    assert_eq!(&topics.body[..], br#"{"topicList":["RMQ_SYS_TRACE_TOPIC"]}"#, "{topics:?}");
-
-    let runtime = tool.invoke(codes::GET_BROKER_RUNTIME_INFO, &[], "").await;
-    let runtime: serde_json::Value = serde_json::from_slice(&runtime.body).unwrap();
-    assert_eq!(runtime["table"]["brokerActive"], "true", "{runtime}");
-
-    let config = tool.invoke(codes::GET_BROKER_CONFIG, &[], "").await;
-    let config = String::from_utf8(config.body.to_vec()).unwrap();
-    for key in ["brokerRole", "filterServerNums", "maxMessageSize", "messageDelayLevel", "useTLS"] {
-        assert!(config.contains(&format!("\n{key}=")), "{key} is not in {config}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn statistics_of_all_broker_names_sum_to_the_number_of_sends() {
-    // The broker appears as three broker names, each of which reports a share of the total. This
-    // count does not divide evenly among them.
-    const SENT: u64 = 7;
-    let (_cluster, mut tool) = start().await;
-    let broker_name = |number: u64| ("bname", format!("broker-a.{}", number % 3));
-    for number in 0..SENT {
-        let fields = [broker_name(number), ("topic", "t".into()), ("queueId", "0".into())];
-        let sent = tool.invoke(codes::SEND_MESSAGE, &fields, number.to_string()).await;
-        assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
-    }
-    let mut total = 0;
-    let mut topic_total = 0;
-    let mut per_second = 0.0;
-    for number in 0..3 {
-        let runtime = tool.invoke(codes::GET_BROKER_RUNTIME_INFO, &[broker_name(number)], "").await;
-        let runtime: serde_json::Value = serde_json::from_slice(&runtime.body).unwrap();
-        total += runtime["table"]["msgPutTotalTodayNow"].as_str().unwrap().parse::<u64>().unwrap();
-        let fields =
-            [broker_name(number), ("statsName", "TOPIC_PUT_NUMS".into()), ("statsKey", "t".into())];
-        let stats = tool.invoke(codes::VIEW_BROKER_STATS_DATA, &fields, "").await;
-        let stats: serde_json::Value = serde_json::from_slice(&stats.body).unwrap();
-        topic_total += stats["statsHour"]["sum"].as_u64().unwrap();
-        per_second += stats["statsHour"]["tps"].as_f64().unwrap();
-    }
-    assert_eq!([total, topic_total, f64::round(per_second * 3600.0) as u64], [SENT; 3]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_recreated_topic_is_read_from_the_start() {
     let (cluster, mut client) = start().await;
     for number in 0..3 {
@@ -909,28 +770,6 @@ async fn a_recreated_topic_is_read_from_the_start() {
     // The offset of the old message now belongs to another message, so sending it back must fail. A
     // real client then sends its own copy to the retry topic.
     assert_ne!(client.send_back(&records[0]).await, codes::SUCCESS);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_the_lock_holder_among_members_commits_a_locked_queue() {
-    let (cluster, mut tool) = start().await;
-    for body in ["a", "b", "c"] {
-        tool.send("t", &[], body).await;
-    }
-    let mut former_owner = Client::new(&cluster).await;
-    let mut owner = Client::new(&cluster).await;
-    former_owner.heartbeat("before", "*", 1).await;
-    owner.heartbeat("now", "*", 1).await;
-    let queue = json!({ "topic": "t", "brokerName": "broker-a.0", "queueId": 0 });
-    let lock = json!({ "consumerGroup": "g", "clientId": "now", "mqSet": [queue] }).to_string();
-    assert_eq!(owner.lock(&lock).await.code, codes::SUCCESS);
-    assert_eq!(owner.commit(2).await, "2");
-    assert_eq!(former_owner.commit(1).await, "2", "a late commit rewound the group");
-    assert_eq!(tool.commit(1).await, "1");
-    // Java clients before 5.0 pull from offset -1 if they failed to query the committed offset.
-    // Such a pull must start at the committed offset.
-    let (response, records) = owner.pull("t", -1, FLAG_SUBSCRIPTION).await;
-    assert_eq!(records.first().map(|record| record.queue_offset), Some(1), "{response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -958,154 +797,6 @@ async fn a_late_commit_of_a_departed_member_does_not_rewind_the_group() {
     assert_eq!(tool.commit(1).await, "1");
     remaining.invoke(codes::UNREGISTER_CLIENT, &leave("stays"), "").await;
     assert_eq!(remaining.commit(0).await, "0", "the last member must be able to rewind its group");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_queue_lock_survives_a_leader_change() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    cluster.wait_for_convergence().await;
-    let leader = cluster.leader().await;
-    let mut client = Client(TcpStream::connect(cluster.address((leader + 1) % 3)).await.unwrap());
-    let mut gets_lock = async |id: &str| client.gets_lock("g", id, 0).await;
-    let since = Instant::now();
-    assert!(gets_lock("a").await);
-    cluster.stop_node(leader).await;
-    let granted = [gets_lock("b").await, gets_lock("a").await];
-    assert!(
-        granted == [false, true] || since.elapsed() > CLIENT_LOCK_TTL,
-        "lock results for b and a: {granted:?}"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn locks_are_released_early_only_if_their_holder_disconnects_and_stays_away() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    let leader = cluster.leader().await;
-    let kept = wire::CreateGroupRequest {
-        name: "kept".into(),
-        settings: Some(wire::GroupSettings { keep_locks: Some(true), ..Default::default() }),
-        ..Default::default()
-    };
-    cluster.admin(leader).await.create_group(kept).await.unwrap();
-    cluster.wait_for_convergence().await;
-    let node = (leader + 1) % 3;
-    let stopped_node = (leader + 2) % 3;
-    let since = Instant::now();
-    // Each holder has a consumer group, a client ID, a queue and a node.
-    let holders = [
-        ("g", "node-stopped", 2, stopped_node),
-        ("g", "reconnected", 0, node),
-        ("kept", "killed", 0, node),
-        ("g", "killed", 1, node),
-    ];
-    let mut connections = Vec::new();
-    for (group, id, queue_id, node) in holders {
-        let mut holder = Client::connect(&cluster, node).await;
-        assert!(holder.gets_lock(group, id, queue_id).await);
-        connections.push(holder);
-    }
-    cluster.stop_node(stopped_node).await;
-    // A pull contains no client ID, and the client's next request may be many seconds away.
-    let mut reconnected = Client::connect(&cluster, leader).await;
-    reconnected.pull("t", 0, FLAG_SUBSCRIPTION).await;
-    for holder in connections.drain(1..) {
-        holder.close().await;
-    }
-    let mut successor = Client::connect(&cluster, node).await;
-    wait_for("the lock is released", async || successor.gets_lock("g", "successor", 1).await).await;
-    for (group, id, queue_id, _) in &holders[..3] {
-        assert!(!successor.gets_lock(group, "successor", *queue_id).await, "{id} of {group}");
-    }
-    assert!(since.elapsed() < CLIENT_LOCK_TTL, "the lock was not released before it expired");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn two_processes_with_one_client_id_get_one_lock_and_are_reported() {
-    let cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    cluster.wait_for_convergence().await;
-    let leader = cluster.leader().await;
-    let follower = (leader + 1) % 3;
-    // A single process keeps its lock when it reconnects.
-    let mut closed = Client::connect(&cluster, follower).await;
-    assert!(closed.gets_lock("g", "id", 0).await);
-    closed.close().await;
-    let mut holder = Client::connect(&cluster, follower).await;
-    assert!(holder.gets_lock("g", "id", 0).await);
-
-    let mut second = Client::connect(&cluster, follower).await;
-    assert!(!second.gets_lock("g", "id", 0).await && holder.gets_lock("g", "id", 0).await);
-    holder.heartbeat("id", "*", 1).await;
-    second.heartbeat("id", "*", 1).await;
-    holder.wait_for_members(&["id"]).await;
-    let mut admin = cluster.admin(leader).await;
-    let addresses = [&holder, &second].map(|client| client.0.local_addr().unwrap().to_string());
-    // The leader omits the clients of a node that responds slowly.
-    cluster::wait_for("both listings report the two processes", async || {
-        let describe = wire::DescribeGroupRequest { name: "g".into(), ..Default::default() };
-        let clients = admin.describe_group(describe).await.unwrap().into_inner().clients;
-        let listed = admin.list_groups(wire::ListGroupsRequest::default()).await.unwrap();
-        let shared = listed.into_inner().shared_client_ids;
-        clients.first().is_some_and(|client| client.process_addresses == addresses)
-            && shared.first().is_some_and(|id| id.process_addresses == addresses)
-    })
-    .await;
-
-    // The holder may only have lost its connection, and still be consuming.
-    holder.close().await;
-    assert!(!second.gets_lock("g", "id", 0).await);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lock_moves_to_another_node_only_for_a_consumer_with_the_same_start_time() {
-    /// Connects a consumer that reports `start_ms`, and returns its connection for other requests.
-    async fn consumer(cluster: &Cluster, node: usize, start_ms: u64) -> Client {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = Client(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
-        let (mut requests, mut responses) = listener.accept().await.unwrap().0.into_split();
-        let (mut reader, writer) = Client::connect(cluster, node).await.0.into_split();
-        let writer = std::sync::Arc::new(tokio::sync::Mutex::new(writer));
-        let request_writer = writer.clone();
-        tokio::spawn(async move {
-            while let Ok(Some(frame)) = read_frame(&mut requests, |_| true).await {
-                request_writer.lock().await.write_all(&frame.encode()).await.unwrap();
-            }
-        });
-        tokio::spawn(async move {
-            while let Ok(Some(frame)) = read_frame(&mut reader, |_| true).await {
-                if frame.is_response() {
-                    responses.write_all(&frame.encode()).await.unwrap();
-                } else if frame.code == codes::GET_CONSUMER_RUNNING_INFO {
-                    let properties =
-                        json!({ "PROP_CONSUMER_START_TIMESTAMP": start_ms.to_string() });
-                    let body = json!({ "properties": properties }).to_string();
-                    let response = frame.response(codes::SUCCESS).with_body(body);
-                    writer.lock().await.write_all(&response.encode()).await.unwrap();
-                }
-            }
-        });
-        client
-    }
-
-    let cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    cluster.wait_for_convergence().await;
-    let mut old_route = consumer(&cluster, 0, 1).await;
-    let mut new_route = consumer(&cluster, 1, 1).await;
-    let mut second_process = consumer(&cluster, 2, 2).await;
-    let since = Instant::now();
-    assert!(old_route.gets_lock("g", "id", 0).await);
-    // A process that does not respond gets no lock, and does not keep the holder from moving.
-    let mut silent = Client::connect(&cluster, 2).await;
-    assert!(!silent.gets_lock("g", "id", 0).await);
-    while !new_route.gets_lock("g", "id", 0).await {}
-    assert!(since.elapsed() < CLIENT_LOCK_TTL, "the lock did not move before it expired");
-    // A holder that does not respond keeps its lock.
-    assert!(silent.gets_lock("g", "id", 1).await && !new_route.gets_lock("g", "id", 1).await);
-    assert!(!second_process.gets_lock("g", "id", 0).await);
-    assert!(new_route.gets_lock("g", "id", 0).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1145,56 +836,6 @@ async fn a_group_can_reject_broadcasting_push_consumers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_to_a_follower_survives_a_leader_failure() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    cluster.wait_for_convergence().await;
-    let leader = cluster.leader().await;
-    let mut client = Client(TcpStream::connect(cluster.address((leader + 1) % 3)).await.unwrap());
-    let send = [("topic", "t".into()), ("queueId", "0".into())];
-    let queue: [(&str, String); 3] =
-        [("topic", "t".into()), ("consumerGroup", "g".into()), ("queueId", "0".into())];
-    let commit = [&queue[..], &[("commitOffset", "1".to_owned())]].concat();
-    client.invoke_with_retry(codes::SEND_MESSAGE, &send, "before").await;
-    client.invoke_with_retry(codes::UPDATE_CONSUMER_OFFSET, &commit, "").await;
-
-    // Stop the leader without transferring leadership.
-    cluster.nodes[leader].take().unwrap().stop().await;
-    client.invoke_with_retry(codes::SEND_MESSAGE, &send, "after").await;
-    let resumes = client.invoke_with_retry(codes::QUERY_CONSUMER_OFFSET, &queue, "").await;
-    assert_eq!(resumes.field("offset"), "1", "{resumes:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_lists_the_consumers_connected_to_followers() {
-    /// A new leader lists members only after the other nodes have reported their consumers, but
-    /// does not wait for a node that has been unreachable for this long. Any later list may be
-    /// incomplete.
-    const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    cluster.wait_for_convergence().await;
-    let leader = cluster.leader().await;
-    // Connect one member to each follower, so that the next leader must learn about the other
-    // member.
-    let mut members = Vec::new();
-    for (id, node) in [("a", (leader + 1) % 3), ("b", (leader + 2) % 3)] {
-        let mut member = Client(TcpStream::connect(cluster.address(node)).await.unwrap());
-        member.heartbeat(id, "*", 1).await;
-        members.push(member);
-    }
-    let since = Instant::now();
-    // Stop the leader without transferring leadership. The next leader then needs the vote of the
-    // other follower, and so considers it reachable when its term starts.
-    cluster.nodes[leader].take().unwrap().stop().await;
-    let polls = members.iter_mut().map(|member| member.wait_for_members(&["a", "b"]));
-    for incomplete in futures::future::join_all(polls).await.into_iter().flatten() {
-        let after = incomplete.duration_since(since);
-        assert!(after > UNREACHABLE_AFTER, "a list lacked a member after {after:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn every_node_finds_a_message_by_its_offset_id() {
     let cluster = Cluster::start(3).await;
     cluster.create_topic_and_group("t", "g").await;
@@ -1212,80 +853,6 @@ async fn every_node_finds_a_message_by_its_offset_id() {
         assert_eq!(found.code, codes::SUCCESS, "node {node}: {}", found.remark);
         assert_eq!(&Record::decode_all(found.body).unwrap()[0].body[..], b"x");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lagging_follower_reports_offset_zero_for_a_new_topic() {
-    let cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    let leader = cluster.leader().await;
-    let follower = cluster.address((leader + 1) % 3);
-    let mut client = Client(TcpStream::connect(follower).await.unwrap());
-    for number in 0..10 {
-        let name = format!("new{number}");
-        let topic = wire::CreateTopicRequest { name: name.clone(), ..Default::default() };
-        cluster.admin(leader).await.create_topic(topic).await.unwrap();
-        let fields = [("topic", name), ("consumerGroup", "g".into()), ("queueId", "0".into())];
-        let response = client.invoke(codes::QUERY_CONSUMER_OFFSET, &fields, "").await;
-        assert_eq!(
-            (response.code, response.field("offset")),
-            (codes::SUCCESS, "0"),
-            "{response:?}"
-        );
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn routes_drop_a_dead_follower_and_include_it_again_after_a_restart() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    let leader = cluster.leader().await;
-    let dead = (leader + 1) % 3;
-    let follower = (leader + 2) % 3;
-    cluster.stop_node(dead).await;
-    let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
-    // Routes normally omit the leader, but now it takes the place of the dead follower.
-    client.wait_for_route(&cluster, "t", Some(dead)).await;
-    cluster.start_node(dead).await;
-    cluster.wait_until_ready().await;
-    client.wait_for_route(&cluster, "t", None).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_single_queue_topic_accepts_sends_when_its_routed_node_is_dead() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    let one = wire::CreateTopicRequest { name: "one".into(), queue_count: 1, ..Default::default() };
-    cluster.admin(cluster.leader().await).await.create_topic(one).await.unwrap();
-    cluster.wait_for_convergence().await;
-    let (route, nodes) = Client::new(&cluster).await.wait_for_route(&cluster, "one", None).await;
-    let counts = |key: &str| [0_usize, 1, 2].map(|name| route["queueDatas"][name][key].as_u64());
-    assert_eq!(counts("readQueueNums"), [Some(1), Some(0), Some(0)], "{route}");
-    assert_eq!(counts("writeQueueNums"), [Some(1); 3], "{route}");
-    let dead = nodes[0];
-    let next = nodes[1];
-    assert_ne!(dead, next, "{route}");
-    cluster.stop_node(dead).await;
-
-    // A producer with the stale route tries the next broker name.
-    let mut producer = Client(TcpStream::connect(cluster.address(next)).await.unwrap());
-    let fields = [
-        ("bname", "broker-a.1".to_owned()),
-        ("topic", "one".to_owned()),
-        ("queueId", "0".to_owned()),
-        ("properties", "UNIQ_KEY\u{1}id\u{2}".to_owned()),
-    ];
-    producer.invoke_with_retry(codes::SEND_MESSAGE, &fields, "x").await;
-
-    // A consumer reads the message from the only queue, at the node that now has the first broker
-    // name.
-    let (_, nodes) = producer.wait_for_route(&cluster, "one", Some(dead)).await;
-    let mut consumer = Client(TcpStream::connect(cluster.address(nodes[0])).await.unwrap());
-    wait_for_ok("the consumer reads the message", async || {
-        let bodies = consumer.bodies("one").await;
-        if bodies == ["x"] { Ok(()) } else { Err(bodies) }
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1316,25 +883,6 @@ async fn large_requests_do_not_block_other_clients() {
     }
     let sent = sending.await.unwrap();
     assert_eq!(sent.field("msgId").split(',').count(), 5000, "{}", sent.remark);
-}
-
-/// Each notification makes the consumer rebalance, which refreshes its route only by chance.
-#[tokio::test(flavor = "multi_thread")]
-async fn consumers_are_notified_repeatedly_when_a_broker_name_moves() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic_and_group("t", "g").await;
-    let leader = cluster.leader().await;
-    let mut member = Client(TcpStream::connect(cluster.address(leader)).await.unwrap());
-    member.wait_for_route(&cluster, "t", None).await;
-    member.heartbeat("c", "*", 1).await;
-    // The heartbeat's response may follow the first of the seven notifications about the join.
-    for _ in 0..6 {
-        member.wait_for_frame(codes::NOTIFY_CONSUMER_IDS_CHANGED).await;
-    }
-    cluster.stop_node((leader + 1) % 3).await;
-    for _ in 0..3 {
-        member.wait_for_frame(codes::NOTIFY_CONSUMER_IDS_CHANGED).await;
-    }
 }
 
 /// Returns the readable queue counts in the route of `topic`, or the error code.

@@ -1,0 +1,570 @@
+//! Tests of the receive handler.
+
+use futures::FutureExt;
+use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::raftmq::Encoding;
+
+use super::*;
+use crate::log::Record;
+use crate::node::test_util::{
+    occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
+};
+use raftmq_state::command::{NewMessage, Send};
+use raftmq_state::{CommandReply, TailIndexCache};
+
+/// Creates consumer group `g`, and topic `t` with these messages in its only queue.
+pub async fn fill(node: &Node, fifo: bool, messages: Vec<NewMessage>) {
+    node.wait_for_leadership().await;
+    let topic = wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
+    let group = wire::CreateGroup {
+        name: "g".to_owned(),
+        settings: Some(wire::GroupSettings { fifo: Some(fifo), ..Default::default() }),
+    };
+    for command in [
+        Command::CreateTopic(topic),
+        Command::CreateGroup(group),
+        Command::Send(Send { topic_id: TopicId(1), messages }),
+    ] {
+        let reply = node.proposer.propose(&command).await.unwrap();
+        assert!(!matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
+    }
+}
+
+/// Deletes topic `t` and recreates it with these messages.
+pub(crate) async fn recreate_topic(node: &Node, messages: Vec<NewMessage>) {
+    let topic = "t".to_owned();
+    let delete = wire::DeleteTopic { name: topic.clone() };
+    let create = wire::CreateTopic { name: topic, queue_count: 1, ..Default::default() };
+    for command in [
+        Command::DeleteTopic(delete),
+        Command::CreateTopic(create),
+        Command::Send(Send { topic_id: TopicId(2), messages }),
+    ] {
+        let reply = node.proposer.propose(&command).await.unwrap();
+        assert!(!matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
+    }
+}
+
+fn receive(count: usize) -> Receive {
+    Receive {
+        topic: "t".to_owned(),
+        group: "g".to_owned(),
+        filter: Filter::All,
+        count,
+        wait: Duration::ZERO,
+        invisible: Duration::from_secs(30),
+        renew: false,
+        attempt_hash: 0,
+        one_per_message_group: false,
+        message_bytes_max: None,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_message_blocks_the_rest_of_its_message_group() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let message =
+        |message_id: &'static str, message_group_hash, record: &'static [u8]| NewMessage {
+            message_group_hash,
+            message_id: message_id.into(),
+            record: record.into(),
+            ..NewMessage::default()
+        };
+    // The byte 0xff is not a valid record.
+    let messages =
+        vec![message("unreadable", 7, b"\xff"), message("next", 7, b""), message("other", 8, b"")];
+    fill(&node, true, messages).await;
+    let received = receive(32).handle(&node, &RequestContext::for_test(&node)).await.unwrap();
+    assert_eq!(
+        received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
+        [2]
+    );
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_message_does_not_block_the_rest_of_the_response() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let message = |message_id: &'static str, message: wire::Message| {
+        let record = Record::new(message).bytes().clone();
+        NewMessage { message_id: message_id.into(), record, ..NewMessage::default() }
+    };
+    let plain = |length| wire::Message { body: vec![0; length].into(), ..wire::Message::default() };
+    let body_encoding = Encoding::Zlib.into();
+    let compressed = wire::Message { body_encoding, uncompressed_bytes: 4 << 20, ..plain(9) };
+    let messages = vec![
+        message("small", plain(1)),
+        message("compressed", compressed),
+        message("large", plain(4 << 20)),
+    ];
+    fill(&node, false, messages).await;
+    for (group, message_bytes_max, expected) in
+        [("g", Some((4 << 20) - 100), vec![0]), ("unlimited", None, vec![0, 1, 2])]
+    {
+        let create = wire::CreateGroup { name: group.to_owned(), ..Default::default() };
+        node.proposer.propose(&Command::CreateGroup(create)).await.unwrap();
+        let receive = Receive { group: group.to_owned(), message_bytes_max, ..receive(32) };
+        let caller = RequestContext::for_test(&node);
+        let received = receive.handle(&node, &caller).await.unwrap();
+        let offsets: Vec<_> =
+            received.iter().map(|delivered| delivered.placed.offset.get()).collect();
+        assert_eq!(offsets, expected, "{group}");
+    }
+    raft.shutdown().await;
+}
+
+/// A retry with the same attempt id gets the same messages, without a new delivery attempt.
+#[tokio::test(flavor = "multi_thread")]
+async fn push_consumer_gets_the_messages_of_a_lost_response_again() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    fill(&node, false, vec![NewMessage { message_id: "1".into(), ..Default::default() }]).await;
+    let receive = Receive { renew: true, attempt_hash: 7, ..receive(1) };
+    for _ in 0..2 {
+        let received = receive.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
+        assert_eq!(received.iter().map(|delivered| delivered.attempt).collect::<Vec<_>>(), [1]);
+    }
+    raft.shutdown().await;
+}
+
+/// A consumer that got an empty response may retry with the same attempt id.
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_message_does_not_block_retries_with_the_same_attempt_id() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let message = |message_id: &'static str, record: &'static [u8]| NewMessage {
+        message_id: message_id.into(),
+        record: record.into(),
+        ..NewMessage::default()
+    };
+    // The byte 0xff is not a valid record.
+    let messages = vec![message("unreadable", b"\xff"), message("other", b"")];
+    fill(&node, true, messages).await;
+    let wait = Duration::from_secs(9);
+    let receive = Receive { attempt_hash: 7, wait, ..receive(1) };
+    let received = receive.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
+    assert_eq!(
+        received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
+        [1]
+    );
+    raft.shutdown().await;
+}
+
+fn send(message_id: u64) -> Command {
+    let message = NewMessage { message_id: message_id.to_string().into(), ..Default::default() };
+    Command::Send(Send { topic_id: TopicId(1), messages: vec![message] })
+}
+
+/// Sends a message once `count` requests are registered for an early pop. Returns the log index
+/// of its entry.
+async fn send_to_waiting(node: &Node, count: usize, message_id: u64) -> u64 {
+    while node.dispatchers.early_pops.count() < count {
+        tokio::task::yield_now().await;
+    }
+    node.proposer.propose(&send(message_id)).await.unwrap();
+    let end = node.state.read().topics[&TopicId(1)].queues[0].max;
+    let entry = node.index_entry(TopicId(1), QueueId(0), end.saturating_sub(1)).await;
+    entry.unwrap().log_index.get()
+}
+
+/// Returns the offset of each message and the log index of its pop.
+fn pops(received: Result<Vec<Delivered>, HandleError>) -> Vec<(u64, u64)> {
+    let received = received.unwrap();
+    let receipts = received.iter().map(|one| handle::decode(&one.receipt_handle).unwrap());
+    receipts.map(|receipt| (receipt.offset, receipt.nonce / command::COMMANDS_MAX as u64)).collect()
+}
+
+/// Creates topic `t` with the message 0, which the consumer groups `g` and `h` then receive.
+/// Returns a long-polling request for each group.
+async fn catch_up(node: &Node) -> [Receive; 2] {
+    fill(node, false, vec![NewMessage { message_id: "0".into(), ..Default::default() }]).await;
+    let group = wire::CreateGroup { name: "h".to_owned(), ..Default::default() };
+    node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
+    let wait = Duration::from_secs(60);
+    let invisible = Duration::from_secs(600);
+    let receives =
+        ["g", "h"].map(|group| Receive { group: group.to_owned(), wait, invisible, ..receive(32) });
+    for receive in &receives {
+        assert_eq!(pops(receive.handle(node, &RequestContext::for_test(node)).await).len(), 1);
+    }
+    receives
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_for_waiting_consumers_takes_one_log_entry() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let [one, other] = catch_up(&node).await;
+    let mut indexes = Vec::new();
+    for offset in 1..=20 {
+        let caller = RequestContext::for_test(&node);
+        let (first, second, index) = tokio::join!(
+            one.handle(&node, &caller),
+            other.handle(&node, &caller),
+            send_to_waiting(&node, 2, offset),
+        );
+        assert_eq!([pops(first), pops(second)], [[(offset, index)]; 2]);
+        indexes.push(index);
+    }
+    // Raft may add a few entries of its own, such as a membership change.
+    assert!(indexes[19] - indexes[0] < 24, "{indexes:?}");
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_receive_continues_after_a_duplicate_send() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let [receive, _] = catch_up(&node).await;
+    let caller = RequestContext::for_test(&node);
+    let sends = async {
+        send_to_waiting(&node, 1, 0).await;
+        send_to_waiting(&node, 1, 1).await
+    };
+    let (received, index) = tokio::join!(receive.handle(&node, &caller), sends);
+    assert_eq!(pops(received), [(1, index)]);
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_long_poll_takes_no_message() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let [receive, _] = catch_up(&node).await;
+    let caller = RequestContext::for_test(&node);
+    let registered = async {
+        while node.dispatchers.early_pops.count() == 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        received = receive.handle(&node, &caller) => panic!("ended early: {received:?}"),
+        () = registered => (),
+    }
+    let index = send_to_waiting(&node, 0, 1).await;
+    let popped = pops(receive.handle(&node, &caller).await);
+    assert!(matches!(popped[..], [(1, pop_index)] if pop_index > index), "{popped:?}");
+    raft.shutdown().await;
+}
+
+/// Blocks all threads that read from disk until the returned guard is dropped.
+fn block_reads(node: &Node) -> impl Sized {
+    let (release, waiting) = std::sync::mpsc::channel::<()>();
+    let waiting = Arc::new(std::sync::Mutex::new(waiting));
+    let mut reads: Vec<_> = (0..100)
+        .map(|_| {
+            let waiting = waiting.clone();
+            Box::pin(node.raft.query_state(move |_| waiting.lock().unwrap().recv().is_ok()))
+        })
+        .collect();
+    assert!(reads.iter_mut().all(|read| read.as_mut().now_or_never().is_none()));
+    (release, reads)
+}
+
+/// If the pop of a cancelled receive never completed, later receives of the FIFO group would
+/// wait for it forever.
+#[tokio::test(flavor = "multi_thread")]
+async fn pop_completes_after_its_receive_is_cancelled() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let message = |message_group_hash: u64| NewMessage {
+        message_group_hash,
+        message_id: message_group_hash.to_string().into(),
+        ..NewMessage::default()
+    };
+    fill(&node, true, (1..4).map(message).collect()).await;
+    let receive = receive(1);
+    let caller = RequestContext::for_test(&node);
+    // The first receive also registers the subscription.
+    assert_eq!(receive.handle(&node, &caller).await.unwrap().len(), 1);
+    // Block the replica thread, so that the pop cannot complete before the cancellation.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (blocking, blocked) = tokio::sync::oneshot::channel();
+    node.raft.spawn_on_replica_thread(async move {
+        blocking.send(()).unwrap();
+        released.recv().unwrap_err();
+    });
+    blocked.await.unwrap();
+    assert!(receive.handle(&node, &caller).now_or_never().is_none());
+    drop(release);
+    // This command is applied after the cancelled pop.
+    let group = wire::CreateGroup { name: "other".to_owned(), ..Default::default() };
+    node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
+    let receive = Receive { wait: Duration::from_secs(9), ..receive };
+    let received = receive.handle(&node, &caller).await.unwrap();
+    assert_eq!(
+        received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
+        [2]
+    );
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn receive_fails_as_unavailable_when_the_read_times_out() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    // The record is too large to be cached in memory.
+    let record = vec![0; 32 << 20].into();
+    fill(&node, false, vec![NewMessage { record, ..NewMessage::default() }]).await;
+    let reads = block_reads(&node);
+    let group = wire::CreateGroup { name: "other".to_owned(), ..Default::default() };
+    node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
+    let invisible = Duration::from_millis(100);
+    let short = Receive { group: "other".to_owned(), invisible, ..receive(1) };
+    for (receive, remaining) in [(receive(1), 0), (short, 60)] {
+        let deadline = Instant::now() + Duration::from_secs(remaining);
+        let caller = RequestContext { deadline, ..RequestContext::for_test(&node) };
+        let received = receive.handle(&node, &caller);
+        let received = tokio::time::timeout(Duration::from_secs(30), received).await;
+        let received = received.expect("the read must time out before the message is visible");
+        let is_rejected =
+            matches!(received, Err(HandleError::Rejected(RequestError::Unavailable(_))));
+        assert!(is_rejected, "{received:?}");
+    }
+    drop(reads);
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_poll_that_ends_during_a_disk_read_returns_empty() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    // The record is too large to be cached in memory.
+    let record = vec![0; 32 << 20].into();
+    fill(&node, false, vec![NewMessage { record, ..NewMessage::default() }]).await;
+    let reads = block_reads(&node);
+    let receive = Receive { wait: Duration::from_secs(20), ..receive(1) };
+    let deadline = Instant::now() + crate::consume::RESPONSE_MARGIN;
+    let caller = RequestContext { deadline, ..RequestContext::for_test(&node) };
+    assert!(receive.handle(&node, &caller).await.unwrap().is_empty());
+    drop(reads);
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sql_filter_is_not_blocked_by_reads_for_another_topic() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    // The record is too large to be cached in memory.
+    let record = vec![0; 32 << 20].into();
+    fill(&node, false, vec![NewMessage { record, ..NewMessage::default() }]).await;
+    let topic = wire::CreateTopic { name: "u".to_owned(), queue_count: 1, ..Default::default() };
+    let properties = [("a".to_owned(), "1".to_owned())].into();
+    let matching = Record::new(wire::Message { properties, ..Default::default() });
+    let matching = NewMessage { record: matching.bytes().clone(), ..NewMessage::default() };
+    let send = Send { topic_id: TopicId(2), messages: vec![matching] };
+    for command in [Command::CreateTopic(topic), Command::Send(send)] {
+        node.proposer.propose(&command).await.unwrap();
+    }
+    let reads = block_reads(&node);
+    let filter = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
+    let slow = Receive { filter, ..receive(1) };
+    let quick = Receive { topic: "u".to_owned(), filter: slow.filter.clone(), ..receive(1) };
+    let callers = ["slow", "quick"].map(|client_id| RequestContext {
+        response_permit: node.memory.response_permit(client_id, ""),
+        ..RequestContext::for_test(&node)
+    });
+    let mut reading = Box::pin(slow.handle(&node, &callers[0]));
+    let begun = async {
+        while node.memory.response_bytes() == 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        received = &mut reading => panic!("completed although reads are blocked: {received:?}"),
+        () = begun => (),
+    }
+    let received = quick.handle(&node, &callers[1]);
+    let received = tokio::time::timeout(Duration::from_secs(30), received).await;
+    assert_eq!(received.expect("the receive must not wait for the disk").unwrap().len(), 1);
+    drop((reading, reads));
+    raft.shutdown().await;
+}
+
+/// The evaluation keeps running after the cancellation. If it released its permit, a consumer
+/// that keeps cancelling receives could occupy every CPU core.
+#[test]
+fn filter_evaluation_keeps_its_permit_after_the_receive_is_cancelled() {
+    with_one_blocking_thread(async {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node, false, vec![NewMessage::default()]).await;
+        let busy = occupy_blocking_thread();
+        let filter = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
+        let receive = Receive { filter, ..receive(1) };
+        let caller = RequestContext::for_test(&node);
+        let dispatcher = node.dispatchers.get_or_create(
+            node.wait_for_leadership().await,
+            GroupTopic::new(GroupId(1), TopicId(1)),
+        );
+        let evaluating = async {
+            while dispatcher.filter_permit.available_permits() > 0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            received = receive.handle(&node, &caller) => panic!("ended early: {received:?}"),
+            () = evaluating => (),
+        }
+        assert_eq!(dispatcher.filter_permit.available_permits(), 0);
+        busy.release().await;
+        raft.shutdown().await;
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn filter_results_are_discarded_when_the_topic_is_recreated() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    fill(&node, false, vec![NewMessage::default()]).await;
+    let filter = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
+    let receive = Receive { filter, wait: Duration::from_secs(5), ..receive(1) };
+    let caller = RequestContext::for_test(&node);
+    let mut receiving = Box::pin(receive.handle(&node, &caller));
+    let cursor = || {
+        Some(
+            node.state
+                .read()
+                .consumer_states
+                .get(&GroupTopic::new(GroupId(1), TopicId(1)))?
+                .cursor(QueueId(0))?
+                .next_offset,
+        )
+    };
+    let passed = async {
+        while cursor() != Some(QueueOffset(1)) {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        received = &mut receiving => panic!("the first message must not match: {received:?}"),
+        () = passed => (),
+    }
+
+    let properties = [("a".to_owned(), "1".to_owned())].into();
+    let matching = Record::new(wire::Message { properties, ..Default::default() });
+    let matching = NewMessage { record: matching.bytes().clone(), ..NewMessage::default() };
+    recreate_topic(&node, vec![matching]).await;
+    node.dispatchers.wake_dispatcher(GroupTopic::new(GroupId(1), TopicId(1)));
+    assert_eq!(receiving.await.unwrap().len(), 1);
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_starting_at_latest_consumes_all_of_a_newer_topic() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    node.wait_for_leadership().await;
+    let start = Some(wire::Start { kind: wire::start::Kind::Latest.into(), timestamp_ms: 0 });
+    let group = wire::CreateGroup {
+        name: "last".to_owned(),
+        settings: Some(wire::GroupSettings { start, ..Default::default() }),
+    };
+    node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
+    fill(&node, false, vec![NewMessage { message_id: "1".into(), ..Default::default() }]).await;
+    let receive = Receive { group: "last".to_owned(), ..receive(32) };
+    let received = receive.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
+    assert_eq!(received.len(), 1);
+    raft.shutdown().await;
+}
+
+/// Creates the parent topic `lite` (id 2), subscribes clients `c` and `d` to its lite topic 9,
+/// and returns the dispatcher.
+async fn subscribe_two(node: &Node) -> Arc<Dispatcher> {
+    fill(node, false, vec![NewMessage::default()]).await;
+    let name = "lite".to_owned();
+    let message_types = vec![wire::MessageType::Lite.into()];
+    let topic = wire::CreateTopic {
+        name,
+        settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+        ..Default::default()
+    };
+    node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+    {
+        // Change the state directly, because a command would wake the subscribers.
+        let consumptions = &mut node.state.write().consumer_states;
+        consumptions.get_or_insert(GroupTopic::new(GroupId(1), TopicId(2)));
+        for client_id in ["c", "d"] {
+            consumptions.subscribe_lite(
+                GroupTopic::new(GroupId(1), TopicId(2)),
+                client_id,
+                QueueId(9),
+            );
+        }
+    }
+    node.dispatchers
+        .get_or_create(node.wait_for_leadership().await, GroupTopic::new(GroupId(1), TopicId(2)))
+}
+
+/// Returns the notifiers of clients `c` and `d`.
+fn register_two(selector: &Selector) -> [Arc<Notify>; 2] {
+    ["c", "d"].map(|client_id| selector.register(client_id, &Filter::All.subscription()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_over_its_memory_budget_forwards_lite_wakeups() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let dispatcher = subscribe_two(&node).await;
+    let selector = dispatcher.selector(true);
+    let notifiers = register_two(&selector);
+    let _waiting = notifiers.each_ref().map(Arc::downgrade);
+    node.dispatchers.wake_lite(&node.state, &[TopicQueue::new(TopicId(2), QueueId(9))]);
+
+    let receive = Receive { topic: "lite".to_owned(), ..receive(1) };
+    let caller = RequestContext::for_test(&node);
+    caller.response_permit.resize(32 << 20);
+    let target = receive.resolve_target(&node, &caller, &Filter::All.subscription()).unwrap();
+    let attempt = PopAttempt {
+        node: &node,
+        caller: &caller,
+        receive: &receive,
+        target: &target,
+        dispatcher: &dispatcher,
+        selector: &selector,
+    };
+    assert!(attempt.try_pop(1, &mut FilterResults::default()).await.unwrap().is_empty());
+    assert!(notifiers[1].notified().now_or_never().is_some());
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_receive_forwards_lite_wakeups() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let dispatcher = subscribe_two(&node).await;
+    let [going, staying] = register_two(&dispatcher.selector(true));
+    let _waiting = Arc::downgrade(&staying);
+    let wait = Duration::from_secs(5);
+    let receive = Receive { topic: "lite".to_owned(), wait, ..receive(1) };
+    let caller = RequestContext::for_test(&node);
+    let mut receiving = Box::pin(receive.handle(&node, &caller));
+    let waits = async {
+        while Arc::weak_count(&going) == 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        received = &mut receiving => panic!("there is no message: {received:?}"),
+        () = waits => (),
+    }
+    node.dispatchers.wake_lite(&node.state, &[TopicQueue::new(TopicId(2), QueueId(9))]);
+    assert!(staying.notified().now_or_never().is_none(), "only one subscriber is woken");
+    drop(receiving);
+    assert!(staying.notified().now_or_never().is_some());
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_receives_share_read_ahead_index_entries() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    let message =
+        |id: u64| NewMessage { message_id: id.to_string().into(), ..NewMessage::default() };
+    fill(&node, false, (0..14).map(message).collect()).await;
+    // Empty the in-memory index, as after a restart.
+    node.state.write().index_cache = TailIndexCache::default();
+    let receive = receive(1);
+    let caller = RequestContext::for_test(&node);
+    let dispatcher = node
+        .dispatchers
+        .get_or_create(node.wait_for_leadership().await, GroupTopic::new(GroupId(1), TopicId(1)));
+    for offset in 0..14 {
+        // Three reads fetch 2, 4 and 8 index entries. The test then holds the permit for index
+        // reads, so a receive that needed a fourth read would time out.
+        let _permit = (offset > 6).then(|| dispatcher.index_read_permit.try_acquire().unwrap());
+        let received = receive.handle(&node, &caller);
+        let received = tokio::time::timeout(Duration::from_secs(30), received).await;
+        let received = received.expect("the receive must use the read-ahead").unwrap();
+        assert_eq!(
+            received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
+            [offset]
+        );
+    }
+    raft.shutdown().await;
+}

@@ -1,0 +1,149 @@
+//! Tests of the requests of RocketMQ's admin tools.
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::remoting::codes;
+use serde_json::json;
+
+use super::start;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_tools_get_accurate_responses_about_groups() {
+    let (_cluster, mut tool) = start().await;
+    // An unknown group has no offsets. It may be in another cluster, which the tools query next.
+    let fields = [("consumerGroup", "elsewhere".into())];
+    let progress = tool.invoke(codes::GET_CONSUME_STATS, &fields, "").await;
+    assert!(progress.body.ends_with(br#""offsetTable":{}}"#), "{progress:?}");
+    let heartbeat = json!({ "clientID": "p", "producerDataSet": [{ "groupName": "senders" }] });
+    tool.invoke(codes::HEART_BEAT, &[], heartbeat.to_string()).await;
+    for (group, expected) in [("senders", codes::SUCCESS), ("", codes::SYSTEM_ERROR)] {
+        let fields = [("producerGroup", group.into())];
+        let producers = tool.invoke(codes::GET_PRODUCER_CONNECTION_LIST, &fields, "").await;
+        assert_eq!(producers.code, expected, "{producers:?}");
+    }
+    // Name servers list the group's retry topic before it has any messages, so tools query it.
+    let retries = [("topic", "%RETRY%g".into())];
+    let stats = tool.invoke(codes::GET_TOPIC_STATS_INFO, &retries, "").await;
+    let text = String::from_utf8_lossy(&stats.body);
+    assert!(text.contains(r#""maxOffset":0"#), "{text}{}", stats.remark);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_tools_list_a_broadcast_group_as_a_consumer_of_its_topic() {
+    let (cluster, mut tool) = start().await;
+    // Like a broadcast consumer, this member sends a heartbeat but never commits an offset.
+    tool.heartbeat("c", "*", 1).await;
+    let groups = tool.invoke(codes::QUERY_TOPIC_CONSUME_BY_WHO, &[("topic", "t".into())], "").await;
+    assert_eq!(&groups.body[..], br#"{"groupList":["g"]}"#, "{groups:?}");
+    let describe = wire::DescribeTopicRequest { name: "t".into(), local: false };
+    let topic = cluster.admin(0).await.describe_topic(describe).await.unwrap().into_inner();
+    assert_eq!(topic.groups, ["g"]);
+    for (topic, expected) in [("t", json!("*")), ("other", json!(null))] {
+        let fields = [("group", "g".into()), ("topic", topic.into())];
+        let found = tool.invoke(codes::QUERY_SUBSCRIPTION_BY_CONSUMER, &fields, "").await;
+        let found: serde_json::Value = serde_json::from_slice(&found.body).unwrap();
+        assert_eq!(found["subscriptionData"]["subString"], expected, "{found}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_tools_can_set_the_retry_policy_of_a_group() {
+    let (_cluster, mut tool) = start().await;
+    let delays = json!({ "next": [1000, 5000] });
+    let exponential = json!({ "initial": 1000, "max": 9000, "multiplier": 3 });
+    let policies = [
+        json!({ "type": "CUSTOMIZED", "customizedRetryPolicy": delays }),
+        json!({ "type": "EXPONENTIAL", "exponentialRetryPolicy": exponential }),
+    ];
+    for policy in policies {
+        // Tools send the second value when they change an unrelated setting. It must keep the
+        // policy.
+        for requested in [policy.clone(), json!({ "type": "CUSTOMIZED" })] {
+            let config = json!({ "groupName": "g", "groupRetryPolicy": requested }).to_string();
+            let changed =
+                tool.invoke(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, &[], config).await;
+            assert_eq!(changed.code, codes::SUCCESS, "{changed:?}");
+            let group = [("group", "g".into())];
+            let stored = tool.invoke(codes::GET_SUBSCRIPTION_GROUP_CONFIG, &group, "").await;
+            let stored: serde_json::Value = serde_json::from_slice(&stored.body).unwrap();
+            assert_eq!(stored["groupRetryPolicy"], policy);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rocketmq_dashboard_can_create_and_update_topics() {
+    let (cluster, mut tool) = start().await;
+    let message_types = vec![wire::MessageType::Normal.into(), wire::MessageType::Delay.into()];
+    let mixed = wire::CreateTopicRequest {
+        name: "mixed".into(),
+        settings: Some(wire::TopicSettings { message_types, ..Default::default() }),
+        ..Default::default()
+    };
+    cluster.admin(0).await.create_topic(mixed).await.unwrap();
+    let stored = tool.invoke(codes::GET_TOPIC_CONFIG, &[("topic", "mixed".into())], "").await;
+    let stored: serde_json::Value = serde_json::from_slice(&stored.body).unwrap();
+    let kind = stored["attributes"]["message.type"].as_str().unwrap();
+    for (topic, kind) in [("new", "NORMAL"), ("mixed", kind)] {
+        let fields = [
+            ("topic", topic.into()),
+            ("perm", "7".into()),
+            ("writeQueueNums", "8".into()),
+            ("attributes", format!("+message.type={kind}")),
+        ];
+        let changed = tool.invoke(codes::UPDATE_AND_CREATE_TOPIC, &fields, "").await;
+        assert_eq!(changed.code, codes::SUCCESS, "{topic}: {}", changed.remark);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_contain_every_field_that_admin_tools_require() {
+    let (_cluster, mut tool) = start().await;
+    tool.heartbeat("c", "a || b", 1).await;
+    let group = [("consumerGroup", "g".into())];
+    let members = tool.invoke(codes::GET_CONSUMER_CONNECTION_LIST, &group, "").await;
+    let members: serde_json::Value = serde_json::from_slice(&members.body).unwrap();
+    assert_eq!(members["subscriptionTable"]["t"]["tagsSet"], json!(["a", "b"]), "{members}");
+
+    tool.send("RMQ_SYS_TRACE_TOPIC", &[], "trace").await;
+    let topics = tool.invoke(codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER, &[], "").await;
+    assert_eq!(&topics.body[..], br#"{"topicList":["RMQ_SYS_TRACE_TOPIC"]}"#, "{topics:?}");
+
+    let runtime = tool.invoke(codes::GET_BROKER_RUNTIME_INFO, &[], "").await;
+    let runtime: serde_json::Value = serde_json::from_slice(&runtime.body).unwrap();
+    assert_eq!(runtime["table"]["brokerActive"], "true", "{runtime}");
+
+    let config = tool.invoke(codes::GET_BROKER_CONFIG, &[], "").await;
+    let config = String::from_utf8(config.body.to_vec()).unwrap();
+    for key in ["brokerRole", "filterServerNums", "maxMessageSize", "messageDelayLevel", "useTLS"] {
+        assert!(config.contains(&format!("\n{key}=")), "{key} is not in {config}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statistics_of_all_broker_names_sum_to_the_number_of_sends() {
+    // The broker appears as three broker names, each of which reports a share of the total. This
+    // count does not divide evenly among them.
+    const SENT: u64 = 7;
+    let (_cluster, mut tool) = start().await;
+    let broker_name = |number: u64| ("bname", format!("broker-a.{}", number % 3));
+    for number in 0..SENT {
+        let fields = [broker_name(number), ("topic", "t".into()), ("queueId", "0".into())];
+        let sent = tool.invoke(codes::SEND_MESSAGE, &fields, number.to_string()).await;
+        assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
+    }
+    let mut total = 0;
+    let mut topic_total = 0;
+    let mut per_second = 0.0;
+    for number in 0..3 {
+        let runtime = tool.invoke(codes::GET_BROKER_RUNTIME_INFO, &[broker_name(number)], "").await;
+        let runtime: serde_json::Value = serde_json::from_slice(&runtime.body).unwrap();
+        total += runtime["table"]["msgPutTotalTodayNow"].as_str().unwrap().parse::<u64>().unwrap();
+        let fields =
+            [broker_name(number), ("statsName", "TOPIC_PUT_NUMS".into()), ("statsKey", "t".into())];
+        let stats = tool.invoke(codes::VIEW_BROKER_STATS_DATA, &fields, "").await;
+        let stats: serde_json::Value = serde_json::from_slice(&stats.body).unwrap();
+        topic_total += stats["statsHour"]["sum"].as_u64().unwrap();
+        per_second += stats["statsHour"]["tps"].as_f64().unwrap();
+    }
+    assert_eq!([total, topic_total, f64::round(per_second * 3600.0) as u64], [SENT; 3]);
+}
