@@ -73,14 +73,19 @@ pub enum Purpose {
     ForwardGeneral = 4,
     /// Forwarded requests that are large.
     ForwardLarge = 5,
-    /// Small requests of a node itself to a member of its broker group.
+    /// Requests of a node itself to a member of its broker group.
     Member = 6,
-    /// Small requests of a node itself to another broker group. Every node of the cluster may open
+    /// Requests of a node itself to another broker group. Every node of the cluster may open
     /// such a connection, so the receiver evicts it first at its connection limit.
     OtherBrokerGroup = 7,
 }
 
 impl Purpose {
+    /// Returns whether the requests come from a node itself rather than from its clients.
+    pub fn is_from_node(self) -> bool {
+        matches!(self, Self::Member | Self::OtherBrokerGroup)
+    }
+
     /// Returns the first bytes of a connection: a magic number, the protocol version, the purpose
     /// and its complement. The listener detects the protocol by the first byte.
     pub fn preamble(self) -> [u8; PREAMBLE_BYTES] {

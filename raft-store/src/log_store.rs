@@ -12,6 +12,8 @@ use bytes::Bytes;
 use futures::Stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
+use raftmq_env::task;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::commit_log::CommitLog;
 use crate::segments::{FetchError, Segments, Sources};
@@ -29,9 +31,12 @@ const APPLY_HEADERS_MAX: u64 = 4096;
 
 /// The delay after a failed read of an entry.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which a read for a follower waits for entries that the local files lack. Before it
+/// purges, Raft waits for such a read and sends no heartbeats, so the time is far below an election
+/// timeout.
+const FETCH_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The commit log as Raft's log storage.
-#[derive(Clone)]
 pub struct LogStore {
     log: CommitLog,
     incoming: Option<Incoming>,
@@ -40,13 +45,38 @@ pub struct LogStore {
     /// The index of an entry that could not be read for a follower, or `u64::MAX`. The network
     /// layer then fails that follower's stream, so that Raft can fall back to a snapshot.
     pub(crate) unreadable_index: Arc<AtomicU64>,
+    /// The lowest index that this process has appended. No proposal waits for an earlier entry.
+    first_appended_index: Arc<AtomicU64>,
+    /// The first index and the task of a fetch for a follower that has outlasted [`FETCH_WAIT_MAX`].
+    pending_fetch: Option<(u64, AbortOnDropHandle<Vec<Entry>>)>,
+}
+
+/// Each clone reads for one follower, and has its own pending fetch.
+impl Clone for LogStore {
+    fn clone(&self) -> Self {
+        Self {
+            log: self.log.clone(),
+            incoming: self.incoming.clone(),
+            segments: self.segments.clone(),
+            unreadable_index: self.unreadable_index.clone(),
+            first_appended_index: self.first_appended_index.clone(),
+            pending_fetch: None,
+        }
+    }
 }
 
 impl LogStore {
     /// Wraps `log`. `incoming` is the staging directory for snapshots from the leader, and records
     /// which local entries to keep when one is installed. Without it, none are kept.
     pub fn new(log: CommitLog, incoming: Option<Incoming>) -> Self {
-        Self { log, incoming, segments: None, unreadable_index: Arc::new(u64::MAX.into()) }
+        Self {
+            log,
+            incoming,
+            segments: None,
+            unreadable_index: Arc::new(u64::MAX.into()),
+            first_appended_index: Arc::new(u64::MAX.into()),
+            pending_fetch: None,
+        }
     }
 
     /// Makes one attempt to read entries. Returns none if `start` was purged or truncated.
@@ -74,6 +104,20 @@ impl LogStore {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 entries => return entries,
+            }
+        }
+    }
+
+    /// Fetches entries that the local files lack. Returns none after a failure, because an error
+    /// would stop the leader because of one follower.
+    async fn fetch_for_follower(self, start: u64, end: u64) -> Vec<Entry> {
+        match self.try_entries(start, end, REPLICATION_BYTES_MAX).await {
+            Ok(entries) => entries,
+            Err(error) => {
+                tracing::error!(index = start, %error, "failed to read a log entry for a follower");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                self.unreadable_index.store(start, Ordering::Relaxed);
+                Vec::new()
             }
         }
     }
@@ -161,7 +205,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     {
         let (start, end) = bounds(&range);
         let end = end.min(self.log.next_index());
-        let start = start.max(end.saturating_sub(APPLY_HEADERS_MAX));
+        let first_proposal =
+            self.first_appended_index.load(Ordering::Relaxed).min(end.saturating_sub(1));
+        let start = start.max(first_proposal).max(end.saturating_sub(APPLY_HEADERS_MAX));
         let results: Vec<_> = match self.try_get_log_entries(start..end).await {
             Ok(entries) => entries.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
@@ -170,17 +216,29 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        match self.try_entries(start, end, REPLICATION_BYTES_MAX).await {
-            // An error would stop the leader because of one follower. An empty result makes Raft
-            // send a heartbeat instead.
-            Err(error) => {
-                tracing::error!(index = start, %error, "failed to read a log entry for a follower");
-                tokio::time::sleep(RETRY_INTERVAL).await;
-                self.unreadable_index.store(start, Ordering::Relaxed);
-                Ok(Vec::new())
+        let pending = self.pending_fetch.take().filter(|(first, _)| *first == start);
+        let mut fetch = match pending {
+            Some((_, fetch)) => fetch,
+            None => {
+                if start >= self.log.first_unpurged_index()
+                    && let Ok(frames) = self
+                        .log
+                        .fetch_range(start, end.min(self.log.next_index()), REPLICATION_BYTES_MAX)
+                        .await
+                {
+                    return frames.into_iter().map(types::entry_from_frame).collect();
+                }
+                AbortOnDropHandle::new(task::spawn(self.clone().fetch_for_follower(start, end)))
             }
-            entries => entries,
-        }
+        };
+        // An empty result makes Raft send a heartbeat and read again.
+        let Ok(fetched) = tokio::time::timeout(FETCH_WAIT_MAX, &mut fetch).await else {
+            self.pending_fetch = Some((start, fetch));
+            return Ok(Vec::new());
+        };
+        let mut entries = fetched?;
+        entries.retain(|entry| entry.log_id.index < end);
+        Ok(entries)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -221,6 +279,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let frames: Vec<_> =
             entries.into_iter().map(|entry| types::entry_to_frame(&entry)).collect();
+        if let Some((first, _)) = frames.first() {
+            self.first_appended_index.fetch_min(first.index, Ordering::Relaxed);
+        }
         self.log.append(frames, |result| callback.io_completed(result)).await
     }
 
@@ -282,6 +343,16 @@ mod tests {
         assert!(store.has_terms().await);
         std::fs::write(path, "").unwrap();
         assert!(!store.has_terms().await, "the frame headers are gone too");
+    }
+
+    #[tokio::test]
+    async fn backlog_from_before_a_restart_is_not_collected_in_memory() {
+        use futures::TryStreamExt;
+        let directory = tempfile::tempdir().unwrap();
+        let mut store = LogStore::new(open_with_entries(directory.path()).await, None);
+        let headers: Vec<_> = store.entries_stream(0..3).await.try_collect().await.unwrap();
+        let last = store.committed_entries(2, 3).await.unwrap().remove(0);
+        assert_eq!(headers, [without_commands(last)]);
     }
 
     #[tokio::test]

@@ -29,7 +29,6 @@ mod recovery;
 mod server;
 pub(crate) mod start;
 mod status;
-mod ticker;
 mod tiering;
 mod watchdog;
 
@@ -356,7 +355,7 @@ impl RaftGroup {
             transfer_subscriber: Mutex::default(),
             stopping: Mutex::default(),
         });
-        member.runtime.spawn(ticker::run(member.clone()));
+        member.runtime.spawn(watchdog::watch_flush_latency(member.clone()));
         let leadership = leadership::watch(member.clone());
         peer.spawn(bootstrap::maintain_membership(member.clone()));
         peer.spawn(unverified_tail::verify_tail(member.clone()));

@@ -31,11 +31,20 @@ const LATENCY_RATIO_MIN: u32 = 3;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Wakes [`watch_disk`] if the disk is slow. The leader calls this function with each heartbeat, which
-/// saves a separate timer.
-pub(super) fn check_flush_latency(member: &Member) {
-    if flush_latency(member) >= SLOW_FLUSH_LATENCY {
-        member.slow_disk_notify.notify_one();
+/// On the leader, wakes [`watch_disk`] while the disk is slow. It runs on Raft's thread, which wakes
+/// for each heartbeat anyway.
+pub(super) async fn watch_flush_latency(member: Arc<Member>) {
+    let mut changes = member.role_changes.clone();
+    loop {
+        while member.server_metrics().state != ServerState::Leader {
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+        if flush_latency(&member) >= SLOW_FLUSH_LATENCY {
+            member.slow_disk_notify.notify_one();
+        }
+        tokio::time::sleep(member.config.heartbeat).await;
     }
 }
 
@@ -46,7 +55,7 @@ fn flush_latency(member: &Member) -> Duration {
     if oldest < STALL_THRESHOLD { typical } else { typical.max(oldest) }
 }
 
-/// Transfers leadership whenever [`check_flush_latency`] finds the disk slow and the peers' faster.
+/// Transfers leadership whenever [`watch_flush_latency`] finds the disk slow and the peers' faster.
 pub(super) async fn watch_disk(member: Arc<Member>) {
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;

@@ -219,7 +219,8 @@ impl StateMachine {
         let Some(end) = headers.back().map(|(last, _)| last.log_id.index + 1) else {
             return Ok(());
         };
-        let mut next = self.shared.applied().next_index();
+        // A rebuild rewinds the state while it holds the lock, and replays to the same position.
+        let mut next = self.replica.lock().await.shared.applied().next_index();
         let first = headers[0].0.log_id.index;
         assert!(first >= next, "Raft applies entry {first} again; the next index is {next}");
         while next < end {

@@ -10,6 +10,7 @@
 pub(crate) mod listing;
 pub(crate) mod notify;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -135,7 +136,7 @@ fn call_encoded<'a>(
         };
         let context = RequestContext::internal(node, timeout);
         let stream = connection(node, destination, &request, purpose)?;
-        let response = exchange(&stream, &context, envelope(&context, request), false).await;
+        let response = exchange(&stream, &context, envelope(&context, request), purpose).await;
         // After a partition, TCP can take minutes to resume, so the next request reconnects.
         if response.as_ref().is_err_and(|status| status.code() == Code::DeadlineExceeded) {
             node.peers.discard(&stream);
@@ -155,33 +156,33 @@ pub(crate) async fn forward(
     context: &RequestContext,
     request: EncodedRequest,
 ) -> Result<Result<Bytes, RequestError>, Status> {
-    let is_small = request.is_multiplexed && request.bytes.len() <= STREAMED_BYTES_MAX;
-    let purpose = if is_small { Purpose::ForwardSmall } else { Purpose::ForwardGeneral };
+    let purpose = match request.bytes.len() {
+        ..=STREAMED_BYTES_MAX if request.is_multiplexed => Purpose::ForwardSmall,
+        ..=STREAMED_BYTES_MAX => Purpose::ForwardGeneral,
+        _ => Purpose::ForwardLarge,
+    };
     let stream = connection(node, destination, &request, purpose)?;
     let mut envelope = envelope(context, request);
     if destination.broker_group_id != node.raft.broker_group_id() {
         // A revision is a log index of this broker group, whose leader has already checked it.
         envelope.user_revision = 0;
     }
-    exchange(&stream, context, envelope, is_small).await
+    exchange(&stream, context, envelope, purpose).await
 }
 
-/// Returns the connection for `purpose` or, if the request is large, the one for large requests.
+/// Returns the connection for `purpose`, unless the request is too large to send.
 fn connection(
     node: &Node,
     destination: Destination<'_>,
     request: &EncodedRequest,
     purpose: Purpose,
-) -> Result<std::sync::Arc<PeerRequestStream>, Status> {
-    let purpose = match request.bytes.len() {
-        ..=STREAMED_BYTES_MAX => purpose,
-        bytes if bytes <= PEER_MESSAGE_BYTES_MAX => Purpose::ForwardLarge,
-        bytes => {
-            return Err(Status::out_of_range(format!(
-                "the request has {bytes} bytes, but at most {PEER_MESSAGE_BYTES_MAX} are forwarded"
-            )));
-        }
-    };
+) -> Result<Arc<PeerRequestStream>, Status> {
+    let bytes = request.bytes.len();
+    if bytes > PEER_MESSAGE_BYTES_MAX {
+        return Err(Status::out_of_range(format!(
+            "the request has {bytes} bytes, but at most {PEER_MESSAGE_BYTES_MAX} are forwarded"
+        )));
+    }
     Ok(node.peers.request_stream(destination.peer_address, destination.broker_group_id, purpose))
 }
 
@@ -190,7 +191,7 @@ async fn exchange(
     stream: &PeerRequestStream,
     context: &RequestContext,
     envelope: wire::ForwardedRequest,
-    has_small_response: bool,
+    purpose: Purpose,
 ) -> Result<Result<Bytes, RequestError>, Status> {
     let mut call = stream.call();
     let first = timeout_at(context.deadline, call.send(envelope)).await;
@@ -198,7 +199,7 @@ async fn exchange(
     if chunk.remaining_bytes == 0 {
         // A small response needs no charge, and the permit may hold one for data that the caller
         // already has, such as the messages of a pull that a follower serves itself.
-        if !has_small_response {
+        if purpose != Purpose::ForwardSmall {
             context.response_permit.resize_unless_small(chunk.part.len());
         }
         return Ok(Ok(chunk.part));
@@ -206,9 +207,14 @@ async fn exchange(
     // The peer buffers the remaining chunks until this node has capacity, but no longer than the
     // client's deadline.
     let bytes = chunk.part.len() + chunk.remaining_bytes.min(u32::MAX.into()) as usize;
-    let reserved = context.response_permit.reserve_forwarded(bytes, chunk.part.len());
-    if !timeout_at(context.deadline, reserved).await.unwrap_or(false) {
-        return Ok(Err(response_budget_exceeded()));
+    if purpose.is_from_node() {
+        // Clients that exhaust the budget must not stop the requests of a node itself.
+        context.response_permit.resize(bytes);
+    } else {
+        let reserved = context.response_permit.reserve_forwarded(bytes, chunk.part.len());
+        if !timeout_at(context.deadline, reserved).await.unwrap_or(false) {
+            return Ok(Err(response_budget_exceeded()));
+        }
     }
     let mut response = Vec::with_capacity(bytes.min(PEER_MESSAGE_BYTES_MAX));
     response.extend_from_slice(&chunk.part);

@@ -189,7 +189,11 @@ impl ForwardedCalls {
                 "the connection has reached its limit of {CALLS_MAX} requests; retry with backoff"
             )));
         }
-        let permit = reserve_memory(&self.node, &request)?;
+        let permit = if self.purpose.is_from_node() {
+            self.node.memory.working_permit(request.call.len())
+        } else {
+            reserve_memory(&self.node, &request)?
+        };
         if self.purpose == Purpose::ForwardGeneral {
             // A long poll would otherwise keep the connection's whole read buffer allocated.
             request.call = Bytes::copy_from_slice(&request.call);
