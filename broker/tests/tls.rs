@@ -53,11 +53,13 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     // This broker group also acts as the name server of the three-node group below.
     let other = Cluster::start_with(1, |config| {
         config.broker_group = "broker-b".to_owned();
-        (config.tls, config.plaintext) = (tls.clone(), Some(Plaintext::None));
+        config.tls = tls.clone();
+        config.plaintext = Some(Plaintext::None);
     });
     let other = other.await;
     let cluster = Cluster::start_with(3, |config| {
-        (config.tls, config.name_servers) = (tls.clone(), vec![other.address(0).to_owned()]);
+        config.tls = tls.clone();
+        config.name_servers = vec![other.address(0).to_owned()];
     });
     let cluster = cluster.await;
 

@@ -818,7 +818,8 @@ pub(crate) async fn read_queue(
     let mut stored = Vec::new();
     let mut next = offsets.start;
     while next < offsets.end {
-        (request.offset, request.count) = (Some(next), PEEK_COUNT);
+        request.offset = Some(next);
+        request.count = PEEK_COUNT;
         let mut page = tonic::Request::new(request.clone());
         let header = raftmq_proto::route::BROKER_GROUP_HEADER;
         page.metadata_mut().insert(header, broker_group.parse()?);

@@ -194,7 +194,8 @@ async fn drain(sends: &[ExternalOperation], consumer: &Consumer) -> anyhow::Resu
             break;
         }
         if remaining < fewest {
-            (fewest, last_progress) = (remaining, Instant::now());
+            fewest = remaining;
+            last_progress = Instant::now();
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

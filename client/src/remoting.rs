@@ -154,8 +154,12 @@ impl Cluster {
     /// Creates a client for the name servers in a comma-separated list of `host:port`. It connects
     /// on the first request.
     pub fn new(name_server: String) -> Self {
-        let (brokers, connections) = Default::default();
-        Self { name_server, brokers, connections, credentials: credentials() }
+        Self {
+            name_server,
+            brokers: Default::default(),
+            connections: Default::default(),
+            credentials: credentials(),
+        }
     }
 
     /// Sends a request to the first name server that responds.

@@ -407,7 +407,8 @@ impl FramedStream {
         }
         while self.queue.bytes() > 0 {
             ready!(self.queue.poll_write(context, Pin::new(&mut *self.io)))?;
-            (self.needs_flush, self.stalled_intervals) = (true, 0);
+            self.needs_flush = true;
+            self.stalled_intervals = 0;
         }
         if self.needs_flush {
             ready!(Pin::new(&mut *self.io).poll_flush(context))?;

@@ -499,7 +499,8 @@ async fn slow_reads(cluster: &Cluster, follower: u64) {
     };
     let slow = |read_us, checkpoint_us| {
         let change = |faults: &mut Faults| {
-            (faults.read_us, faults.checkpoint_us) = (read_us, checkpoint_us);
+            faults.read_us = read_us;
+            faults.checkpoint_us = checkpoint_us;
         };
         process.disk().set_faults(change);
     };

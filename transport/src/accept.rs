@@ -74,7 +74,8 @@ impl Listener {
 
     /// Shares the connection slots of `other`, so that its limit applies to both ports together.
     pub fn share_slots_with(mut self, other: &Self) -> Self {
-        (self.slots, self.limits) = (other.slots.clone(), other.limits.clone());
+        self.slots = other.slots.clone();
+        self.limits = other.limits.clone();
         self
     }
 

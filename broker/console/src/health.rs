@@ -306,8 +306,10 @@ mod tests {
         let member = &mut overview.cluster.as_mut().unwrap().members[1];
         member.disk_reserve_bytes = 100;
         let status = member.status.as_mut().unwrap();
-        (status.disk_total_bytes, status.disk_free_bytes) = (1000, 110);
-        (status.clock_ms, status.certificate_ends_ms) = (5000, 4000);
+        status.disk_total_bytes = 1000;
+        status.disk_free_bytes = 110;
+        status.clock_ms = 5000;
+        status.certificate_ends_ms = 4000;
         assert_eq!(
             problems(&assess(overview, Vec::new(), true)),
             [

@@ -191,7 +191,8 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     // source cluster, so equal content proves a retry. Consumers never get `COPY_BORN_MS`, so a copy
     // that an application sends again does not have it.
     if copy_born_ms.is_some() && message.properties.contains_key(names::COPY_OF) {
-        (message.send_id, message.responder_node_id) = (content_hash(&message).max(1), 0);
+        message.send_id = content_hash(&message).max(1);
+        message.responder_node_id = 0;
     }
     Record::new(message)
 }

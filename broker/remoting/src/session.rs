@@ -133,7 +133,6 @@ impl Session {
     ) -> Self {
         let [peer_address, local_address] = addresses;
         let address_strings = addresses.map(|address| address.to_string());
-        let (client, joined_groups, is_java, disconnected) = Default::default();
         let outlet =
             Outlet { address: address_strings[0].clone(), notifications: notifications.clone() };
         let route_requester = Mutex::new(RouteRequester::new(service.config().detect_consumers));
@@ -151,16 +150,16 @@ impl Session {
             peer_address,
             local_address,
             address_strings,
-            client,
+            client: Default::default(),
             unidentified_producer: Mutex::default(),
-            joined_groups,
+            joined_groups: Default::default(),
             first_heartbeat_wait: OnceLock::new(),
             first_group_query: OnceLock::new(),
             is_rebalance_scheduled: Arc::default(),
             notifications,
             route_requester,
-            is_java,
-            disconnected,
+            is_java: Default::default(),
+            disconnected: Default::default(),
         }
     }
 
@@ -177,15 +176,14 @@ impl Session {
             None => (ClientKey::new(None, &address), "unknown".to_owned()),
         };
         let response_permit = self.service.response_permit(Some(self.peer_address), &client_key);
-        let (namespace, access) = Default::default();
         RequestContext {
             client_key,
             language,
-            namespace,
+            namespace: Default::default(),
             address,
             deadline,
             response_permit,
-            access,
+            access: Default::default(),
             awaited_request_id: None,
         }
     }

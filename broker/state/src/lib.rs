@@ -634,7 +634,8 @@ impl State {
                 current: keys::u64_at(&value, start),
                 at_day_start: [keys::u64_at(&value, start + 8), keys::u64_at(&value, start + 16)],
             };
-            (self.messages_in, self.messages_out) = (total(8), total(32));
+            self.messages_in = total(8);
+            self.messages_out = total(32);
         }
         if let Some(value) = store.get(&[table::COUNTERS, 2]) {
             self.last_lite_id = keys::queue_id_at(&value, 0);

@@ -257,7 +257,8 @@ async fn pulling_a_large_batch_does_not_reread_its_entry_for_each_message() {
     while count < 1000 {
         let pulled = queue.pull(offset, 32).await;
         assert_eq!(pulled.code, Code::Ok);
-        (offset, count) = (pulled.next_offset.unwrap(), count + pulled.bodies.len());
+        offset = pulled.next_offset.unwrap();
+        count += pulled.bodies.len();
     }
     // The messages form one log entry of 1 MB, so rereading it for each message would take 1 GB.
     // The limit is generous because the count includes other tests in this process.

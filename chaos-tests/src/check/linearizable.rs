@@ -169,7 +169,8 @@ fn search(ops: &[ModelOp<'_>], steps_max: usize) -> SearchResult {
         };
         let count = state.next - state.skipped.len();
         if count >= explained {
-            (explained, stuck) = (count, first);
+            explained = count;
+            stuck = first;
         }
         if visited.len() >= steps_max {
             return SearchResult::StepLimitReached;

@@ -29,7 +29,8 @@ pub fn check(view: &HistoryView<'_>) -> Finding {
             Action::Pull { group, topic, queue_id, from_offset, deliveries, next_offset } => {
                 let queue = queues.entry((group, topic, *queue_id)).or_default();
                 if let (Outcome::Ok, Some(next)) = (operation.outcome(), next_offset) {
-                    (pulls, pulled) = (pulls + 1, pulled + deliveries.len());
+                    pulls += 1;
+                    pulled += deliveries.len();
                     let pull = Pull { from: *from_offset, next: *next, deliveries, operation };
                     pull.report(&mut report);
                     queue.pulls.push(pull);

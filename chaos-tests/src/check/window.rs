@@ -87,8 +87,9 @@ pub(super) fn windows(events: &[Event]) -> (Vec<Window<'_>>, Vec<u64>) {
         match found {
             Some(position) => {
                 let window = &mut windows[active.remove(position)];
-                (window.end, window.had_effect, window.evidence) =
-                    (Some(event), *had_effect, evidence.as_deref());
+                window.end = Some(event);
+                window.had_effect = *had_effect;
+                window.evidence = evidence.as_deref();
             }
             None => unmatched_ends.push(event.index),
         }

@@ -184,7 +184,8 @@ impl Testbed {
 
     /// Records that the current fault starts on the named nodes or links, with `parameters`.
     pub(super) fn record_start_with(&mut self, targets: Vec<String>, parameters: Value) {
-        (self.current_fault.targets, self.current_fault.parameters) = (targets, parameters);
+        self.current_fault.targets = targets;
+        self.current_fault.parameters = parameters;
         self.record(FaultStage::Begin, None);
     }
 

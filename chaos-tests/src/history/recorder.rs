@@ -105,7 +105,8 @@ impl Recorder {
         }
         file.flush()?;
         std::fs::rename(&path, &inner.path)?;
-        (inner.events, inner.file) = (events, file);
+        inner.events = events;
+        inner.file = file;
         Ok(())
     }
 

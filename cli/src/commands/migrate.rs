@@ -92,7 +92,8 @@ async fn report(mut migration: Migration, once: bool, output: OutputArgs) -> Res
             return Ok(migration.check()?);
         }
         let is_stuck = error_text.is_some() && copied == copied_before;
-        (copied_before, stuck_count) = (copied, if is_stuck { stuck_count + 1 } else { 0 });
+        copied_before = copied;
+        stuck_count = if is_stuck { stuck_count + 1 } else { 0 };
         if let Some(error_text) = error_text.filter(|_| once && stuck_count >= STUCK_REPORTS_MAX) {
             return Err(Failure::failed(format!("the copy is not making progress: {error_text}")));
         }

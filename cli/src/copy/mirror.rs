@@ -60,8 +60,12 @@ impl Mirror {
         selected_topics: BTreeSet<String>,
     ) -> Result<Self, Failure> {
         check_distinct(&clusters[0], &clusters[1]).await?;
-        let (topics, groups) = Default::default();
-        let mut mirror = Self { clusters: clusters.map(Arc::new), selected_topics, topics, groups };
+        let mut mirror = Self {
+            clusters: clusters.map(Arc::new),
+            selected_topics,
+            topics: Default::default(),
+            groups: Default::default(),
+        };
         mirror.discover().await?;
         Ok(mirror)
     }

@@ -87,7 +87,8 @@ impl Collector {
         let (servers, before_ms, after_ms) =
             client_ports::inspect_servers(&addresses_without_status(&topology, &advertised)).await;
         if topology.broker_groups.is_empty() {
-            (requested_ms, responded_ms) = (before_ms, after_ms);
+            requested_ms = before_ms;
+            responded_ms = after_ms;
         }
         health::Observations {
             topology,

@@ -449,8 +449,8 @@ mod tests {
         let next = |lite_topic_count| {
             let mut observations = recorded();
             let queue = QueueProgress { lite_topic_count, ..queue(1100, [0, 2, 2, 0]) };
-            (observations.broker_group, observations.after.progress) =
-                ("b".to_owned(), vec![queue]);
+            observations.broker_group = "b".to_owned();
+            observations.after.progress = vec![queue];
             diagnose(&observations).fix
         };
         assert!(next(0).ends_with("--offset 700 --count 1 --broker-group b"), "{}", next(0));

@@ -227,7 +227,8 @@ mod tests {
     fn unreachable_follower_is_named() {
         let mut observations = recorded([3, 4, 5]);
         let member = &mut observations.broker_group.members[2];
-        (member.status, member.unreachable) = (None, "timed out".to_owned());
+        member.status = None;
+        member.unreachable = "timed out".to_owned();
         let found = diagnose(&observations);
         assert!(
             found.problem.starts_with("broker group broker-b cannot reach node 3"),
@@ -239,7 +240,8 @@ mod tests {
     fn missing_leader_is_reported_as_the_cause() {
         let mut observations = recorded([3, 4, 5]);
         let member = &mut observations.broker_group.members[0];
-        (member.status, member.unreachable) = (None, "timed out".to_owned());
+        member.status = None;
+        member.unreachable = "timed out".to_owned();
         let found = diagnose(&observations);
         assert!(found.problem.contains("has no leader: node 1 is unreachable"), "{found:?}");
     }

@@ -168,8 +168,14 @@ impl Fixture {
             fs::write(dir.join(name), text).unwrap();
         }
         cluster.wait_for_voters(&[1, 2, 3]);
-        let (broker_groups, dev_clusters, values) = Default::default();
-        let fixture = Self { cluster, name_server, broker_groups, dev_clusters, dir, values };
+        let fixture = Self {
+            cluster,
+            name_server,
+            broker_groups: Default::default(),
+            dev_clusters: Default::default(),
+            dir,
+            values: Default::default(),
+        };
         fixture.setup("raftmq apply --file fixture.toml");
         fixture.setup("raftmq policy create app --resources Topic:t --actions Pub");
         for (topic, group) in [("t", "g"), ("orders", "readers")] {

@@ -293,8 +293,8 @@ fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     broker_groups.run_b();
     // An operator starts an experimental broker with a group name that is already in use.
     let mut stray = Cluster::new(1);
-    (stray.name_server, stray.options) =
-        (broker_groups.a.name_server.clone(), broker_groups.a.options.clone());
+    stray.name_server = broker_groups.a.name_server.clone();
+    stray.options = broker_groups.a.options.clone();
     stray.run(0);
     eventually("the name conflict is reported", || {
         let status = stray.status_of(0)?;

@@ -565,7 +565,8 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
     let mut servers = Cluster::new(1);
     servers.run_name_server(0);
     let address = servers.nodes[0].client();
-    (real.name_server, stray.name_server) = (address.clone(), address.clone());
+    real.name_server = address.clone();
+    stray.name_server = address.clone();
     let route = || {
         let send = ["message", "send", "t", "x", "--output", "json", "--endpoint", &address];
         let sent = command(&send).output().unwrap();

@@ -87,7 +87,8 @@ impl Servers {
             group.name_server = name_server.nodes[0].client();
             let options = ["--tls=files", "--require-auth=true", "--broker-group", name];
             group.options = options.map(str::to_owned).into();
-            (group.node_env, group.cli_env) = (broker_env.clone(), cli_env.clone());
+            group.node_env = broker_env.clone();
+            group.cli_env = cli_env.clone();
         }
         let shims: Vec<_> = (0..3).map(|_| Shim::create().unwrap()).collect();
         for (node, shim) in shims.iter().enumerate() {

@@ -229,7 +229,8 @@ pub fn count_batch(mut bytes: &[u8]) -> usize {
         && let size @ BATCHED_BYTES_MIN.. = u32::from_be_bytes(*size) as usize
         && let Some(rest) = bytes.get(size..)
     {
-        (bytes, count) = (rest, count + 1);
+        bytes = rest;
+        count += 1;
     }
     count
 }

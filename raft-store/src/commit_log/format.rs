@@ -441,7 +441,8 @@ pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Frames {
         };
         let found = intact_at(at, next..=next).or_else(by_length).or_else(by_search);
         let Some((start, frame, length)) = found else { return frames };
-        (at, next) = (start + length, frame.index + 1);
+        at = start + length;
+        next = frame.index + 1;
         frames.push((frame, bytes.slice(start..at)));
     }
 }

@@ -213,10 +213,15 @@ async fn common_prefix_end(
         let peer_term = format::decode_frame(&mut chunk.frames).ok().map(|frame| frame.term);
         match (local.first().map(|(local, _)| local.term), peer_term) {
             (Some(local_term), _) if Some(local_term) == peer_term || local_term == last.term => {
-                (common, low, missing_on_peer) = (index + 1, index + 1, None)
+                common = index + 1;
+                low = index + 1;
+                missing_on_peer = None;
             }
             (Some(_), Some(_)) => high = index,
-            (Some(_), None) if !chunk.expired => (low, missing_on_peer) = (index + 1, Some(index)),
+            (Some(_), None) if !chunk.expired => {
+                low = index + 1;
+                missing_on_peer = Some(index);
+            }
             _ => low = index + 1,
         }
         index = low.midpoint(high);

@@ -380,7 +380,8 @@ impl Recovery {
         let mut missing = subtract(gaps.to_vec(), &(0..manifest.first_index()));
         let mut from = 0;
         while let Some(lost) = manifest.next_lost(from) {
-            (missing, from) = (subtract(missing, &lost), lost.end);
+            missing = subtract(missing, &lost);
+            from = lost.end;
         }
         let mut remote = Vec::new();
         let mut batch = shared.batch();

@@ -64,8 +64,17 @@ impl Peers {
         let node_id = config.node_id;
         let configured = config.members.clone();
         let directory = config.directory.clone();
-        let (clients, preferred, progress) = Default::default();
-        Self { log, node_id, configured, directory, shared, throttle, clients, preferred, progress }
+        Self {
+            log,
+            node_id,
+            configured,
+            directory,
+            shared,
+            throttle,
+            clients: Default::default(),
+            preferred: Default::default(),
+            progress: Default::default(),
+        }
     }
 
     /// Returns the id and address of each peer. A peer is listed twice if its configured address

@@ -213,8 +213,12 @@ impl SnapshotDirectory {
             // Left by a killed process. Its hard links keep obsolete SST files on disk.
             remove_if_exists(path)?;
         }
-        let (guards, publishing, pause_until) = Default::default();
-        Ok(Self { directory, guards, publishing, pause_until })
+        Ok(Self {
+            directory,
+            guards: Default::default(),
+            publishing: Default::default(),
+            pause_until: Default::default(),
+        })
     }
 
     /// Returns the time until the next build may start.

@@ -133,7 +133,8 @@ impl Layer {
             let end = end.clone();
             self.deleted.remove(&start);
             self.bytes -= ENTRY_OVERHEAD_BYTES + start.len() + end.len();
-            (from, to) = (from.min(start), to.max(end));
+            from = from.min(start);
+            to = to.max(end);
         }
         debug_assert!(
             self.deleted_range(&from).is_none()

@@ -160,8 +160,12 @@ impl StateStore {
         // At most one request is pending, so sending never blocks.
         let (checkpoint_requests, queue) = task::queue(4);
         queue.start("checkpoint", Checkpointer(shared.clone()))?;
-        let (recent_entries, recent_bytes) = Default::default();
-        Ok(Self { shared, checkpoint_requests, recent_entries, recent_bytes })
+        Ok(Self {
+            shared,
+            checkpoint_requests,
+            recent_entries: Default::default(),
+            recent_bytes: Default::default(),
+        })
     }
 
     /// Moves the database at `from` into `directory` and opens it. Only the switch blocks readers.

@@ -111,7 +111,8 @@ pub async fn broker_groups(
     let probes = node.with_remembered(listed.clone()).into_iter().map(|other| async move {
         (other.is_listed || node.connect_to(&other).await.is_ok(), other.route)
     });
-    (listed.broker_groups, listed.unreachable_broker_groups) = (vec![local], Vec::new());
+    listed.broker_groups = vec![local];
+    listed.unreachable_broker_groups = Vec::new();
     for (is_running, route) in futures::future::join_all(probes).await {
         if is_running {
             listed.broker_groups.push(route);

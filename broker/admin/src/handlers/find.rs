@@ -354,7 +354,8 @@ impl Search<'_> {
     fn prepare(&self, message: &mut Record) -> Result<(), Status> {
         if self.omit_bodies {
             message.update(|message| {
-                (message.body, message.uncompressed_bytes) = (Bytes::new(), 0);
+                message.body = Bytes::new();
+                message.uncompressed_bytes = 0;
                 message.set_body_encoding(wire::Encoding::Identity);
             });
         }
@@ -397,7 +398,8 @@ pub(super) fn group_states(
         let mut reported = wire::GroupState { group, ..Default::default() };
         let delivery_state = match cursor.inflight.get(&offset) {
             Some(Delivery::Inflight(record)) => {
-                (reported.attempt, reported.until_ms) = (record.attempt, record.visible_at_ms);
+                reported.attempt = record.attempt;
+                reported.until_ms = record.visible_at_ms;
                 group_state::State::InFlight
             }
             Some(Delivery::Deferred { .. }) => group_state::State::HeldBack,

@@ -100,8 +100,16 @@ fn read(
     let from = positions.first().map_or(LogIndex(0), |first| first.entry.enqueued_index());
     let mut history = History::new(names, message_id.as_bytes(), positions);
     history.push_initial_event(stored);
-    let (states, observed_count, explained_after, end) = Default::default();
-    Scan { node, history, topic, states, observed_count, explained_after, end }.run(from)
+    Scan {
+        node,
+        history,
+        topic,
+        states: Default::default(),
+        observed_count: Default::default(),
+        explained_after: Default::default(),
+        end: Default::default(),
+    }
+    .run(from)
 }
 
 fn position_at(
@@ -392,7 +400,8 @@ impl Scan<'_> {
         if current.state() != State::Passed && !(is_complete && is_sent_back) {
             return outcome;
         }
-        (outcome.attempt, outcome.until_ms) = (end.attempt, end.until_ms);
+        outcome.attempt = end.attempt;
+        outcome.until_ms = end.until_ms;
         outcome.set_state(match end.kind() {
             Kind::Acked => State::Acknowledged,
             Kind::Filtered => State::Filtered,

@@ -364,7 +364,8 @@ impl History {
                     (Kind::Filtered, None)
                 };
                 events.push((kind, delivery.as_ref().map_or(0, Delivery::attempt)));
-                (state.delivery, state.end) = (delivery, None);
+                state.delivery = delivery;
+                state.end = None;
             } else if part.from_offset > offset && !state.is_touched {
                 // Nothing has moved the cursor past the message, so it was created beyond it.
                 events.push((Kind::StartedAfter, 0));
@@ -390,7 +391,8 @@ impl History {
         }
         if let Some(record) = rejected {
             let mut event = self.event(Kind::Delivered, &self.positions[index]);
-            (event.group, event.attempt) = (self.names.group(group_id), record.attempt);
+            event.group = self.names.group(group_id);
+            event.attempt = record.attempt;
             describe(&mut event);
             self.group_states.entry((index, group_id)).or_default().rejected =
                 Some((record, event));
@@ -519,7 +521,8 @@ impl History {
         if only_advances && state.cursor.is_some_and(|previous| previous > cursor) {
             return;
         }
-        (state.cursor, state.predicted_from) = (Some(cursor), None);
+        state.cursor = Some(cursor);
+        state.predicted_from = None;
         let is_inflight = |delivery: &Delivery| !delivery.is_visible(self.time_ms);
         if only_advances && state.delivery.as_ref().is_some_and(is_inflight) {
             return;
@@ -549,7 +552,8 @@ impl History {
         let state = self.group_states.get_mut(&(index, receipt.group_id()))?;
         let is_proven = |(record, _): &mut (Inflight, _)| record.nonce == receipt.nonce;
         if let Some((record, event)) = state.rejected.take_if(is_proven) {
-            (state.delivery, state.end) = (Some(record.into()), None);
+            state.delivery = Some(record.into());
+            state.end = None;
             self.events.push(event);
         }
         Some((index, state))
@@ -567,7 +571,8 @@ impl History {
         describe(event);
         let end = Some(event.clone());
         let state = self.group_states.entry((index, group_id)).or_default();
-        (state.end, state.is_touched) = (end, true);
+        state.end = end;
+        state.is_touched = true;
     }
 
     /// Adds an event of a consumer group at `positions[index]`, and returns it so that the caller

@@ -231,7 +231,8 @@ impl Scan {
             if self.tags.may_match(entry.tag_hash) {
                 let _permit = node.memory.working_permit(entry.decoded_bytes());
                 let message = read_if_present(node, &entry)?;
-                (read_bytes, is_lost) = (entry.decoded_bytes(), message.is_none());
+                read_bytes = entry.decoded_bytes();
+                is_lost = message.is_none();
                 if let Some(message) = message
                     && self.matches(node, &message, &entry)?
                 {

@@ -456,7 +456,8 @@ fn scanned(
         sum.remaining_count += stop.remaining_count;
         sum.deleted_count += stop.deleted_count;
     }
-    (sum.cursor, sum.end_cursor) = (cursor.to_string(), end_cursor.to_string());
+    sum.cursor = cursor.to_string();
+    sum.end_cursor = end_cursor.to_string();
     let label = |(part, found): (usize, wire::FoundMessage)| wire::FoundMessage {
         broker_group: stops[part].0.clone(),
         before: None,

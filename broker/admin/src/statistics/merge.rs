@@ -87,7 +87,8 @@ pub(super) fn topic_stats(parts: Parts<wire::TopicStats>) -> wire::TopicStats {
         sum.sent_per_second = add_rates(sum.sent_per_second, part.sent_per_second);
         sum.received_per_second = add_rates(sum.received_per_second, part.received_per_second);
         if or_max(part.retention_ms) < or_max(sum.retention_ms) {
-            (sum.retention_ms, sum.retention_source) = (part.retention_ms, part.retention_source);
+            sum.retention_ms = part.retention_ms;
+            sum.retention_source = part.retention_source;
         }
         if or_max(part.retention_bytes) < or_max(sum.retention_bytes) {
             sum.retention_bytes = part.retention_bytes;

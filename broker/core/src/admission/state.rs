@@ -136,7 +136,8 @@ impl Ledger {
             return false;
         }
         let account = self.items.entry(item).or_default();
-        (account.bytes, account.has_grown) = (bytes, true);
+        account.bytes = bytes;
+        account.has_grown = true;
         match account.users.iter_mut().find(|(known, _)| *known == user) {
             Some((_, held)) => *held += added,
             None => account.users.push((user, added)),
@@ -185,8 +186,12 @@ impl Drop for PendingDeliveries<'_> {
 
 impl StateBudget {
     pub(super) fn new(limits: &MemoryLimits) -> Self {
-        let (items, long_filters, pending_deliveries) = Default::default();
-        Self { limits: *limits, items, long_filters, pending_deliveries }
+        Self {
+            limits: *limits,
+            items: Default::default(),
+            long_filters: Default::default(),
+            pending_deliveries: Default::default(),
+        }
     }
 
     /// Returns the capacity for [`may_add_deliveries`], which excludes what pending pops will add.

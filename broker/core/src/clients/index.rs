@@ -70,17 +70,16 @@ pub(super) fn tenant(profile: &Profile) -> Tenant {
 
 impl Client {
     pub(super) fn new(profile: Profile, sources: HeartbeatSources) -> Self {
-        let (streams, peer_reports, published_topics, hosts) = Default::default();
         let last_seen = Instant::now();
         Self {
             local_address: profile.address.clone(),
             profile,
             last_seen,
-            streams,
+            streams: Default::default(),
             connected_ms: 0,
-            peer_reports,
-            published_topics,
-            hosts,
+            peer_reports: Default::default(),
+            published_topics: Default::default(),
+            hosts: Default::default(),
             request_timeout: None,
             sources,
         }

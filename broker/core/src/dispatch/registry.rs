@@ -50,8 +50,13 @@ impl Default for Dispatchers {
     fn default() -> Self {
         let [filter_permits, read_ahead_budget] =
             [SLOW_EVALUATIONS_MAX, READ_AHEAD_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        let (registry, early_pops, awaiting_renewal) = Default::default();
-        Self { registry, early_pops, filter_permits, read_ahead_budget, awaiting_renewal }
+        Self {
+            registry: Default::default(),
+            early_pops: Default::default(),
+            filter_permits,
+            read_ahead_budget,
+            awaiting_renewal: Default::default(),
+        }
     }
 }
 

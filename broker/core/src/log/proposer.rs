@@ -427,8 +427,13 @@ struct FairQueue {
 
 impl FairQueue {
     fn new(receiver: mpsc::UnboundedReceiver<Queued>) -> Self {
-        let (backlog, next_starts) = Default::default();
-        Self { receiver, backlog, virtual_time: 0, next_starts, next_sequence: 0 }
+        Self {
+            receiver,
+            backlog: Default::default(),
+            virtual_time: 0,
+            next_starts: Default::default(),
+            next_sequence: 0,
+        }
     }
 
     /// Waits for the next command. Returns `None` once all senders have been dropped.

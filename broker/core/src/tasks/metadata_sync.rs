@@ -368,7 +368,8 @@ async fn pull(
         merge_all(node, &page.definitions).await?;
         match last {
             Some((kind, name)) if !page.is_last => {
-                (request.after_kind, request.after_name) = (kind, name);
+                request.after_kind = kind;
+                request.after_name = name;
             }
             _ => return Ok(version),
         }

@@ -367,7 +367,8 @@ fn first_retained_offset(
         if is_retained(&entry) {
             return false;
         }
-        (min, count) = (offset + 1, count + 1);
+        min = offset + 1;
+        count += 1;
         count < SEQUENTIAL_READ_MAX
     });
     if count < SEQUENTIAL_READ_MAX {

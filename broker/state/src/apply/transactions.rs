@@ -104,7 +104,8 @@ impl ApplyContext<'_> {
             let sent = sent.ok_or(ApplyError::TopicNotFound)?;
             self.record_message_id(topic_id, transaction_id, &sent);
             ended.set_outcome(Outcome::Committed);
-            (ended.queue_id, ended.offset) = (sent.queue_id.get(), sent.offset.get());
+            ended.queue_id = sent.queue_id.get();
+            ended.offset = sent.offset.get();
         } else {
             ended.set_outcome(Outcome::RolledBack);
         }

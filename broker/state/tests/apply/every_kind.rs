@@ -143,8 +143,8 @@ impl Writer {
     async fn write_queue_commands(&mut self, group_id: u32, topic_id: u32) {
         let message = |id: &str| NewMessage { queue_id: QueueId(1), ..simple::message(id) };
         let mut messages = ["f", "g", "h", "h"].map(message).to_vec();
-        (messages[2].id_rule, messages[3].id_rule) =
-            (command::IdRule::MustBeNew, command::IdRule::Reused(7));
+        messages[2].id_rule = command::IdRule::MustBeNew;
+        messages[3].id_rule = command::IdRule::Reused(7);
         let filter = |tag: &str| wire::Subscription {
             filter_type: wire::FilterType::Tag.into(),
             expression: tag.to_owned(),

@@ -49,7 +49,8 @@ fn message_takes_at_most_50_bytes_and_a_fraction_of_a_key() {
     let mut keys = 0;
     let mut bytes = 0;
     replica.store.scan(&[1], &[u8::MAX], |key, value| {
-        (keys, bytes) = (keys + 1, bytes + key.len() + value.len());
+        keys += 1;
+        bytes += key.len() + value.len();
         true
     });
     assert!(keys < COUNT / 20 && bytes < 50 * COUNT, "{keys} keys, {bytes} bytes");

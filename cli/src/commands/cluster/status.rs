@@ -317,7 +317,8 @@ pub(super) mod tests {
     fn nearly_full_disk_is_reported() {
         let mut member = member(1, 10, 7);
         let status = member.status.as_mut().unwrap();
-        (status.disk_free_bytes, status.disk_total_bytes) = (70 << 20, 300 << 20);
+        status.disk_free_bytes = 70 << 20;
+        status.disk_total_bytes = 300 << 20;
         assert!(!text_of(vec![member.clone()]).contains("disk nearly full"));
         member.disk_reserve_bytes = 75 << 20;
         assert!(text_of(vec![member]).contains("node 1: disk nearly full, less than 75.0 MiB"));

@@ -215,8 +215,9 @@ impl QueuePair {
             let next_origin_offset =
                 copies[1 - side].copied_until(&(start..next)).await?.unwrap_or(0);
             let mut direction = self.directions[side].lock();
-            (direction.next, direction.end, direction.next_origin_offset) =
-                (next, Some(end), next_origin_offset);
+            direction.next = next;
+            direction.end = Some(end);
+            direction.next_origin_offset = next_origin_offset;
             if committed.is_none() {
                 direction.offset_syncs = OffsetSyncs::default();
             }

@@ -82,7 +82,8 @@ fn healthy_cluster_has_no_findings() {
 fn unreachable_node_is_reported_once() {
     let problems = problems_after(|observations| {
         let member = &mut observations.topology.broker_groups[0].members[2];
-        (member.status, member.unreachable) = (None, "connection refused".to_owned());
+        member.status = None;
+        member.unreachable = "connection refused".to_owned();
         observations.advertised[2].error = Some("connection refused".to_owned());
     });
     let expected = "broker-a-3 is unreachable from its peers at 10.0.0.3:8082: connection refused";
@@ -159,7 +160,8 @@ fn leaderless_group_lists_its_unreachable_nodes() {
     let problems = problems_after(|observations| {
         for index in [1, 2] {
             let member = &mut observations.topology.broker_groups[0].members[index];
-            (member.status, member.unreachable) = (None, "timed out".to_owned());
+            member.status = None;
+            member.unreachable = "timed out".to_owned();
         }
     });
     assert!(problems[0].contains("has no leader: nodes 2, 3 are unreachable"), "{problems:?}");
@@ -172,7 +174,8 @@ fn lost_majority_points_to_recovery_even_if_a_learner_responds() {
     let members = &mut observations.topology.broker_groups[0].members;
     members.push(members[0].clone());
     for index in [0, 2] {
-        (members[index].status, members[index].unreachable) = (None, "timed out".to_owned());
+        members[index].status = None;
+        members[index].unreachable = "timed out".to_owned();
     }
     status(&mut observations, 4).membership = Membership::Learner.into();
     let fixes: Vec<_> = diagnose(&observations).into_iter().map(|finding| finding.fix).collect();

@@ -215,7 +215,8 @@ impl Reservations {
         for (queue, reservation) in cursors.queues.iter().zip(&mut self.queues) {
             reservation.stale |= is_reset;
             if reservation.advancing_pops == 0 {
-                (reservation.next, reservation.stale) = (queue.next_offset, false);
+                reservation.next = queue.next_offset;
+                reservation.stale = false;
             }
             // An early pop, which has no reservation, may have moved the cursor further.
             reservation.next = reservation.next.max(queue.next_offset);

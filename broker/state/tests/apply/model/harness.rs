@@ -106,7 +106,8 @@ impl Harness {
                 &rest[..count],
                 &expected_rest[..count],
             ));
-            (rest, expected_rest) = (&rest[count..], &expected_rest[count..]);
+            rest = &rest[count..];
+            expected_rest = &expected_rest[count..];
         }
         assert_replies_match(batch, &split_replies, &expected);
         assert_eq!(self.split.observe(), expected_state, "in several entries: {batch:#?}");

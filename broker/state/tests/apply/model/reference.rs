@@ -681,7 +681,8 @@ impl Model {
             if !is_commit || !has_inflight {
                 progress.inflight.clear();
             }
-            (progress.started, progress.cursor) = (true, cursor);
+            progress.started = true;
+            progress.cursor = cursor;
         }
         Ok(ModelReply::Done)
     }
