@@ -344,6 +344,8 @@ async fn evaluate(
     problems: &mut Vec<String>,
 ) -> anyhow::Result<String> {
     const FAULT: &str = "fault";
+    /// The duration of a send from which one of its attempts may have timed out on a healthy node.
+    const SLOW_SEND_NS: u64 = 2_000_000_000;
     let &Timeline { failed_ns, stopped_ns, returned_ns } = timeline;
     let client = flow.client.name();
     let mode = mode_name(flow.mode);
@@ -360,10 +362,15 @@ async fn evaluate(
     }
     // A frozen node that resumes forwards old requests, which the leader may no longer recognize.
     // The retry of a remoting send that has timed out on a healthy node is stored again.
-    let is_slow = |send: &&ExternalOperation| send.end_ns - send.begin_ns >= 2_000_000_000;
-    let may_repeat = flow.client.is_remoting() && affected.iter().any(is_slow);
-    if cell.failure == Failure::Killed && !may_repeat && !stored_twice.is_empty() {
-        problems.push(format!("{topic}: messages were stored twice: {stored_twice:?}"));
+    let timeouts: u64 =
+        affected.iter().map(|send| (send.end_ns - send.begin_ns) / SLOW_SEND_NS).sum();
+    let repeats_max = if flow.client.is_remoting() { timeouts as usize } else { 0 };
+    let copies = stored.iter().filter(|message| stored_twice.contains(&message.value)).count();
+    let repeats = copies - stored_twice.len();
+    if cell.failure == Failure::Killed && repeats > repeats_max {
+        problems.push(format!(
+            "{topic}: {repeats} duplicates exceed the limit of {repeats_max}: {stored_twice:?}"
+        ));
     }
     if cell.failed_sends_max(flow.client, flow.mode).is_some_and(|max| failed.len() > max) {
         let errors: Vec<_> = failed.iter().filter_map(|send| send.error.as_ref()).take(3).collect();

@@ -1,8 +1,9 @@
 //! Checks that no message is stored twice or redelivered without cause.
 //!
-//! A retried send has the same message ID, so the broker must store the message once. The retries
-//! of official remoting clients are exempt. A dead letter is a copy in another topic and is counted
-//! separately. A retried receive with the same attempt ID may return the same deliveries again.
+//! A retried send has the same message ID, so the broker must store the message once. A send of an
+//! official remoting client that failed, was slow or overlapped a fault may be stored once per
+//! attempt. A dead letter is a copy in another topic and is counted separately.
+//! A retried receive with the same attempt ID may return the same deliveries again.
 //!
 //! The broker decides on a delivery at some point between the invocation and the completion of the
 //! `receive`, so the checker reports only definite violations:
@@ -269,7 +270,34 @@ mod tests {
     use super::super::fixture::History;
     use super::Checker::Duplicate;
     use super::*;
-    use crate::history::Phase;
+    use crate::history::{Action, MessageKind, Phase};
+
+    #[test]
+    fn remoting_send_may_be_stored_again_only_if_it_may_have_been_retried() {
+        const TOPIC: &str = "classic-java-normal";
+        let is_reported = |begin_ms: u64, duration_ms: u64, phase: Phase, copies: u64| {
+            let send = || Action::Send {
+                topic: TOPIC.into(),
+                value: "a".into(),
+                message_id: None,
+                offset: None,
+                kind: MessageKind::Normal,
+            };
+            let mut history = History::new();
+            history.fault_begins("kill", "n1").at(1000).fault_ends("kill", "n1", true);
+            history.at(begin_ms).push(1, Phase::Invoke, send(), None);
+            history.at(begin_ms + duration_ms).push(1, phase, send(), None);
+            for offset in 0..copies {
+                history.stored_in(TOPIC, "n1", 0, offset, "a");
+            }
+            !history.violation_texts(Duplicate).is_empty()
+        };
+        assert!(is_reported(60_000, 5, Phase::Ok, 2), "a fast send in a quiet period");
+        assert!(!is_reported(60_000, 2500, Phase::Ok, 2), "a slow send");
+        assert!(!is_reported(60_000, 5, Phase::Unknown, 2), "a failed send");
+        assert!(!is_reported(2000, 5, Phase::Ok, 3), "a send during the recovery from a fault");
+        assert!(is_reported(2000, 5, Phase::Ok, 4), "more copies than attempts");
+    }
 
     #[test]
     fn stale_receipt_handle_must_not_ack_a_later_delivery() {

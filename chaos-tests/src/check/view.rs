@@ -8,9 +8,16 @@ use raftmq_proto::names::DEAD_LETTER_PREFIX;
 
 use super::chain::{ChainKey, DeliveryChain, chains};
 use super::operation::{Operation, Outcome, pair_events};
-use super::window::{Window, windows};
+use super::window::{RECOVERY_GRACE_NS, Window, windows};
 use crate::driver::Client;
 use crate::history::{Action, Delivery, Event, MessageKind};
+
+/// The duration of a send from which one of its attempts may have timed out on a healthy node.
+const SLOW_SEND_NS: u64 = 2_000_000_000;
+/// The maximum number of attempts per send of the Java remoting clients, which is their default.
+const JAVA_SEND_ATTEMPTS: usize = 3;
+/// The maximum number of attempts per send of the Go remoting client, whose driver sets 8 retries.
+const GO_SEND_ATTEMPTS: usize = 9;
 
 /// The operations and observations of a history, grouped by type. It is built once for all
 /// checkers.
@@ -321,22 +328,39 @@ impl<'a> HistoryView<'a> {
             .filter(|sighting| !self.is_topic_deleted(sighting.position.topic))
     }
 
-    /// Returns the topic and value of each message of an official remoting client that was seen at
-    /// several positions. The broker stores a retry of such a client again unless it can prove the
-    /// retry. The topics of an official client start with its name.
+    /// Returns the topic and value of each message whose copies the retries of an official remoting
+    /// client explain. The broker stores such a retry again unless it can prove the retry. The
+    /// topics of an official client start with its name.
     pub(super) fn repeated_remoting_sends(&self) -> HashSet<(&'a str, &'a str)> {
-        let mut first_positions = HashMap::new();
-        let mut repeated = HashSet::new();
+        let mut copies_max: HashMap<(&'a str, &'a str), usize> = HashMap::new();
+        for send in &self.sends {
+            let is_sender = |client: &Client| send.topic.starts_with(client.name());
+            let Some(client) = Client::REMOTING.into_iter().find(is_sender) else { continue };
+            let attempts = match client {
+                _ if !self.may_have_retried(&send.operation) => 1,
+                Client::RemotingGo => GO_SEND_ATTEMPTS,
+                _ => JAVA_SEND_ATTEMPTS,
+            };
+            let max = copies_max.entry((send.topic, send.value)).or_default();
+            *max = attempts.max(*max);
+        }
+        let mut copies: HashMap<_, HashSet<MessagePosition<'a>>> = HashMap::new();
         for seen in self.sightings() {
-            let topic = seen.position.topic;
-            let key = (topic, seen.value);
-            if Client::REMOTING.iter().any(|client| topic.starts_with(client.name()))
-                && *first_positions.entry(key).or_insert(seen.position) != seen.position
-            {
-                repeated.insert(key);
+            let key = (seen.position.topic, seen.value);
+            if copies_max.get(&key).is_some_and(|max| *max > 1) {
+                copies.entry(key).or_default().insert(seen.position);
             }
         }
-        repeated
+        copies.retain(|key, positions| (2..=copies_max[key]).contains(&positions.len()));
+        copies.into_keys().collect()
+    }
+
+    /// Returns whether a send failed, was slow, or overlapped a fault or the recovery from it.
+    fn may_have_retried(&self, send: &Operation<'_>) -> bool {
+        let Some(ok_ns) = send.ok_ns() else { return true };
+        let from_ns = send.invoke_ns().saturating_sub(RECOVERY_GRACE_NS);
+        ok_ns.saturating_sub(send.invoke_ns()) >= SLOW_SEND_NS
+            || self.windows.iter().any(|window| window.overlaps(from_ns, ok_ns))
     }
 
     pub(super) fn positions(&self) -> &Positions<'a> {

@@ -51,7 +51,8 @@ impl Window<'_> {
         names.into_iter().flatten().any(|name| name.as_str() == Some(node))
     }
 
-    fn overlaps(&self, from_ns: u64, until_ns: u64) -> bool {
+    /// Returns whether the fault may have been active after `from_ns` and up to `until_ns`.
+    pub(super) fn overlaps(&self, from_ns: u64, until_ns: u64) -> bool {
         let begin_ns = self.begin.time_ns.saturating_sub(BEGIN_EVENT_DELAY_MAX_NS);
         let end_ns = self.end.map_or(u64::MAX, |end| end.time_ns);
         begin_ns <= until_ns && end_ns > from_ns
