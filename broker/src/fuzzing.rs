@@ -61,7 +61,7 @@ pub fn console_request(request: &str) {
 
 /// Decodes MessagePack from a peer as every forwarded request type, every response type and a
 /// client notification.
-pub fn relayed(bytes: &[u8]) {
+pub fn forwarded(bytes: &[u8]) {
     crate::peers::requests().fuzz(bytes);
 }
 
@@ -88,7 +88,7 @@ mod tests {
             let bytes = fs::read(file.unwrap().path()).unwrap();
             body(&bytes);
             json_body(&bytes);
-            relayed(&bytes);
+            forwarded(&bytes);
             policies(&bytes);
             let text = String::from_utf8_lossy(&bytes);
             let (expression, properties) = text.split_once('\0').unwrap_or((&*text, ""));

@@ -76,7 +76,7 @@ pub struct StoredMessage {
 pub struct Cluster {
     name_servers: Vec<Node>,
     brokers: Vec<Node>,
-    /// The further broker groups. They have no name servers of their own.
+    /// The additional broker groups. They have no name servers of their own.
     other_groups: Vec<Cluster>,
 }
 

@@ -40,7 +40,7 @@ fn register(request: raftmq::RegisterRequest) -> Option<()> {
 }
 
 fuzz_target!(|data: &[u8]| {
-    raftmq_broker::fuzzing::relayed(data);
+    raftmq_broker::fuzzing::forwarded(data);
     let _ = raftmq::RegisterRequest::decode(data).map(register);
     let data = Bytes::copy_from_slice(data);
     let _ = raftmq::VoteRequest::decode(data.clone()).map(Checksummed::verified);

@@ -31,7 +31,7 @@ pub enum Problem {
     Membership,
     /// The leader holds sends until it has synchronized metadata after an outage.
     SendsHeld,
-    /// The state of this node differs from that of its peers, or is being rebuilt.
+    /// The state of this node differs from its peers' state, or is being rebuilt.
     StateDiffers,
     /// Tiered storage fails or is not configured.
     TieredStorage,

@@ -1,6 +1,6 @@
 //! The health rules of a broker group, which the console and `raftmq doctor` share.
 //!
-//! [`problems`] is a pure function of the statuses that the nodes report. It says what is wrong,
+//! [`problems`] is a pure function of the statuses that the nodes report. It describes what is wrong,
 //! and leaves the wording to its callers: the console adds a severity, and `raftmq doctor` adds a
 //! remedy and the results of its own probes.
 
@@ -78,7 +78,7 @@ pub fn problems(broker_group: &ClusterStatusResponse) -> Vec<Problem<'_>> {
             continue;
         };
         let mut report = |problem| problems.push(Problem::Node(member, status, problem));
-        // Without a leader no node is ready, which says nothing new.
+        // Without a leader no node is ready, which is not a separate problem.
         if has_leader && !status.not_ready.is_empty() {
             report(NodeProblem::NotReady);
         }

@@ -3,7 +3,7 @@
 //! - [`service`] authorizes a request, routes it to the responsible node or to several broker
 //!   groups, and writes the audit log.
 //! - [`handlers`] executes it, with one module for each kind of resource.
-//! - [`shared_ids`] asks all nodes for the client IDs that several processes use.
+//! - [`shared_ids`] queries all nodes for the client IDs that several processes use.
 //! - [`health`] derives the problems of a broker group from the statuses of its nodes.
 //! - [`replica`] reads this node's state for a protocol that has its own admin responses.
 //! - [`statistics`] computes the lists, rates and time series that the console shows.

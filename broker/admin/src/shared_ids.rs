@@ -1,6 +1,6 @@
 //! Finds the client IDs that several processes of a consumer group use.
 //!
-//! Only the front end that holds the connections can tell such processes apart. It installs a
+//! Only the front end that holds the connections can distinguish such processes. It installs a
 //! function in the [`SharedIdFinder`] of its node.
 
 use std::collections::BTreeMap;

@@ -28,11 +28,11 @@ const SHARED_IDS_MAX: usize = 1000;
 /// A query to the node that holds the connections in question.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ConnectionQuery {
-    /// Asks whether a connection is open.
+    /// Queries whether a connection is open.
     IsOpen(ConnectionId),
     /// Requests the time at which the consumer of `group` behind a connection was created.
     ConsumerStart { connection: ConnectionId, client_id: String, group: String },
-    /// Asks whether a client is connected, or an unidentified one consumes from the queues.
+    /// Queries whether a client is connected, or an unidentified one consumes from the queues.
     IsActive { client_id: String, queues: Vec<QueueKey> },
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use futures::future::join_all;
-use raftmq_client::Admin;
+use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::setting::Source;
 use raftmq_proto::raftmq::{
@@ -53,8 +53,18 @@ pub enum ConfigCommand {
     },
 }
 
+/// The reason why the settings of a node are unavailable.
+#[derive(Debug, thiserror::Error)]
+enum SettingsError {
+    /// The status of the broker group lists the node as unreachable, with this cause.
+    #[error("{0}")]
+    Unreachable(String),
+    #[error(transparent)]
+    Request(AdminError),
+}
+
 /// A node's id with its settings, or with the reason why it is unreachable.
-type NodeSettings = (u64, Result<ListSettingsResponse, String>);
+type NodeSettings = (u64, Result<ListSettingsResponse, SettingsError>);
 
 pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
     let admin = args.admin.admin().for_one_broker_group().await?;
@@ -71,7 +81,7 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
                 Ok(listed) => of_node(ResponseJson::new(listed), *node_id),
                 Err(reason) => {
                     of_node(ResponseJson::new(&ListSettingsResponse::default()), *node_id)
-                        .with("unreachable", reason.as_str())
+                        .with("unreachable", reason.to_string().as_str())
                 }
             });
             output.print(&json.collect::<Vec<_>>(), |_| titled_text(broker_group, &nodes))
@@ -123,9 +133,9 @@ async fn settings(admin: &Admin, member: &MemberStatus) -> NodeSettings {
     let node_id = member.node_id;
     let response = if member.unreachable.is_empty() {
         let listed = admin.call(ListSettingsRequest { node_id }, AdminClient::list_settings).await;
-        listed.map_err(|error| error.to_string())
+        listed.map_err(SettingsError::Request)
     } else {
-        Err(member.unreachable.clone())
+        Err(SettingsError::Unreachable(member.unreachable.clone()))
     };
     (node_id, response)
 }

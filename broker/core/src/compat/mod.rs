@@ -1,5 +1,5 @@
 //! The rules that exist only for clients of the remoting protocol, and that the shared handlers
-//! apply when a request asks for them.
+//! apply when a request enables them.
 //!
 //! - `reader` decides whether the offsets that a consumer keeps in its memory are still valid.
 //! - `start` chooses the offset at which a consumer starts in a queue.

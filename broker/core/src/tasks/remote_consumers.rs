@@ -61,7 +61,7 @@ impl Node {
         let previous = cache.lock().clone();
         let mut pairs = BTreeSet::new();
         while let Some(result) = results.next().await {
-            // What a missing broker group reported earlier still holds.
+            // The last report of a missing broker group remains valid.
             let found = result.as_ref().unwrap_or(&previous);
             pairs.extend(found.iter().take(PAIRS_MAX - pairs.len()));
         }

@@ -163,7 +163,7 @@ impl TargetBroker {
         RemotingQueue::from_queue_id(queue_id).broker_index == self.index
     }
 
-    /// Returns those of a topic's `queues` that belong to this broker name, with their topic-wide IDs.
+    /// Returns the `queues` of a topic that belong to this broker name, with their topic-wide IDs.
     fn queues(&self, queues: &[Queue]) -> Vec<(QueueId, Queue)> {
         QueueId::all().zip(queues.iter().copied()).filter(|(id, _)| self.owns(*id)).collect()
     }

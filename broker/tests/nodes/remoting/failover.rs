@@ -89,7 +89,7 @@ async fn routes_drop_a_dead_follower_and_include_it_again_after_a_restart() {
     let follower = (leader + 2) % 3;
     cluster.stop_node(dead).await;
     let mut client = Client(TcpStream::connect(cluster.address(follower)).await.unwrap());
-    // Routes normally omit the leader, but now it takes the place of the dead follower.
+    // Routes normally omit the leader, but now it replaces the dead follower.
     client.wait_for_route(&cluster, "t", Some(dead)).await;
     cluster.start_node(dead).await;
     cluster.wait_until_ready().await;

@@ -305,7 +305,7 @@ fn text(found: &FoundMessage, history: Option<&MessageHistoryResponse>) -> Strin
     text + &history.map(history::text).unwrap_or_default()
 }
 
-/// Returns a line that says where a message is, or an empty string if it is in its queue.
+/// Returns a line with the location of a message, or an empty string if it is in its queue.
 fn message_state_text(found: &FoundMessage) -> String {
     let since = output::time_ms(found.since_ms);
     let next = output::time_ms(found.next_ms);
