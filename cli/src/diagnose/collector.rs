@@ -8,7 +8,7 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
-use raftmq_client::{Admin, AdminError, RpcError, probe, remoting};
+use raftmq_client::{Admin, AdminError, probe, remoting};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, ConsumerLag, DescribeGroupRequest, DescribeTopicRequest,
@@ -21,7 +21,7 @@ use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 
 use super::health::{AdvertisedAddress, SkippedCheck};
-use super::liveness::{Endpoint, Topology};
+use super::liveness::{Endpoint, Topology, cause};
 use super::not_writable::{Sender, TopicSample};
 use super::{health, lag, not_writable, slow};
 use crate::exit::{Exit, Failure};
@@ -258,7 +258,7 @@ impl Collector {
 
     async fn probe_endpoints(&self) -> Vec<Endpoint> {
         let probes = self.endpoints.iter().map(async |address| {
-            let mut listed = probe::broker_groups(address).await.map_err(cause);
+            let mut listed = probe::broker_groups(address).await;
             let (expired_groups, missing_topics) = match &mut listed {
                 Ok(Some(listed)) => (
                     mem::take(&mut listed.unreachable_broker_groups),
@@ -476,7 +476,7 @@ async fn probe_address((broker, address, is_remoting): ProbeTarget) -> Advertise
     let response = if is_remoting {
         Box::pin(probe_remoting(&address)).await.map_err(|error| error.to_string())
     } else {
-        probe::round_trip(&address).await.map(drop).map_err(cause)
+        probe::round_trip(&address).await.map(drop).map_err(|error| cause(&error))
     };
     AdvertisedAddress { broker, address, is_remoting, error: response.err() }
 }
@@ -491,13 +491,5 @@ async fn probe_remoting(address: &str) -> std::io::Result<()> {
         // An error response also proves that the server is alive.
         Ok(_) => Ok(()),
         Err(_) => Err(std::io::Error::other(format!("no response within {PROBE_TIMEOUT:?}"))),
-    }
-}
-
-/// Formats `error`. A connection error omits the address, because the callers store it separately.
-fn cause(error: RpcError) -> String {
-    match error {
-        RpcError::Connect { cause, .. } => cause,
-        error => error.to_string(),
     }
 }

@@ -16,7 +16,7 @@ use raftmq_proto::route::{broker_group_of, is_ordered};
 use raftmq_transport::is_loopback;
 use serde::Serialize;
 
-use super::liveness::{Endpoint, Topology, down_finding};
+use super::liveness::{self, Endpoint, Topology, down_finding};
 use super::{Finding, host};
 use crate::{exit, output, status};
 
@@ -427,9 +427,9 @@ fn check_endpoints(observations: &Observations) -> Vec<Finding> {
             || !down.is_empty());
     for Endpoint { address, response, .. } in &topology.endpoints {
         match response {
-            Err(cause) => findings.push(unreachable_finding(
+            Err(error) => findings.push(unreachable_finding(
                 &format!("no name server or broker is reachable at {address}"),
-                cause,
+                &liveness::cause(error),
                 "start it, or give clients a different endpoint; if it requires TLS, set \
                  RAFTMQ_TLS_CA",
             )),

@@ -1,6 +1,7 @@
 //! Detects broker groups that are entirely down, which a diagnosis of the reachable ones would miss.
 //! Brokers and name servers both remember them, and a user may have access to only one of the two.
 
+use raftmq_client::RpcError;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, GroupRoute, MemberStatus, MissingBrokerGroup, MissingTopic,
 };
@@ -25,7 +26,7 @@ pub struct Endpoint {
     pub address: String,
     /// The routes that a name server knows, `None` if the server is a broker, or the error if it is
     /// unreachable.
-    pub response: Result<Option<Vec<GroupRoute>>, String>,
+    pub response: Result<Option<Vec<GroupRoute>>, RpcError>,
     /// The broker groups whose heartbeats this name server no longer receives.
     pub expired_groups: Vec<String>,
     /// The topics that clients recently asked this name server for and that do not exist.
@@ -67,6 +68,14 @@ impl Topology {
                 && status::leader(broker_group).is_some()
                 && !broker_group.members.iter().any(|member| member.broker_name == broker)
         })
+    }
+}
+
+/// Formats `error`. A connection error omits the address, because the callers store it separately.
+pub fn cause(error: &RpcError) -> String {
+    match error {
+        RpcError::Connect { cause, .. } => cause.clone(),
+        error => error.to_string(),
     }
 }
 

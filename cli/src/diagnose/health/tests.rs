@@ -1,5 +1,6 @@
 //! Tests of the findings that `raftmq doctor` derives from observations.
 
+use raftmq_client::RpcError;
 use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::raftmq::RaftRole;
 use raftmq_proto::raftmq::node_status_response::Membership;
@@ -53,7 +54,11 @@ fn healthy() -> Observations {
     }
 }
 
-fn endpoint(address: &str, response: Result<Option<Vec<GroupRoute>>, String>) -> Endpoint {
+fn connect_error(address: &str, cause: &str) -> RpcError {
+    RpcError::Connect { address: address.to_owned(), cause: cause.to_owned() }
+}
+
+fn endpoint(address: &str, response: Result<Option<Vec<GroupRoute>>, RpcError>) -> Endpoint {
     Endpoint {
         address: address.to_owned(),
         response,
@@ -149,7 +154,7 @@ fn lagging_voter_is_reported() {
 fn certificate_error_suggests_the_certificate_remedy() {
     let mut observations = healthy();
     let expired = "invalid peer certificate: certificate expired".to_owned();
-    observations.topology.endpoints[0].response = Err(expired.clone());
+    observations.topology.endpoints[0].response = Err(connect_error("ns:8081", &expired));
     observations.advertised[0].error = Some(expired);
     let fixes: Vec<_> = diagnose(&observations).into_iter().map(|finding| finding.fix).collect();
     assert_eq!(fixes, [exit::CERTIFICATE_HINT; 2]);
@@ -391,7 +396,7 @@ fn disks_and_name_servers_are_checked() {
     assert!(problems[0].contains("broker-a-2 () is nearly full: 1.0 GiB free"), "{problems:?}");
     let problems = problems_after(|observations| {
         observations.topology.endpoints.push(endpoint("n2:1", Ok(Some(vec![]))));
-        observations.topology.endpoints.push(endpoint("n3:1", Err("no".to_owned())));
+        observations.topology.endpoints.push(endpoint("n3:1", Err(connect_error("n3:1", "no"))));
     });
     assert_eq!(
         problems,
