@@ -306,6 +306,37 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> ByteStream for T {}
 
+/// A timeout that is cheap to restart, because its timer is reset only when it expires.
+pub struct IdleTimeout {
+    timeout: Duration,
+    started: Instant,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl IdleTimeout {
+    /// Starts a timeout whose timer belongs to the current runtime.
+    pub fn new(timeout: Duration) -> Self {
+        Self { timeout, started: Instant::now(), timer: Box::pin(tokio::time::sleep(timeout)) }
+    }
+
+    /// Starts the timeout again from the current time.
+    pub fn restart(&mut self) {
+        self.started = Instant::now();
+    }
+
+    /// Returns `Poll::Ready` once the timeout has passed since the last start.
+    pub fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(self.timer.as_mut().poll(context));
+            let deadline = self.started + self.timeout;
+            if Instant::now() >= deadline {
+                return Poll::Ready(());
+            }
+            self.timer.as_mut().reset(deadline);
+        }
+    }
+}
+
 /// A connection that sends and receives frames, and detects a dead peer.
 ///
 /// The stream has no task. Its owner must call [`Self::write`] every time it is polled, which also
@@ -314,8 +345,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> ByteStream for T {}
 pub struct FramedStream {
     io: Box<dyn ByteStream>,
     decoder: Decoder,
-    last_received: Instant,
-    silence_timer: Pin<Box<Sleep>>,
+    silence: IdleTimeout,
     queue: SendQueue,
     /// Whether `io` may have buffered written bytes, as TLS does.
     needs_flush: bool,
@@ -331,8 +361,7 @@ impl FramedStream {
         Self {
             io: Box::new(io),
             decoder: Decoder::new(INITIAL_FRAME_BYTES_MAX),
-            last_received: Instant::now(),
-            silence_timer: Box::pin(tokio::time::sleep(SILENCE_TIMEOUT)),
+            silence: IdleTimeout::new(SILENCE_TIMEOUT),
             queue: SendQueue::default(),
             needs_flush: false,
             keepalive_timer: Box::pin(tokio::time::sleep(KEEPALIVE_INTERVAL)),
@@ -438,18 +467,11 @@ impl FramedStream {
                     let text = "the peer closed the connection";
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, text)));
                 }
-                Poll::Ready(_) => self.last_received = Instant::now(),
+                Poll::Ready(_) => self.silence.restart(),
                 Poll::Pending => break,
             }
         }
-        loop {
-            ready!(self.silence_timer.as_mut().poll(context));
-            let deadline = self.last_received + SILENCE_TIMEOUT;
-            if Instant::now() >= deadline {
-                return Poll::Ready(Err(timed_out("sent", SILENCE_TIMEOUT)));
-            }
-            self.silence_timer.as_mut().reset(deadline);
-        }
+        self.silence.poll_expired(context).map(|()| Err(timed_out("sent", SILENCE_TIMEOUT)))
     }
 
     /// Writes the queue while it waits for the next frame. This is cancel safe.

@@ -12,9 +12,9 @@ use std::time::Duration;
 use futures::stream::Fuse;
 use futures::{Stream, StreamExt};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
-use raftmq_proto::framed::{FramedStream, Purpose};
+use raftmq_proto::framed::{FramedStream, IdleTimeout, Purpose};
 use raftmq_proto::raftmq as wire;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Instant;
 
 use super::{Connection, RpcResult, append_result, append_to_wire, status_text};
 use crate::types::TypeConfig;
@@ -36,10 +36,8 @@ pub(super) struct Pipeline<'a, S> {
     stream: Option<FramedStream>,
     input: Fuse<S>,
     in_flight: usize,
-    /// The time of the last response, or of the first request after all had a response.
-    waiting_since: Instant,
-    /// Enforces [`APPEND_RESPONSE_TIMEOUT`]. It is reset only after it expires.
-    timer: Pin<Box<Sleep>>,
+    /// Restarts at each response, and at the first request after all had a response.
+    response_timeout: IdleTimeout,
     /// Whether the leader cannot read the next entry.
     is_stuck: bool,
 }
@@ -60,8 +58,7 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
             stream: Some(stream),
             input: input.fuse(),
             in_flight: 0,
-            waiting_since: Instant::now(),
-            timer: Box::pin(tokio::time::sleep(APPEND_RESPONSE_TIMEOUT)),
+            response_timeout: IdleTimeout::new(APPEND_RESPONSE_TIMEOUT),
             is_stuck: false,
         })
     }
@@ -81,7 +78,7 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
                     .compare_exchange(next, u64::MAX, Ordering::Relaxed, Ordering::Relaxed)
                     .is_ok();
             if self.in_flight == 0 {
-                self.waiting_since = Instant::now();
+                self.response_timeout.restart();
             }
             self.in_flight += 1;
             let (request, entries) = append_to_wire(&rpc);
@@ -99,16 +96,11 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
             }
             let unexpected = || io::Error::other("the follower responded to no request");
             self.in_flight = self.in_flight.checked_sub(1).ok_or_else(unexpected)?;
-            self.waiting_since = Instant::now();
+            self.response_timeout.restart();
             return Poll::Ready(Ok(Some(response)));
         }
-        while self.in_flight > 0 {
-            ready!(self.timer.as_mut().poll(context));
-            let deadline = self.waiting_since + APPEND_RESPONSE_TIMEOUT;
-            if Instant::now() >= deadline {
-                return Poll::Ready(Err(io::Error::other("append response timed out")));
-            }
-            self.timer.as_mut().reset(deadline);
+        if self.in_flight > 0 && self.response_timeout.poll_expired(context).is_ready() {
+            return Poll::Ready(Err(io::Error::other("append response timed out")));
         }
         Poll::Pending
     }
