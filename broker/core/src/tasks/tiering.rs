@@ -51,22 +51,18 @@ async fn run_rounds(node: &Node) {
     let mut last_orphan_scan: Option<Instant> = None;
     // No segment before this log index needs an upload, so rounds skip that part of the manifest.
     let mut cursor = 0;
+    // Every node reports before it waits, because an operator deletes the old folder once no
+    // reminder is shown, which must not happen after a restart or a leader change.
+    find_and_report_inherited(node, &mut cursor).await;
     loop {
-        // Every node reports before it waits, because an operator deletes the old folder once no
-        // reminder is shown, which must not happen after a restart or a leader change.
-        if node.config.tiered_storage_url.is_some()
-            && let Some((first, inherited)) =
-                node.spawn_blocking(move |node| inherited_segments(node, cursor)).await
-        {
-            cursor = first;
-            report_inherited(node, inherited.len());
-        }
         retention::wait_for_next_round(node, false).await;
+        let inherited = find_and_report_inherited(node, &mut cursor).await;
         if node.leading_term().is_none() || node.config.tiered_storage_url.is_none() {
             last_orphan_scan = None;
             continue;
         }
-        for result in [upload_due_segments(node, cursor).await, delete_expired(node).await] {
+        let uploaded = upload_due_segments(node, cursor, inherited).await;
+        for result in [uploaded, delete_expired(node).await] {
             if let Err(error) = result {
                 tracing::warn!(
                 %error, "failed to update tiered storage; retrying in the next round"
@@ -84,10 +80,31 @@ async fn run_rounds(node: &Node) {
     }
 }
 
-/// Uploads the segments that are due, starting at log index `from`.
-async fn upload_due_segments(node: &Node, from: u64) -> io::Result<()> {
-    let due = node.spawn_blocking(move |node| due_segments(node, from)).await.unwrap_or_default();
-    let mut inherited = due.iter().filter(|segment| segment.state() == State::Remote).count();
+/// Returns the inherited segments and reports their number. Advances `cursor` to the first log index
+/// that this broker group has not uploaded.
+async fn find_and_report_inherited(node: &Node, cursor: &mut u64) -> Vec<SegmentRecord> {
+    if node.config.tiered_storage_url.is_none() {
+        return Vec::new();
+    }
+    let from = *cursor;
+    let found = node.spawn_blocking(move |node| inherited_segments(node, from)).await;
+    let Some((first, inherited)) = found else { return Vec::new() };
+    *cursor = first;
+    report_inherited(node, inherited.len());
+    inherited
+}
+
+/// Uploads the `inherited` segments, and the local ones from log index `first` on that are due.
+async fn upload_due_segments(
+    node: &Node,
+    first: u64,
+    inherited: Vec<SegmentRecord>,
+) -> io::Result<()> {
+    let mut remaining = inherited.len();
+    let due = node
+        .spawn_blocking(move |node| due_segments(node, first, inherited))
+        .await
+        .unwrap_or_default();
     for segment in due {
         if segment.state() == State::Local {
             let entries = LogIndex(segment.first_index)..LogIndex(segment.next_index);
@@ -96,8 +113,8 @@ async fn upload_due_segments(node: &Node, from: u64) -> io::Result<()> {
         let uploaded = node.raft.upload(&segment).await?;
         update(node, wire::UpdateManifest { uploaded, ..Default::default() }).await?;
         if segment.state() == State::Remote {
-            inherited -= 1;
-            report_inherited(node, inherited);
+            remaining -= 1;
+            report_inherited(node, remaining);
         }
     }
     Ok(())
@@ -132,12 +149,12 @@ fn inherited_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
     (first, inherited)
 }
 
-/// Returns the segments from log index `from` on to upload now. A segment is due if it is inherited
-/// or older than `tier_after`, if the local log exceeds `retention_size`, or if a node is short of
-/// disk space.
-fn due_segments(node: &Node, from: u64) -> Vec<SegmentRecord> {
+/// Returns the segments to upload now: the `inherited` ones, and the local ones from log index
+/// `first` on that are due. A local segment is due if it is older than `tier_after`, if the local
+/// log exceeds `retention_size`, or if a node is short of disk space.
+fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<SegmentRecord> {
     let config = &node.config;
-    let (first, mut due) = inherited_segments(node, from);
+    let mut due = inherited;
     let mut usage = Usage::from_manifest(node, LogIndex(first));
     let now_ms = now_ms();
     for segment in std::mem::take(&mut usage.local) {
