@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -49,6 +50,24 @@ struct Charge {
     bytes: AtomicUsize,
     /// The sequence number in [`Ledger::provisional`], or 0 if the charge has not been listed.
     sequence: AtomicU64,
+}
+
+/// The charge of a permit. Only a provisional one is allocated, because the [`Ledger`] shares it.
+#[derive(Debug)]
+enum PermitCharge {
+    Inline(Charge),
+    Shared(Arc<Charge>),
+}
+
+impl Deref for PermitCharge {
+    type Target = Charge;
+
+    fn deref(&self) -> &Charge {
+        match self {
+            Self::Inline(charge) => charge,
+            Self::Shared(charge) => charge,
+        }
+    }
 }
 
 /// The account of connections that have been evicted, until they have released their memory.
@@ -164,24 +183,34 @@ impl RequestBudget {
 
     /// Starts accounting for a request of `requester`.
     pub fn begin(self: &Arc<Self>, requester: impl Into<Requester>) -> RequestPermit {
-        let requester = Mutex::new(requester.into());
-        let bytes = 0.into();
-        let sequence = 0.into();
-        let charge = Arc::new(Charge { requester, bytes, sequence });
-        RequestPermit { budget: self.clone(), charge, provisional: None }
+        self.permit(requester.into(), None)
     }
 
     /// Starts accounting for a request that arrives on `connection`. The charge is provisional if
     /// the connection has not authenticated yet.
     pub fn begin_on(self: &Arc<Self>, connection: Option<&ConnectionInfo>) -> RequestPermit {
-        let mut permit = self.begin(connection.map(ConnectionInfo::requester).unwrap_or_default());
+        let requester = connection.map(ConnectionInfo::requester).unwrap_or_default();
         let is_new = |connection: &&ConnectionInfo| {
             !connection.owner().is_protected() && connection.user().is_none()
         };
-        permit.provisional = connection
+        let provisional = connection
             .filter(is_new)
             .map(|connection| (connection.address.ip(), connection.owner().clone()));
-        permit
+        self.permit(requester, provisional)
+    }
+
+    fn permit(
+        self: &Arc<Self>,
+        requester: Requester,
+        provisional: Option<(IpAddr, Arc<ConnectionOwner>)>,
+    ) -> RequestPermit {
+        let charge =
+            Charge { requester: Mutex::new(requester), bytes: 0.into(), sequence: 0.into() };
+        let charge = match provisional {
+            Some(_) => PermitCharge::Shared(Arc::new(charge)),
+            None => PermitCharge::Inline(charge),
+        };
+        RequestPermit { budget: self.clone(), charge, provisional }
     }
 }
 
@@ -189,7 +218,7 @@ impl RequestBudget {
 #[derive(Debug)]
 pub struct RequestPermit {
     budget: Arc<RequestBudget>,
-    charge: Arc<Charge>,
+    charge: PermitCharge,
     /// The connection, if it had not authenticated when the request began.
     provisional: Option<(IpAddr, Arc<ConnectionOwner>)>,
 }
@@ -233,6 +262,7 @@ impl RequestPermit {
     /// returns the connection. Otherwise moves the charge to the connection's user.
     fn list_if_provisional(&self, ledger: &mut Ledger) -> Option<&(IpAddr, Arc<ConnectionOwner>)> {
         let (ip, owner) = self.provisional.as_ref()?;
+        let PermitCharge::Shared(shared) = &self.charge else { return None };
         let requester = self.charge.requester();
         if requester.user.is_some() || requester == EVICTED {
             return None;
@@ -244,7 +274,7 @@ impl RequestPermit {
         if self.charge.sequence.load(Ordering::Relaxed) == 0 {
             ledger.last_sequence += 1;
             self.charge.sequence.store(ledger.last_sequence, Ordering::Relaxed);
-            let entry = (self.charge.clone(), owner.clone());
+            let entry = (shared.clone(), owner.clone());
             ledger.provisional.insert((*ip, ledger.last_sequence), entry);
         }
         self.provisional.as_ref()
@@ -277,9 +307,7 @@ impl RequestPermit {
 
     /// Returns an empty permit for the same budget and requester.
     pub(crate) fn sibling(&self) -> Self {
-        let mut sibling = self.budget.begin(self.charge.requester());
-        sibling.provisional.clone_from(&self.provisional);
-        sibling
+        self.budget.permit(self.charge.requester(), self.provisional.clone())
     }
 
     pub(crate) fn is_empty(&self) -> bool {

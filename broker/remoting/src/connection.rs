@@ -619,9 +619,7 @@ impl Session {
         let signed = || SignedRequest::from_frame(request);
         caller.access =
             self.service.authenticate(name, self.connection_info.as_ref(), signed).await?;
-        if caller.client_key.user() != caller.access.user.as_deref() {
-            *caller = caller.with_client_id(caller.client_key.id());
-        }
+        caller.assign_to_user();
         if is_served_without_leader(request.code) {
             self.service.confirm_users(&mut caller.access).await?;
         }

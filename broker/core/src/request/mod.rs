@@ -273,6 +273,14 @@ impl RequestContext {
         Self { client_key, response_permit, ..self.clone() }
     }
 
+    /// Assigns the client and its response permit to the user of `access`, after authentication.
+    pub fn assign_to_user(&mut self) {
+        if self.client_key.user() != self.access.user.as_deref() {
+            self.client_key = self.key_for(self.client_key.id());
+            self.response_permit = self.response_permit.for_client(&self.client_key);
+        }
+    }
+
     /// Returns whether a remoting client has not reported its ID on this connection, so that its
     /// address stands in for it.
     pub fn is_unidentified(&self) -> bool {
