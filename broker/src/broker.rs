@@ -234,6 +234,12 @@ impl Broker {
         self.node.waiting_pull_count()
     }
 
+    /// Returns the number of receives that are long polling on this node, except in lite topics. It
+    /// is intended for tests.
+    pub fn waiting_receive_count(&self) -> usize {
+        self.node.waiting_receive_count()
+    }
+
     /// Returns the number of retention rounds that this node has started. It is intended for tests.
     pub fn retention_round_count(&self) -> u64 {
         self.node.retention_round_count()

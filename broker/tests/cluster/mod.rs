@@ -293,6 +293,13 @@ impl Cluster {
         wait_for("a pull is waiting", async || self.nodes.iter().flatten().any(is_waiting)).await;
     }
 
+    /// Waits until at least `count` receives are long polling on the nodes.
+    pub async fn wait_for_waiting_receives(&self, count: usize) {
+        let waiting =
+            || self.nodes.iter().flatten().map(Broker::waiting_receive_count).sum::<usize>();
+        wait_for("the receives are waiting", async || waiting() >= count).await;
+    }
+
     /// Waits until every running node has started and completed `count` further retention rounds.
     pub async fn wait_for_retention_rounds(&self, count: u64) {
         let nodes = || self.nodes.iter().flatten();

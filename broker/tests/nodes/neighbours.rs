@@ -1,7 +1,7 @@
 //! Noisy-neighbour tests: one consumer, message group or client must not keep messages from
 //! another.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use prost::Message;
@@ -175,7 +175,7 @@ async fn a_backlog_for_one_filter_does_not_delay_other_filters() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_wakes_the_receive_whose_filter_matches() {
     const TAGS: [&str; 3] = ["a", "b", "c"];
-    let (_cluster, mut client) = start(MessageType::Normal).await;
+    let (cluster, mut client) = start(MessageType::Normal).await;
     for tag in TAGS {
         assert!(receive(&mut client, tag, no_wait).await.is_empty());
     }
@@ -187,8 +187,7 @@ async fn a_message_wakes_the_receive_whose_filter_matches() {
     });
     let sends = async {
         for (number, tag) in TAGS.into_iter().cycle().step_by(2).take(9).enumerate() {
-            // Give all three receives time to start long polling.
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            cluster.wait_for_waiting_receives(TAGS.len()).await;
             let id = number.to_string();
             send(&mut client, vec![tagged(&id, tag)]).await;
             let begin = Instant::now();

@@ -96,6 +96,13 @@ impl Dispatchers {
         active
     }
 
+    /// Returns the number of receive requests that are long polling in regular topics.
+    pub(crate) fn waiting_count(&self) -> usize {
+        let registry = self.registry.lock();
+        let dispatchers = registry.by_topic.values().flat_map(|by_group| by_group.values());
+        dispatchers.map(|dispatcher| dispatcher.queues.waiting_count()).sum()
+    }
+
     /// Waits until a receive or pull request of this dispatcher may evaluate SQL92 filters.
     ///
     /// The request first acquires [`Dispatcher::filter_permit`], unless it passes that permit in

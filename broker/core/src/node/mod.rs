@@ -154,6 +154,11 @@ impl Node {
         self.pulls.count()
     }
 
+    /// Returns the number of receives that are long polling on this node, except in lite topics.
+    pub fn waiting_receive_count(&self) -> usize {
+        self.dispatchers.waiting_count()
+    }
+
     /// Returns the number of retention rounds that this node has started.
     pub fn retention_round_count(&self) -> u64 {
         self.retention_rounds.load(Ordering::Relaxed)

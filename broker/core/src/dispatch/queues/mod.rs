@@ -226,6 +226,11 @@ impl QueueSelector {
         })
     }
 
+    /// Returns the number of receive requests that are long polling.
+    pub(super) fn waiting_count(&self) -> usize {
+        WAITING_MAX - self.waiter_permits.available_permits()
+    }
+
     /// Returns the filters of the group's other subscriptions.
     fn other_filters(
         &self,
