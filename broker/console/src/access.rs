@@ -294,7 +294,10 @@ mod tests {
     fn cross_site_requests_are_detected() {
         let request = |pairs: &[(&'static str, &'static str)]| {
             let headers = pairs.iter().map(|&(name, value)| {
-                (HeaderName::from_static(name), axum::http::HeaderValue::from_str(value).unwrap())
+                (
+                    HeaderName::from_static(name),
+                    axum::http::HeaderValue::from_bytes(value.as_bytes()).unwrap(),
+                )
             });
             is_cross_site(&headers.collect())
         };

@@ -412,10 +412,8 @@ mod tests {
         let zstd = b"\x28\xb5\x2f\xfd\x20\x01\x09\0\0a";
         let bad_checksum = b"\x28\xb5\x2f\xfd\x24\x01\x09\0\0a\0\0\0\0";
         assert_eq!(check(&[encoded_as(Encoding::Zstd, zstd)]).await, Ok(vec![1]));
-        let java_frame_info = FrameInfo::new().block_size(BlockSize::Max4MB);
-        let mut lz4 = FrameEncoder::with_frame_info(java_frame_info, Vec::new());
-        lz4.write_all(b"a").unwrap();
-        let lz4 = lz4.finish().unwrap();
+        // A frame as Java clients write it, with one uncompressed block.
+        let lz4 = [LZ4_JAVA_HEADER, b"\x01\0\0\x80a\0\0\0\0"].concat();
         assert_eq!(check(&[encoded_as(Encoding::Lz4, &lz4)]).await, Ok(vec![1]));
         assert_eq!(decompressed_len_inline(Encoding::Lz4, &lz4, 100), Some(1), "must run inline");
         for bad in [

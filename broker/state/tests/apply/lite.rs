@@ -258,7 +258,7 @@ fn commit_to_an_expired_lite_topic_is_rejected_and_keeps_the_timer() {
     setup::expect_sent(setup::apply_one(&mut replica, 3, commands::send(vec![half])));
     assert_eq!(expire(&mut replica, 1_000, "a"), 1);
 
-    let commit = commands::end_transaction("x", wire::TransactionResolution::Commit);
+    let commit = commands::end_transaction("x", raftmq_proto::v2::TransactionResolution::Commit);
     let reply = setup::apply_one(&mut replica, 1_001, commit);
     assert!(matches!(reply, CommandReply::Rejected(ApplyError::LiteTopicGone)), "{reply:?}");
     let fired = setup::apply_one(&mut replica, 5_000, commands::fire_timers(5_000));
