@@ -67,10 +67,13 @@ fn includes(actual: &Value, expected: &Value) -> bool {
     }
 }
 
-/// Extracts each archive, lets `prepare` change the files, and checks what a node then serves.
+/// Extracts each released archive and one of this version, lets `prepare` change the files, and checks what a node then serves.
 fn check_archives(prepare: impl Fn(&Path)) {
     let files = std::fs::read_dir(archive_dir()).into_iter().flatten();
-    let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    let mut archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    let current = tempfile::NamedTempFile::new().unwrap();
+    write_archive(current.path());
+    archives.push(current.path().to_owned());
     for archive in archives {
         let mut cluster = stopped_node();
         let root = cluster.dir.path().to_owned();
@@ -178,6 +181,13 @@ fn backup_of_version_0_1_0_is_rejected_and_left_unchanged() {
 #[test]
 #[ignore = "archives the data of this version; see docs/internals/releasing.md"]
 fn write_data_fixture_for_this_release() {
+    std::fs::create_dir_all(archive_dir()).unwrap();
+    let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
+    write_archive(&archive);
+}
+
+/// Archives the data of a node of this version.
+fn write_archive(archive: &Path) {
     let mut cluster = stopped_node();
     let root = cluster.dir.path().to_owned();
     std::fs::create_dir(root.join("tier")).unwrap();
@@ -219,9 +229,7 @@ fn write_data_fixture_for_this_release() {
     std::fs::write(root.join("expected.json"), format!("{expected:#}")).unwrap();
     cluster.nodes[0].stop();
 
-    std::fs::create_dir_all(archive_dir()).unwrap();
-    let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
     // RocksDB's info log contains details of the local machine, and the ballast file has no data.
     let files = ["--exclude=LOG*", "--exclude=spare", "data", "tier", "backups", "expected.json"];
-    tar("--create", &archive, &root, &files);
+    tar("--create", archive, &root, &files);
 }

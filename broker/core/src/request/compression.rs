@@ -344,7 +344,6 @@ impl Read for TruncationGuard {
 #[cfg(test)]
 mod tests {
     use flate2::write::{GzEncoder, ZlibEncoder};
-    use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
     use super::*;
     use crate::node::test_util::single_node_fixture;

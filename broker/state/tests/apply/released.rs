@@ -1,6 +1,6 @@
 //! Compatibility with released versions (see `docs/internals/releasing.md`). This version must open
-//! each archived data directory, and replaying its log must produce the same state. No release has
-//! used the current format yet, so there is no archive until the next release.
+//! each archived data directory, and replaying its log must produce the same state. The same check runs
+//! on an archive that this version writes.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -73,7 +73,10 @@ async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn released_data_opens_and_replays_to_same_state_hash() {
     let files = std::fs::read_dir(archive_dir()).into_iter().flatten();
-    let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    let mut archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    let current = tempfile::NamedTempFile::new().unwrap();
+    write_archive(current.path()).await;
+    archives.push(current.path().to_owned());
     for archive in archives {
         println!("{}", archive.display());
         let directory = tempfile::tempdir().unwrap();
@@ -97,6 +100,13 @@ async fn released_data_opens_and_replays_to_same_state_hash() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "archives the data of this version; see docs/internals/releasing.md"]
 async fn write_data_fixture_for_this_release() {
+    std::fs::create_dir_all(archive_dir()).unwrap();
+    let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
+    write_archive(&archive).await;
+}
+
+/// Archives the data of a node of this version.
+async fn write_archive(archive: &Path) {
     let directory = tempfile::tempdir().unwrap();
     let (group, state) = start(directory.path()).await;
     let node = group.handle();
@@ -117,8 +127,6 @@ async fn write_data_fixture_for_this_release() {
     let missing = &writer.missing;
     assert!(missing.is_empty(), "add commands of the kinds {missing:?} to every_kind.rs");
     group.shutdown().await;
-    std::fs::create_dir_all(archive_dir()).unwrap();
-    let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
     // RocksDB's info log contains details of the local machine, and the ballast file has no data.
-    tar("--create", &archive, directory.path(), &["--exclude=LOG*", "--exclude=spare", "."]);
+    tar("--create", archive, directory.path(), &["--exclude=LOG*", "--exclude=spare", "."]);
 }
