@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_proto::DESCRIPTORS;
 use raftmq_proto::raftmq::discovery_server::DiscoveryServer;
@@ -97,61 +98,68 @@ impl NameServer {
     /// # Errors
     /// Returns [`StartError`] if the TLS files cannot be loaded, a port cannot be bound, or gRPC
     /// reflection cannot be set up. No task is left running.
-    pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
-        let tls = config.tls.load(Role::NameServer, &config.tls_names, config.plaintext)?;
-        let budget = ConnectionBudget::from_descriptor_limit(config.descriptors);
-        let limits = |connections_max| Limits { connections_max, ..Limits::default() };
-        let (remoting_sender, connections) = mpsc::channel(REMOTING_BACKLOG);
-        let clients = Listener::bind(&config.listen, tls.clone())
-            .await
-            .map_err(bind_error(&config.listen, "clients"))?
-            .name("namesrv")
-            // Request a client certificate, with which brokers authenticate on this port, but admit
-            // clients that have none.
-            .role(Role::Anonymous)
-            .route_remoting_to(remoting_sender)
-            .limits(limits(budget.clients));
-        let mut remoting_listener = None;
-        if let Some(address) = &config.remoting_listen {
-            let listener = Listener::bind(address, tls.clone()).await;
-            let listener = listener.map_err(bind_error(address, "remoting clients"))?;
-            remoting_listener = Some(listener.name("namesrv-remoting").share_slots_with(&clients));
-        }
-        let http = Listener::bind(&config.http_listen, tls)
-            .await
-            .map_err(bind_error(&config.http_listen, "metrics and probes"))?
-            .name("namesrv-http")
-            .limits(limits(budget.http));
-        let client_address = clients.local_addr().map_err(bind_error(&config.listen, "clients"))?;
-        let http_address =
-            http.local_addr().map_err(bind_error(&config.http_listen, "metrics and probes"))?;
+    pub fn start(
+        config: Config,
+        metrics: PrometheusHandle,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let tls = config.tls.load(Role::NameServer, &config.tls_names, config.plaintext)?;
+            let budget = ConnectionBudget::from_descriptor_limit(config.descriptors);
+            let limits = |connections_max| Limits { connections_max, ..Limits::default() };
+            let (remoting_sender, connections) = mpsc::channel(REMOTING_BACKLOG);
+            let clients = Listener::bind(&config.listen, tls.clone())
+                .await
+                .map_err(bind_error(&config.listen, "clients"))?
+                .name("namesrv")
+                // Request a client certificate, with which brokers authenticate on this port, but admit
+                // clients that have none.
+                .role(Role::Anonymous)
+                .route_remoting_to(remoting_sender)
+                .limits(limits(budget.clients));
+            let mut remoting_listener = None;
+            if let Some(address) = &config.remoting_listen {
+                let listener = Listener::bind(address, tls.clone()).await;
+                let listener = listener.map_err(bind_error(address, "remoting clients"))?;
+                remoting_listener =
+                    Some(listener.name("namesrv-remoting").share_slots_with(&clients));
+            }
+            let http = Listener::bind(&config.http_listen, tls)
+                .await
+                .map_err(bind_error(&config.http_listen, "metrics and probes"))?
+                .name("namesrv-http")
+                .limits(limits(budget.http));
+            let client_address =
+                clients.local_addr().map_err(bind_error(&config.listen, "clients"))?;
+            let http_address =
+                http.local_addr().map_err(bind_error(&config.http_listen, "metrics and probes"))?;
 
-        let table = SharedTable::default();
-        let stop = CancellationToken::new();
-        let mut tasks = JoinSet::new();
-        let services = routes(table.clone(), http_address.port()).await?;
-        tasks.spawn(serve_clients(clients, services, stop.clone()));
-        let remoting_stream = ReceiverStream::new(connections);
-        tasks.spawn(remoting::serve(
-            table.clone(),
-            remoting_stream,
-            config.detect_consumers,
-            stop.clone(),
-        ));
-        if let Some(listener) = remoting_listener {
-            let connections = listener.into_remoting_incoming().filter_map(Result::ok);
+            let table = SharedTable::default();
+            let stop = CancellationToken::new();
+            let mut tasks = JoinSet::new();
+            let services = routes(table.clone(), http_address.port()).await?;
+            tasks.spawn(serve_clients(clients, services, stop.clone()));
+            let remoting_stream = ReceiverStream::new(connections);
             tasks.spawn(remoting::serve(
                 table.clone(),
-                connections,
+                remoting_stream,
                 config.detect_consumers,
                 stop.clone(),
             ));
-        }
-        tasks.spawn(serve_http(http, http::router(metrics), stop.clone()));
-        tasks.spawn(expire(table.clone(), stop.clone()));
-        let remoting_address = config.remoting_listen.as_deref().map(tracing::field::display);
-        info!(%client_address, remoting_address, %http_address, "name server is ready");
-        Ok(Self { client_address, http_address, table, stop, tasks })
+            if let Some(listener) = remoting_listener {
+                let connections = listener.into_remoting_incoming().filter_map(Result::ok);
+                tasks.spawn(remoting::serve(
+                    table.clone(),
+                    connections,
+                    config.detect_consumers,
+                    stop.clone(),
+                ));
+            }
+            tasks.spawn(serve_http(http, http::router(metrics), stop.clone()));
+            tasks.spawn(expire(table.clone(), stop.clone()));
+            let remoting_address = config.remoting_listen.as_deref().map(tracing::field::display);
+            info!(%client_address, remoting_address, %http_address, "name server is ready");
+            Ok(Self { client_address, http_address, table, stop, tasks })
+        })
     }
 
     /// Returns the bound address to which clients and the leaders of broker groups connect.

@@ -51,6 +51,7 @@ mod route;
 mod send_back;
 mod session;
 
+use futures::future::BoxFuture;
 use raftmq_transport::{Connection, Listener};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
@@ -81,24 +82,28 @@ pub fn channel() -> (mpsc::Sender<Connection>, mpsc::Receiver<Connection>) {
 }
 
 /// Serves the dedicated port of the broker name with the given index until `stop` is cancelled.
-pub async fn serve(
+pub fn serve(
     service: Service,
     listener: Listener,
     broker_index: u32,
     stop: CancellationToken,
-) {
-    let connections = listener.into_remoting_incoming().filter_map(Result::ok);
-    serve_all(service, connections, Some(broker_index), stop).await;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let connections = listener.into_remoting_incoming().filter_map(Result::ok);
+        serve_all(service, connections, Some(broker_index), stop).await;
+    })
 }
 
 /// Serves remoting clients that connected to the gRPC port. The port implies no broker name, so
 /// their requests must include one.
-pub async fn serve_shared_port(
+pub fn serve_shared_port(
     service: Service,
     connections: mpsc::Receiver<Connection>,
     stop: CancellationToken,
-) {
-    serve_all(service, ReceiverStream::new(connections), None, stop).await;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        serve_all(service, ReceiverStream::new(connections), None, stop).await;
+    })
 }
 
 /// Returns whether the broker serves requests with this code.

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
@@ -343,86 +344,93 @@ impl Member {
     ///
     /// Returns once the learner is committed; the leader completes the change in the background.
     /// Call it again with `has_started` to poll the progress.
-    pub async fn add_node(
-        &self,
-        address: &str,
+    pub fn add_node<'a>(
+        &'a self,
+        address: &'a str,
         replaces: Option<NodeId>,
         has_started: bool,
-    ) -> Result<wire::AddNodeResponse, ChangeError> {
-        let unreachable = |reason| ChangeError::Unreachable(address.to_owned(), reason);
-        let status = fetch_status(address).await.map_err(unreachable)?;
-        let node_id = status.node_id;
-        let unusable =
-            |why: String| Err(ChangeError::Rejected(format!("the node at {address} {why}")));
-        if (&status.cluster, &status.broker_group) != (&self.config.cluster, &self.config.group) {
-            return unusable(format!(
-                "is configured for broker group {} of cluster {}",
-                status.broker_group, status.cluster
-            ));
-        }
-        let replaces = replaces.unwrap_or(0);
-        let (_guard, metrics) = self.begin_change().await?;
-        let membership = metrics.membership_config.membership();
-        if let Some(known) = membership.get_node(&node_id) {
-            if known.volume_id == status.volume_id {
-                if replaces != 0 && !has_started && known.replaces != replaces {
-                    return unusable(format!(
-                        "is already a member (node {node_id}) and cannot replace another node; to \
+    ) -> BoxFuture<'a, Result<wire::AddNodeResponse, ChangeError>> {
+        Box::pin(async move {
+            let unreachable = |reason| ChangeError::Unreachable(address.to_owned(), reason);
+            let status = fetch_status(address).await.map_err(unreachable)?;
+            let node_id = status.node_id;
+            let unusable =
+                |why: String| Err(ChangeError::Rejected(format!("the node at {address} {why}")));
+            if (&status.cluster, &status.broker_group) != (&self.config.cluster, &self.config.group)
+            {
+                return unusable(format!(
+                    "is configured for broker group {} of cluster {}",
+                    status.broker_group, status.cluster
+                ));
+            }
+            let replaces = replaces.unwrap_or(0);
+            let (_guard, metrics) = self.begin_change().await?;
+            let membership = metrics.membership_config.membership();
+            if let Some(known) = membership.get_node(&node_id) {
+                if known.volume_id == status.volume_id {
+                    if replaces != 0 && !has_started && known.replaces != replaces {
+                        return unusable(format!(
+                            "is already a member (node {node_id}) and cannot replace another node; to \
                          remove node {replaces}, run: raftmq cluster remove-node {replaces} \
                          --broker-group {}",
-                        shell_quote(&self.config.group)
-                    ));
+                            shell_quote(&self.config.group)
+                        ));
+                    }
+                    return Ok(progress(&metrics, node_id, replaces));
                 }
-                return Ok(progress(&metrics, node_id, replaces));
+                return unusable(format!(
+                    "has node id {node_id}, which belongs to the member at {}; give it a unique id",
+                    known.peer_address
+                ));
             }
-            return unusable(format!(
-                "has node id {node_id}, which belongs to the member at {}; give it a unique id",
-                known.peer_address
-            ));
-        }
-        if !is_empty_node(&status) && status.broker_group_id != self.broker_group_id() {
-            return unusable(format!(
-                "has data of another broker group, with id {:016x}; empty its data directory \
+            if !is_empty_node(&status) && status.broker_group_id != self.broker_group_id() {
+                return unusable(format!(
+                    "has data of another broker group, with id {:016x}; empty its data directory \
                  first",
-                status.broker_group_id
-            ));
-        }
-        if status.is_member {
-            return unusable("has not learned of its removal yet; try again shortly".to_owned());
-        }
-        if replaces != 0 && membership.get_node(&replaces).is_none() {
-            return Err(ChangeError::Unknown(replaces));
-        }
-        check_idle(&metrics, replaces)?;
-        let node = Node { replaces, ..node_from_status(&status) };
-        if let Err(reason) = feature_level::check(membership, node_id, &node) {
-            return unusable(format!("cannot be added: {reason}"));
-        }
-        if let Err(reason) = fetch_verified_status(&node).await {
-            return unusable(format!("is not reachable at its advertised address: {reason}"));
-        }
-        let change = ChangeMembers::AddNodes(BTreeMap::from([(node_id, node)]));
-        self.change(*metrics.membership_config.log_id(), change).await?;
-        tracing::info!(node_id, replaces, "added a node");
-        Ok(progress(&metrics, node_id, replaces))
+                    status.broker_group_id
+                ));
+            }
+            if status.is_member {
+                return unusable(
+                    "has not learned of its removal yet; try again shortly".to_owned(),
+                );
+            }
+            if replaces != 0 && membership.get_node(&replaces).is_none() {
+                return Err(ChangeError::Unknown(replaces));
+            }
+            check_idle(&metrics, replaces)?;
+            let node = Node { replaces, ..node_from_status(&status) };
+            if let Err(reason) = feature_level::check(membership, node_id, &node) {
+                return unusable(format!("cannot be added: {reason}"));
+            }
+            if let Err(reason) = fetch_verified_status(&node).await {
+                return unusable(format!("is not reachable at its advertised address: {reason}"));
+            }
+            let change = ChangeMembers::AddNodes(BTreeMap::from([(node_id, node)]));
+            self.change(*metrics.membership_config.log_id(), change).await?;
+            tracing::info!(node_id, replaces, "added a node");
+            Ok(progress(&metrics, node_id, replaces))
+        })
     }
 
     /// Removes a node. Returns once its `leaving` flag is committed; the leader completes the
     /// change in the background. A leaving leader transfers leadership first (Raft thesis §4.2.2).
-    pub async fn remove_node(&self, node_id: NodeId) -> Result<(), ChangeError> {
-        let (_guard, metrics) = self.begin_change().await?;
-        let node = metrics.membership_config.get_node(&node_id);
-        let node = node.ok_or(ChangeError::Unknown(node_id))?;
-        if node.leaving {
-            return Ok(());
-        }
-        check_idle(&metrics, node_id)?;
-        check_quorum_without(self, &metrics, node_id).await?;
-        let node = Node { leaving: true, ..node.clone() };
-        let change = ChangeMembers::SetNodes(BTreeMap::from([(node_id, node)]));
-        self.change(*metrics.membership_config.log_id(), change).await?;
-        tracing::info!(node_id, "removing a node");
-        Ok(())
+    pub fn remove_node(&self, node_id: NodeId) -> BoxFuture<'_, Result<(), ChangeError>> {
+        Box::pin(async move {
+            let (_guard, metrics) = self.begin_change().await?;
+            let node = metrics.membership_config.get_node(&node_id);
+            let node = node.ok_or(ChangeError::Unknown(node_id))?;
+            if node.leaving {
+                return Ok(());
+            }
+            check_idle(&metrics, node_id)?;
+            check_quorum_without(self, &metrics, node_id).await?;
+            let node = Node { leaving: true, ..node.clone() };
+            let change = ChangeMembers::SetNodes(BTreeMap::from([(node_id, node)]));
+            self.change(*metrics.membership_config.log_id(), change).await?;
+            tracing::info!(node_id, "removing a node");
+            Ok(())
+        })
     }
 
     /// Waits for any concurrent change, then checks that this node is the leader.

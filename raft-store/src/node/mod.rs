@@ -422,23 +422,25 @@ impl RaftGroup {
     }
 
     /// Stops Raft and closes the state store. The caller should transfer leadership first.
-    pub async fn shutdown(self) {
-        let Self { member, threads, .. } = self;
-        let wait_for_disk_full = async {
-            while member.disk_full_message().is_none() {
-                tokio::time::sleep(files::DISK_FULL_RETRY_INTERVAL).await;
+    pub fn shutdown(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Self { member, threads, .. } = self;
+            let wait_for_disk_full = async {
+                while member.disk_full_message().is_none() {
+                    tokio::time::sleep(files::DISK_FULL_RETRY_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                // On a full disk, Raft and the log would wait for free space indefinitely.
+                () = wait_for_disk_full => tracing::warn!("disk full; stopping without a final flush"),
+                () = member.stop() => (),
             }
-        };
-        tokio::select! {
-            biased;
-            // On a full disk, Raft and the log would wait for free space indefinitely.
-            () = wait_for_disk_full => tracing::warn!("disk full; stopping without a final flush"),
-            () = member.stop() => (),
-        }
-        // Stop the background tasks first, because they read the state store.
-        drop(threads);
-        // Close RocksDB here, not on a thread that may still be running during process exit.
-        member.shared.store.close();
+            // Stop the background tasks first, because they read the state store.
+            drop(threads);
+            // Close RocksDB here, not on a thread that may still be running during process exit.
+            member.shared.store.close();
+        })
     }
 }
 
@@ -552,22 +554,24 @@ impl Member {
 
     /// Returns the entry ranges that the last fetch could obtain from neither a peer nor the object
     /// store, excluding entries that have expired or that an operator has given up as lost.
-    pub async fn unavailable_entries(&self) -> Vec<std::ops::Range<u64>> {
-        let mut unavailable = self.segments.unavailable();
-        if unavailable.is_empty() {
-            return unavailable;
-        }
-        self.query_state(move |store| {
-            let manifest = store.manifest();
-            unavailable.retain(|range| {
-                let is_accepted = manifest
-                    .next_lost(range.start)
-                    .is_some_and(|lost| lost.start <= range.start && range.end <= lost.end);
-                !is_accepted && range.end > manifest.first_index()
-            });
-            unavailable
+    pub fn unavailable_entries(&self) -> BoxFuture<'_, Vec<std::ops::Range<u64>>> {
+        Box::pin(async move {
+            let mut unavailable = self.segments.unavailable();
+            if unavailable.is_empty() {
+                return unavailable;
+            }
+            self.query_state(move |store| {
+                let manifest = store.manifest();
+                unavailable.retain(|range| {
+                    let is_accepted = manifest
+                        .next_lost(range.start)
+                        .is_some_and(|lost| lost.start <= range.start && range.end <= lost.end);
+                    !is_accepted && range.end > manifest.first_index()
+                });
+                unavailable
+            })
+            .await
         })
-        .await
     }
 
     /// Returns the id of the group, or 0 if this node does not belong to one yet.
@@ -580,12 +584,14 @@ impl Member {
     ///
     /// # Errors
     /// Fails if this node is not the leader, cannot reach a quorum, or Raft has stopped.
-    pub async fn confirm_leadership(&self) -> Result<(), MemberError> {
-        let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
-        confirmed.map(drop).map_err(|error| match error {
-            // The message of openraft's error lists every field of every member.
-            RaftError::APIError(_) => MemberError::NotConfirmed,
-            RaftError::Fatal(fatal) => MemberError::raft(fatal),
+    pub fn confirm_leadership(&self) -> BoxFuture<'_, Result<(), MemberError>> {
+        Box::pin(async move {
+            let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
+            confirmed.map(drop).map_err(|error| match error {
+                // The message of openraft's error lists every field of every member.
+                RaftError::APIError(_) => MemberError::NotConfirmed,
+                RaftError::Fatal(fatal) => MemberError::raft(fatal),
+            })
         })
     }
 
@@ -601,13 +607,15 @@ impl Member {
     }
 
     /// Transfers leadership if this node is the leader and there is another voter. Logs a failure.
-    pub async fn try_transfer_leader(&self) {
-        if self.members().iter().filter(|member| member.voter).count() > 1
-            && let Err(error) = self.transfer_leader(None).await
-        {
-            // This is normal when all nodes of the broker group stop together.
-            tracing::info!(reason = %error, "stopping without a leadership transfer");
-        }
+    pub fn try_transfer_leader(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.members().iter().filter(|member| member.voter).count() > 1
+                && let Err(error) = self.transfer_leader(None).await
+            {
+                // This is normal when all nodes of the broker group stop together.
+                tracing::info!(reason = %error, "stopping without a leadership transfer");
+            }
+        })
     }
 
     /// Waits until Raft stops, and returns the reason.

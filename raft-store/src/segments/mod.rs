@@ -32,7 +32,7 @@ use crate::commit_log::{CommitLog, ReadError, format};
 use crate::config::RaftConfig;
 use crate::state::StateStore;
 use crate::state::manifest::State;
-use crate::state_machine::SharedState;
+use crate::state_machine::shared::SharedState;
 
 /// The approximate number of bytes read or sent at a time when copying entries or snapshot files.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;

@@ -17,7 +17,7 @@ use crate::ballast::has_space_for;
 use crate::commit_log::CommitLog;
 use crate::config::RaftConfig;
 use crate::network::{self, PEER_MESSAGE_BYTES_MAX, RaftClient, TargetIdentity};
-use crate::state_machine::SharedState;
+use crate::state_machine::shared::SharedState;
 use crate::types::NodeId;
 
 /// The timeout for the next chunk from a peer, excluding the delay caused by the rate limit.

@@ -22,7 +22,7 @@ use super::{Frames, Throttle};
 use crate::commit_log::format;
 use crate::objects::{ObjectStore, object_name};
 use crate::state::manifest::Manifest;
-use crate::state_machine::SharedState;
+use crate::state_machine::shared::SharedState;
 
 /// The size at which an object ends, after the current entry. Any read downloads a whole object.
 pub(crate) const OBJECT_BYTES: usize = 4 << 20;

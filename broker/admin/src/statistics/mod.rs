@@ -19,6 +19,7 @@ mod snapshot;
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 use raftmq_core::request::RequestContext;
@@ -42,10 +43,12 @@ const RANGE_DEFAULT_MS: u64 = 900_000;
 const RANGE_MIN_MS: u64 = 60_000;
 
 /// Samples the statistics of `node` for rates and time series until `stop` is cancelled.
-pub async fn run_sampler(node: Node, stop: CancellationToken) {
-    let stats: Arc<Stats> = node.extension();
-    let both = futures::future::join(stats.run(&node), stats.sampler.run(&node));
-    stop.run_until_cancelled(both).await;
+pub fn run_sampler(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let stats: Arc<Stats> = node.extension();
+        let both = futures::future::join(stats.run(&node), stats.sampler.run(&node));
+        stop.run_until_cancelled(both).await;
+    })
 }
 
 /// The statistics of the broker groups that one request covers.
@@ -66,82 +69,97 @@ impl Statistics {
     }
 
     /// Returns the overview, without the topology and the problems.
-    pub async fn overview(&self) -> Result<wire::Overview, Status> {
-        let parts = self
-            .parts::<wire::OverviewPart>("cluster_status", &wire::GetOverviewRequest {})
-            .await?;
-        Ok(merge::overview(parts))
+    pub fn overview(&self) -> BoxFuture<'_, Result<wire::Overview, Status>> {
+        Box::pin(async move {
+            let parts = self
+                .parts::<wire::OverviewPart>("cluster_status", &wire::GetOverviewRequest {})
+                .await?;
+            Ok(merge::overview(parts))
+        })
     }
 
     /// Returns the message rates of `topic`, or of all topics, in the last `range_ms` milliseconds.
-    pub async fn traffic_history(
+    pub fn traffic_history(
         &self,
         topic: Option<String>,
         range_ms: u64,
-    ) -> Result<wire::TrafficHistory, Status> {
-        Ok(self.history(topic.map(Subject::Topic), range_ms).await?.into_traffic())
+    ) -> BoxFuture<'_, Result<wire::TrafficHistory, Status>> {
+        Box::pin(async move {
+            Ok(self.history(topic.map(Subject::Topic), range_ms).await?.into_traffic())
+        })
     }
 
     /// Returns the lag of a consumer group in the last `range_ms` milliseconds.
-    pub async fn lag_history(
+    pub fn lag_history(
         &self,
         group: String,
         range_ms: u64,
-    ) -> Result<wire::LagHistory, Status> {
-        Ok(self.history(Some(Subject::Group(group)), range_ms).await?.into_lag())
+    ) -> BoxFuture<'_, Result<wire::LagHistory, Status>> {
+        Box::pin(async move {
+            Ok(self.history(Some(Subject::Group(group)), range_ms).await?.into_lag())
+        })
     }
 
     /// Returns the statistics of a topic, with all its consumer groups sorted by descending lag.
-    pub async fn topic(
-        &self,
-        request: &wire::GetTopicStatsRequest,
-    ) -> Result<wire::TopicStats, Status> {
-        Ok(merge::topic_stats(self.parts::<wire::TopicStats>("describe_topic", request).await?))
+    pub fn topic<'a>(
+        &'a self,
+        request: &'a wire::GetTopicStatsRequest,
+    ) -> BoxFuture<'a, Result<wire::TopicStats, Status>> {
+        Box::pin(async move {
+            Ok(merge::topic_stats(self.parts::<wire::TopicStats>("describe_topic", request).await?))
+        })
     }
 
     /// Returns a page of the connected clients.
-    pub async fn clients(
-        &self,
-        request: &wire::ListClientsRequest,
-    ) -> Result<wire::ListClientsResponse, Status> {
-        let filter = clients::filter(request)?;
-        let parts = self.parts::<wire::ListClientsResponse>("cluster_status", request).await?;
-        Ok(clients::merge(parts, &filter))
+    pub fn clients<'a>(
+        &'a self,
+        request: &'a wire::ListClientsRequest,
+    ) -> BoxFuture<'a, Result<wire::ListClientsResponse, Status>> {
+        Box::pin(async move {
+            let filter = clients::filter(request)?;
+            let parts = self.parts::<wire::ListClientsResponse>("cluster_status", request).await?;
+            Ok(clients::merge(parts, &filter))
+        })
     }
 
     /// Returns a page of the topics.
-    pub async fn topics(
+    pub fn topics(
         &self,
         request: wire::PageRequest,
-    ) -> Result<wire::PageTopicsResponse, Status> {
-        self.page(request).await
+    ) -> BoxFuture<'_, Result<wire::PageTopicsResponse, Status>> {
+        Box::pin(async move { self.page(request).await })
     }
 
     /// Returns a page of the consumer groups.
-    pub async fn groups(
+    pub fn groups(
         &self,
         request: wire::PageRequest,
-    ) -> Result<wire::PageGroupsResponse, Status> {
-        self.page(request).await
+    ) -> BoxFuture<'_, Result<wire::PageGroupsResponse, Status>> {
+        Box::pin(async move { self.page(request).await })
     }
 
     /// Returns a page of the delayed messages.
-    pub async fn delayed_messages(
-        &self,
-        request: &wire::ListDelayedRequest,
-    ) -> Result<wire::ListDelayedResponse, Status> {
-        let count = listing::page_size(request.count)? as usize;
-        let parts = self.parts::<wire::ListDelayedResponse>("list_transactions", request).await?;
-        Ok(merge::delayed(parts, count))
+    pub fn delayed_messages<'a>(
+        &'a self,
+        request: &'a wire::ListDelayedRequest,
+    ) -> BoxFuture<'a, Result<wire::ListDelayedResponse, Status>> {
+        Box::pin(async move {
+            let count = listing::page_size(request.count)? as usize;
+            let parts =
+                self.parts::<wire::ListDelayedResponse>("list_transactions", request).await?;
+            Ok(merge::delayed(parts, count))
+        })
     }
 
     /// Recalls a message that [`Self::delayed_messages`] lists, in the broker group that stores it.
-    pub async fn recall(
-        &self,
-        request: &wire::RecallDelayedRequest,
-    ) -> Result<wire::RecallDelayedResponse, Status> {
-        let broker_groups = self.broker_groups("recall_message").await;
-        self.local.first::<wire::RecallDelayedResponse>(&broker_groups, request).await
+    pub fn recall<'a>(
+        &'a self,
+        request: &'a wire::RecallDelayedRequest,
+    ) -> BoxFuture<'a, Result<wire::RecallDelayedResponse, Status>> {
+        Box::pin(async move {
+            let broker_groups = self.broker_groups("recall_message").await;
+            self.local.first::<wire::RecallDelayedResponse>(&broker_groups, request).await
+        })
     }
 
     /// Returns the broker groups that the request covers. `method` is its permission key.

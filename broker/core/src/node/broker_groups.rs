@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_raft_store::is_recovered_group;
@@ -37,8 +38,10 @@ impl OtherBrokerGroup {
 
 impl Node {
     /// Returns the other broker groups that are listed or remembered, sorted by name.
-    pub async fn all_other_broker_groups(&self) -> Vec<OtherBrokerGroup> {
-        self.with_remembered(self.query_name_servers().await.unwrap_or_default())
+    pub fn all_other_broker_groups(&self) -> BoxFuture<'_, Vec<OtherBrokerGroup>> {
+        Box::pin(async move {
+            self.with_remembered(self.query_name_servers().await.unwrap_or_default())
+        })
     }
 
     /// Returns the other broker groups that are in `listed` or remembered, sorted by name.
@@ -88,26 +91,33 @@ impl Node {
     /// # Errors
     /// Returns `UNAVAILABLE` after at most `PROBE_TIMEOUT`, or `FAILED_PRECONDITION` unless
     /// [`Self::trusts_broker_groups`] holds.
-    pub async fn connect_to(&self, other: &OtherBrokerGroup) -> Result<BrokerGroupChannel, Status> {
-        if !self.trusts_broker_groups() {
-            let text = "with require_auth, communication between broker groups requires tls_ca";
-            return Err(Status::failed_precondition(text));
-        }
-        let address = &other.route.leader_peer_address;
-        let channel = self.peers.leader_channel(&other.route).filter(|_| !address.is_empty());
-        let channel =
-            channel.ok_or_else(|| Status::unavailable("no name server lists a leader for it"))?;
-        // The probe has no effect, because peer ports do not implement this RPC.
-        let mut client = NameServerClient::new(channel.clone());
-        let probe = client.list_routes(wire::ListRoutesRequest {});
-        let leader = if other.is_listed { "its leader" } else { "its last known leader" };
-        match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
-            // Only transport errors have a source; a status from the peer has none.
-            Ok(Err(status)) if status.source().is_some() => {
-                Err(Status::unavailable(format!("{leader} at {address} is unreachable")))
+    pub fn connect_to<'a>(
+        &'a self,
+        other: &'a OtherBrokerGroup,
+    ) -> BoxFuture<'a, Result<BrokerGroupChannel, Status>> {
+        Box::pin(async move {
+            if !self.trusts_broker_groups() {
+                let text = "with require_auth, communication between broker groups requires tls_ca";
+                return Err(Status::failed_precondition(text));
             }
-            Ok(_) => Ok(channel),
-            Err(_) => Err(Status::unavailable(format!("{leader} at {address} does not respond"))),
-        }
+            let address = &other.route.leader_peer_address;
+            let channel = self.peers.leader_channel(&other.route).filter(|_| !address.is_empty());
+            let channel = channel
+                .ok_or_else(|| Status::unavailable("no name server lists a leader for it"))?;
+            // The probe has no effect, because peer ports do not implement this RPC.
+            let mut client = NameServerClient::new(channel.clone());
+            let probe = client.list_routes(wire::ListRoutesRequest {});
+            let leader = if other.is_listed { "its leader" } else { "its last known leader" };
+            match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
+                // Only transport errors have a source; a status from the peer has none.
+                Ok(Err(status)) if status.source().is_some() => {
+                    Err(Status::unavailable(format!("{leader} at {address} is unreachable")))
+                }
+                Ok(_) => Ok(channel),
+                Err(_) => {
+                    Err(Status::unavailable(format!("{leader} at {address} does not respond")))
+                }
+            }
+        })
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::future::{join_all, try_join};
 use futures::stream::FuturesUnordered;
 use raftmq_env::sync::Mutex;
@@ -162,25 +163,27 @@ impl Node {
     /// Queries all name servers concurrently for the broker groups of the cluster, so that a hung
     /// name server causes no delay. Returns the first response with both a group and a cluster ID,
     /// otherwise the most complete response, or `None` if no name server responds.
-    pub async fn query_name_servers(&self) -> Option<wire::ListClusterResponse> {
-        let mut responses = FuturesUnordered::new();
-        for address in &self.config.name_servers {
-            responses.push(self.list_cluster(address, wire::ListClusterRequest::default()));
-        }
-        let mut best: Option<wire::ListClusterResponse> = None;
-        while let Some(response) = responses.next().await {
-            let Some(listed) = response else { continue };
-            if listed.cluster_id != 0 && !listed.broker_groups.is_empty() {
-                return Some(listed);
+    pub fn query_name_servers(&self) -> BoxFuture<'_, Option<wire::ListClusterResponse>> {
+        Box::pin(async move {
+            let mut responses = FuturesUnordered::new();
+            for address in &self.config.name_servers {
+                responses.push(self.list_cluster(address, wire::ListClusterRequest::default()));
             }
-            let rank = |cluster: &wire::ListClusterResponse| {
-                (cluster.cluster_id != 0, cluster.broker_groups.len())
-            };
-            if best.as_ref().is_none_or(|best| rank(best) < rank(&listed)) {
-                best = Some(listed);
+            let mut best: Option<wire::ListClusterResponse> = None;
+            while let Some(response) = responses.next().await {
+                let Some(listed) = response else { continue };
+                if listed.cluster_id != 0 && !listed.broker_groups.is_empty() {
+                    return Some(listed);
+                }
+                let rank = |cluster: &wire::ListClusterResponse| {
+                    (cluster.cluster_id != 0, cluster.broker_groups.len())
+                };
+                if best.as_ref().is_none_or(|best| rank(best) < rank(&listed)) {
+                    best = Some(listed);
+                }
             }
-        }
-        best
+            best
+        })
     }
 
     /// Returns the assignments of all broker groups, from the first name server that has some. The
@@ -189,55 +192,61 @@ impl Node {
     /// # Errors
     /// Fails if no name server has any route. A Java push consumer then keeps its assignments,
     /// whereas a partial list would make it stop receiving from the other broker groups.
-    pub async fn cluster_assignments(
-        &self,
-        request: &tonic::Request<v2::QueryAssignmentRequest>,
-    ) -> Result<Vec<v2::Assignment>, RequestError> {
-        let is_alone = self.state.read().known_broker_groups.values().all(|one| one.is_forgotten);
-        if is_alone || self.config.name_servers.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut responses = FuturesUnordered::new();
-        for address in &self.config.name_servers {
-            let Some(channel) = self.peers.name_server_channel(address) else { continue };
-            let mut query = request_with_timeout(NAME_SERVER_TIMEOUT, request.get_ref().clone());
-            // These headers determine the topic and the layout of the addresses.
-            for name in [names::NAMESPACE_HEADER, "x-mq-language", "x-mq-client-version"] {
-                if let Some(value) = request.metadata().get(name) {
-                    query.metadata_mut().insert(name, value.clone());
+    pub fn cluster_assignments<'a>(
+        &'a self,
+        request: &'a tonic::Request<v2::QueryAssignmentRequest>,
+    ) -> BoxFuture<'a, Result<Vec<v2::Assignment>, RequestError>> {
+        Box::pin(async move {
+            let is_alone =
+                self.state.read().known_broker_groups.values().all(|one| one.is_forgotten);
+            if is_alone || self.config.name_servers.is_empty() {
+                return Ok(Vec::new());
+            }
+            let mut responses = FuturesUnordered::new();
+            for address in &self.config.name_servers {
+                let Some(channel) = self.peers.name_server_channel(address) else { continue };
+                let mut query =
+                    request_with_timeout(NAME_SERVER_TIMEOUT, request.get_ref().clone());
+                // These headers determine the topic and the layout of the addresses.
+                for name in [names::NAMESPACE_HEADER, "x-mq-language", "x-mq-client-version"] {
+                    if let Some(value) = request.metadata().get(name) {
+                        query.metadata_mut().insert(name, value.clone());
+                    }
+                }
+                responses.push(async move {
+                    MessagingServiceClient::new(channel).query_assignment(query).await
+                });
+            }
+            let mut is_unregistered = false;
+            while let Some(response) = responses.next().await {
+                let Ok(response) = response.map(tonic::Response::into_inner) else { continue };
+                match response.status.unwrap_or_default().code() {
+                    v2::Code::Ok => return Ok(response.assignments),
+                    v2::Code::TopicNotFound => is_unregistered = true,
+                    _ => (),
                 }
             }
-            responses.push(async move {
-                MessagingServiceClient::new(channel).query_assignment(query).await
-            });
-        }
-        let mut is_unregistered = false;
-        while let Some(response) = responses.next().await {
-            let Ok(response) = response.map(tonic::Response::into_inner) else { continue };
-            match response.status.unwrap_or_default().code() {
-                v2::Code::Ok => return Ok(response.assignments),
-                v2::Code::TopicNotFound => is_unregistered = true,
-                _ => (),
-            }
-        }
-        is_unregistered.then(Vec::new).ok_or_else(|| {
+            is_unregistered.then(Vec::new).ok_or_else(|| {
             RequestError::Unavailable(format!(
                 "cannot assign the queues of all broker groups, because no name server returned \
                  the topic's route; check the name servers at {}",
                 self.config.name_servers.join(", ")
             ))
         })
+        })
     }
 
     /// Queries all name servers concurrently for what they know about this cluster.
-    pub async fn name_server_statuses(&self) -> Vec<wire::NameServerStatus> {
-        let statuses = self.config.name_servers.iter().map(|address| async move {
-            let status = self.name_server_status(address).await.unwrap_or_else(|error| {
-                wire::NameServerStatus { unreachable: error.to_string(), ..Default::default() }
+    pub fn name_server_statuses(&self) -> BoxFuture<'_, Vec<wire::NameServerStatus>> {
+        Box::pin(async move {
+            let statuses = self.config.name_servers.iter().map(|address| async move {
+                let status = self.name_server_status(address).await.unwrap_or_else(|error| {
+                    wire::NameServerStatus { unreachable: error.to_string(), ..Default::default() }
+                });
+                wire::NameServerStatus { address: address.clone(), ..status }
             });
-            wire::NameServerStatus { address: address.clone(), ..status }
-        });
-        join_all(statuses).await
+            join_all(statuses).await
+        })
     }
 
     async fn name_server_status(
@@ -323,11 +332,11 @@ impl Node {
     ///
     /// # Errors
     /// Fails if other groups exist but [`Self::trusts_broker_groups`] is `false`.
-    pub async fn other_broker_groups(
+    pub fn other_broker_groups(
         &self,
         request: wire::ListClusterRequest,
-    ) -> Result<Vec<wire::BrokerGroup>, ClusterError> {
-        self.broker_groups(request).await.map(|(_, others)| others)
+    ) -> BoxFuture<'_, Result<Vec<wire::BrokerGroup>, ClusterError>> {
+        Box::pin(async move { self.broker_groups(request).await.map(|(_, others)| others) })
     }
 
     /// Returns the broker groups that receive this group's metadata changes.
@@ -338,25 +347,31 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::other_broker_groups`].
-    pub async fn metadata_sync_targets(&self) -> Result<Vec<wire::BrokerGroup>, ClusterError> {
-        let (own, others) = self.broker_groups(Default::default()).await?;
-        let is_own = |own: wire::BrokerGroup| {
-            // The broker group ID is not enough, because a group that was started from copied data
-            // directories has the same ID.
-            let mut members = self.raft.members().into_iter();
-            own.broker_group_id == self.raft.broker_group_id()
-                && members.any(|member| member.peer_address == own.leader_peer_address)
-        };
-        Ok(if own.is_some_and(is_own) { others } else { Vec::new() })
+    pub fn metadata_sync_targets(
+        &self,
+    ) -> BoxFuture<'_, Result<Vec<wire::BrokerGroup>, ClusterError>> {
+        Box::pin(async move {
+            let (own, others) = self.broker_groups(Default::default()).await?;
+            let is_own = |own: wire::BrokerGroup| {
+                // The broker group ID is not enough, because a group that was started from copied data
+                // directories has the same ID.
+                let mut members = self.raft.members().into_iter();
+                own.broker_group_id == self.raft.broker_group_id()
+                    && members.any(|member| member.peer_address == own.leader_peer_address)
+            };
+            Ok(if own.is_some_and(is_own) { others } else { Vec::new() })
+        })
     }
 
     /// Returns the name of the other broker group that has the FIFO or compacted topic, if a name
     /// server lists one.
-    pub async fn ordered_topic_owner(&self, topic: &str) -> Option<String> {
-        let request =
-            wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
-        let owners = self.other_broker_groups(request).await.ok()?;
-        owners.into_iter().next().map(|owner| owner.name)
+    pub fn ordered_topic_owner<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let request =
+                wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
+            let owners = self.other_broker_groups(request).await.ok()?;
+            owners.into_iter().next().map(|owner| owner.name)
+        })
     }
 
     /// Returns the registered group with this group's name, if any, and all other groups.
@@ -377,57 +392,63 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::other_broker_groups`].
-    pub async fn first_usable_listing(
+    pub fn first_usable_listing(
         &self,
         request: wire::ListClusterRequest,
-    ) -> Result<Option<wire::ListClusterResponse>, ClusterError> {
-        for address in &self.config.name_servers {
-            let Some(listed) = self.list_cluster(address, request.clone()).await else { continue };
-            let is_own = |group: &wire::BrokerGroup| group.name == self.config.broker_group;
-            let has_others = !listed.broker_groups.iter().all(is_own);
-            // Try the next name server if this one lists no other group and may lack some. It has
-            // probably just started if it does not list this group either. A query for the owner of
-            // a topic (`ordered_topic`) omits all other groups, so it gives no such hint. An empty
-            // response to a query for groups with different metadata (`differing_from`) is normal.
-            let is_complete =
-                listed.broker_groups.iter().any(is_own) && request.ordered_topic.is_empty();
-            if !has_others && !is_complete && request.differing_from.is_none() {
-                continue;
+    ) -> BoxFuture<'_, Result<Option<wire::ListClusterResponse>, ClusterError>> {
+        Box::pin(async move {
+            for address in &self.config.name_servers {
+                let Some(listed) = self.list_cluster(address, request.clone()).await else {
+                    continue;
+                };
+                let is_own = |group: &wire::BrokerGroup| group.name == self.config.broker_group;
+                let has_others = !listed.broker_groups.iter().all(is_own);
+                // Try the next name server if this one lists no other group and may lack some. It has
+                // probably just started if it does not list this group either. A query for the owner of
+                // a topic (`ordered_topic`) omits all other groups, so it gives no such hint. An empty
+                // response to a query for groups with different metadata (`differing_from`) is normal.
+                let is_complete =
+                    listed.broker_groups.iter().any(is_own) && request.ordered_topic.is_empty();
+                if !has_others && !is_complete && request.differing_from.is_none() {
+                    continue;
+                }
+                if has_others && !self.trusts_broker_groups() {
+                    return Err(ClusterError::Untrusted);
+                }
+                return Ok(Some(listed));
             }
-            if has_others && !self.trusts_broker_groups() {
-                return Err(ClusterError::Untrusted);
-            }
-            return Ok(Some(listed));
-        }
-        Ok(None)
+            Ok(None)
+        })
     }
 
     /// Waits, for at most `TOPIC_LISTING_TIMEOUT`, until a name server lists this group as the
     /// owner of an ordered (FIFO or compacted) topic. Only one group may have such a topic, but
     /// RocketMQ's tools create it in one group after another, so the next group must be able to
     /// find the owner.
-    pub async fn wait_for_topic_listed(&self, ordered_topic: &str) {
-        let request = wire::ListClusterRequest {
-            ordered_topic: ordered_topic.to_owned(),
-            ..Default::default()
-        };
-        let is_own =
-            |broker_group: &wire::BrokerGroup| broker_group.name == self.config.broker_group;
-        let listed = Box::pin(async {
-            loop {
-                for address in &self.config.name_servers {
-                    let listed = self.list_cluster_unfiltered(address, request.clone()).await;
-                    if listed.is_some_and(|listed| listed.broker_groups.iter().any(is_own)) {
-                        return;
+    pub fn wait_for_topic_listed<'a>(&'a self, ordered_topic: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let request = wire::ListClusterRequest {
+                ordered_topic: ordered_topic.to_owned(),
+                ..Default::default()
+            };
+            let is_own =
+                |broker_group: &wire::BrokerGroup| broker_group.name == self.config.broker_group;
+            let listed = Box::pin(async {
+                loop {
+                    for address in &self.config.name_servers {
+                        let listed = self.list_cluster_unfiltered(address, request.clone()).await;
+                        if listed.is_some_and(|listed| listed.broker_groups.iter().any(is_own)) {
+                            return;
+                        }
                     }
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
+            });
+            if !self.config.name_servers.is_empty() {
+                // The wait is pointless without name servers, because no other group can be discovered.
+                let _late = tokio::time::timeout(TOPIC_LISTING_TIMEOUT, listed).await;
             }
-        });
-        if !self.config.name_servers.is_empty() {
-            // The wait is pointless without name servers, because no other group can be discovered.
-            let _late = tokio::time::timeout(TOPIC_LISTING_TIMEOUT, listed).await;
-        }
+        })
     }
 
     /// Returns the other broker groups, from a cache that is at most `GROUP_CACHE_TTL` old.

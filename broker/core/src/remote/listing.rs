@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -55,17 +56,23 @@ impl Node {
 
     /// Returns the ID of each member with the page of its clients that `filter` selects, or with
     /// `None` if it does not respond.
-    pub async fn list_clients(&self, filter: ClientFilter) -> Vec<(u64, Option<ClientPage>)> {
-        let request = &ListClients(filter);
-        let pages = self.raft.members().into_iter().map(|member| async move {
-            if member.node_id == self.config.node_id {
-                return (member.node_id, self.list_local_clients(request.0.clone()).await);
-            }
-            let timeout = if member.unreachable { UNREACHABLE_TIMEOUT } else { LISTING_TIMEOUT };
-            let destination = Destination::member(self, &member.peer_address);
-            let page = self.call_peer(destination, request, timeout).await;
-            (member.node_id, page.ok().flatten())
-        });
-        join_all(pages).await
+    pub fn list_clients(
+        &self,
+        filter: ClientFilter,
+    ) -> BoxFuture<'_, Vec<(u64, Option<ClientPage>)>> {
+        Box::pin(async move {
+            let request = &ListClients(filter);
+            let pages = self.raft.members().into_iter().map(|member| async move {
+                if member.node_id == self.config.node_id {
+                    return (member.node_id, self.list_local_clients(request.0.clone()).await);
+                }
+                let timeout =
+                    if member.unreachable { UNREACHABLE_TIMEOUT } else { LISTING_TIMEOUT };
+                let destination = Destination::member(self, &member.peer_address);
+                let page = self.call_peer(destination, request, timeout).await;
+                (member.node_id, page.ok().flatten())
+            });
+            join_all(pages).await
+        })
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_raft_store::MemberInfo;
 use serde::{Deserialize, Serialize};
 
@@ -111,27 +112,36 @@ impl BrokerRequest for NotifyMembers {
 impl Node {
     /// Sends a notification to its recipient and returns whether one was found. Tries each peer in
     /// sequence if the recipient is not connected to this node.
-    pub async fn notify(&self, recipient: &Recipient, notification: &Notification) -> bool {
-        self.notify_local(recipient, notification)
-            || self.notify_peers(self.peer_members(), recipient, notification).await
+    pub fn notify<'a>(
+        &'a self,
+        recipient: &'a Recipient,
+        notification: &'a Notification,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            self.notify_local(recipient, notification)
+                || self.notify_peers(self.peer_members(), recipient, notification).await
+        })
     }
 
     /// Like [`Self::notify`], but also tries the other broker groups of the cluster, one after
     /// another. A client is connected only to the broker groups that it has used. Unreachable peers
     /// are tried last, because waiting for a frozen one uses up most of a remoting request's time.
-    pub async fn notify_in_cluster(
-        &self,
-        recipient: &Recipient,
-        notification: &Notification,
-    ) -> bool {
-        if self.notify_local(recipient, notification) {
-            return true;
-        }
-        let mut reachable = self.peer_members();
-        let unreachable = reachable.split_off(reachable.partition_point(|peer| !peer.unreachable));
-        self.notify_peers(reachable, recipient, notification).await
-            || self.notify_other_broker_groups(recipient, notification).await
-            || self.notify_peers(unreachable, recipient, notification).await
+    pub fn notify_in_cluster<'a>(
+        &'a self,
+        recipient: &'a Recipient,
+        notification: &'a Notification,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            if self.notify_local(recipient, notification) {
+                return true;
+            }
+            let mut reachable = self.peer_members();
+            let unreachable =
+                reachable.split_off(reachable.partition_point(|peer| !peer.unreachable));
+            self.notify_peers(reachable, recipient, notification).await
+                || self.notify_other_broker_groups(recipient, notification).await
+                || self.notify_peers(unreachable, recipient, notification).await
+        })
     }
 
     /// Returns whether one of `peers` has passed the notification to its recipient.
@@ -202,40 +212,44 @@ impl Node {
 
     /// Sends an admin request to a remoting client on any node. Returns `None` if the client is not
     /// connected or does not respond.
-    pub async fn query_client(
-        &self,
-        recipient: &Recipient,
-        query: &ClientQuery,
-    ) -> Option<ClientQueryResponse> {
-        if let Some(response) = self.clients.query(recipient, query.clone()).await {
-            return Some(response);
-        }
-        let request = QueryClient { recipient: recipient.clone(), query: query.clone() };
-        for MemberInfo { node_id, peer_address, .. } in self.peer_members() {
-            let peer = Destination::member(self, &peer_address);
-            match self.call_peer(peer, &request, CLIENT_QUERY_TIMEOUT).await {
-                Ok(Some(response)) => return Some(response),
-                Ok(None) => (),
-                Err(status) => {
-                    tracing::debug!(%status, node_id, "failed to forward a client query")
+    pub fn query_client<'a>(
+        &'a self,
+        recipient: &'a Recipient,
+        query: &'a ClientQuery,
+    ) -> BoxFuture<'a, Option<ClientQueryResponse>> {
+        Box::pin(async move {
+            if let Some(response) = self.clients.query(recipient, query.clone()).await {
+                return Some(response);
+            }
+            let request = QueryClient { recipient: recipient.clone(), query: query.clone() };
+            for MemberInfo { node_id, peer_address, .. } in self.peer_members() {
+                let peer = Destination::member(self, &peer_address);
+                match self.call_peer(peer, &request, CLIENT_QUERY_TIMEOUT).await {
+                    Ok(Some(response)) => return Some(response),
+                    Ok(None) => (),
+                    Err(status) => {
+                        tracing::debug!(%status, node_id, "failed to forward a client query")
+                    }
                 }
             }
-        }
-        None
+            None
+        })
     }
 
     /// Notifies the members of `groups`, on all nodes, that their group has changed.
-    pub async fn notify_members(&self, groups: BTreeSet<String>) {
-        self.clients.notify_members(&groups);
-        let request = &NotifyMembers { groups };
-        let requests = self.peer_members().into_iter().map(|member| async move {
-            let peer = Destination::member(self, &member.peer_address);
-            if let Err(status) = self.call_peer(peer, request, NOTIFY_TIMEOUT).await {
-                let node_id = member.node_id;
-                tracing::debug!(%status, node_id, "failed to forward a consumer group change");
-            }
-        });
-        futures::future::join_all(requests).await;
+    pub fn notify_members(&self, groups: BTreeSet<String>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.clients.notify_members(&groups);
+            let request = &NotifyMembers { groups };
+            let requests = self.peer_members().into_iter().map(|member| async move {
+                let peer = Destination::member(self, &member.peer_address);
+                if let Err(status) = self.call_peer(peer, request, NOTIFY_TIMEOUT).await {
+                    let node_id = member.node_id;
+                    tracing::debug!(%status, node_id, "failed to forward a consumer group change");
+                }
+            });
+            futures::future::join_all(requests).await;
+        })
     }
 
     /// Returns the other nodes of the broker group, reachable nodes first.

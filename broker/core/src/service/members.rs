@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::ClientKey;
 use raftmq_raft_store::Leadership;
@@ -143,19 +144,21 @@ impl Service {
     ///
     /// # Errors
     /// See [`Self::register_client`].
-    pub async fn register_client_and_wait(
-        &self,
-        context: &RequestContext,
+    pub fn register_client_and_wait<'a>(
+        &'a self,
+        context: &'a RequestContext,
         profile: Profile,
-    ) -> Result<(), RequestError> {
-        let clients = &self.node.clients;
-        let profile = with_owner(context, profile);
-        clients.mark_changed(clients.register(&context.client_key, profile.clone(), None)?);
-        evict_if_revoked(&self.node, &context.client_key);
-        let context =
-            RequestContext { deadline: Instant::now() + REPORT_TIMEOUT, ..context.clone() };
-        self.report_to_leader(&context, Some(profile)).await;
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let clients = &self.node.clients;
+            let profile = with_owner(context, profile);
+            clients.mark_changed(clients.register(&context.client_key, profile.clone(), None)?);
+            evict_if_revoked(&self.node, &context.client_key);
+            let context =
+                RequestContext { deadline: Instant::now() + REPORT_TIMEOUT, ..context.clone() };
+            self.report_to_leader(&context, Some(profile)).await;
+            Ok(())
+        })
     }
 
     /// Records that the client has disconnected from this node, and reports that to the leader.
@@ -208,17 +211,19 @@ fn with_owner(context: &RequestContext, profile: Profile) -> Profile {
 /// Runs the membership task, which notifies members of group changes and sends the client list to
 /// each new leader. After `stop`, it returns once another node leads and has the list, or after
 /// `SHUTDOWN_GRACE`.
-pub async fn run(service: Service, stop: CancellationToken) {
-    let stopped = async {
-        stop.cancelled().await;
-        tokio::time::sleep(SHUTDOWN_GRACE).await;
-    };
-    tokio::select! {
-        () = stopped => (),
-        () = notify_changes(&service.node) => (),
-        () = send_client_lists(&service, &stop) => (),
-        () = report_deliveries(&service) => (),
-    }
+pub fn run(service: Service, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let stopped = async {
+            stop.cancelled().await;
+            tokio::time::sleep(SHUTDOWN_GRACE).await;
+        };
+        tokio::select! {
+            () = stopped => (),
+            () = notify_changes(&service.node) => (),
+            () = send_client_lists(&service, &stop) => (),
+            () = report_deliveries(&service) => (),
+        }
+    })
 }
 
 /// Reports the deliveries that this node has sent to its clients, whenever it is a follower.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use tokio_util::sync::CancellationToken;
@@ -21,11 +22,13 @@ const REMEDY: &str = "on this machine, run: raftmq user create NAME --super";
 
 /// Checks for a super user after each election win and each change to users, until `stop` is
 /// cancelled.
-pub async fn run(node: Node, stop: CancellationToken) {
-    tokio::select! {
-        () = stop.cancelled() => (),
-        () = ensure_super_user(&node) => (),
-    }
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        tokio::select! {
+            () = stop.cancelled() => (),
+            () = ensure_super_user(&node) => (),
+        }
+    })
 }
 
 async fn ensure_super_user(node: &Node) {

@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_raft_store::MemberInfo;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::timer::sleep_aligned;
@@ -44,15 +45,17 @@ impl FollowerDisks {
 }
 
 /// Checks the disks periodically until `stop` is cancelled.
-pub async fn watch(node: Node, stop: CancellationToken) {
-    let mut followers = None;
-    loop {
-        check_disks(&node, &mut followers).await;
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = sleep_aligned(POLL_INTERVAL) => (),
+pub fn watch(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut followers = None;
+        loop {
+            check_disks(&node, &mut followers).await;
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = sleep_aligned(POLL_INTERVAL) => (),
+            }
         }
-    }
+    })
 }
 
 /// Returns whether the free space on the local disk is less than twice the reserve, the free space

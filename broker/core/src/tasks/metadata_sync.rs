@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
@@ -69,15 +70,17 @@ pub fn new_id() -> u64 {
 }
 
 /// Keeps the metadata in sync while this node is the leader, until `stop` is cancelled.
-pub async fn run(node: Node, stop: CancellationToken) {
-    let has_name_servers = !node.config.name_servers.is_empty();
-    tokio::select! {
-        () = stop.cancelled() => (),
-        () = Box::pin(sync_periodically(&node)) => (),
-        () = Box::pin(sync_when_elected(&node)), if has_name_servers => (),
-        () = Box::pin(complete_returns(&node)) => (),
-        () = Box::pin(super::known_broker_groups::run(&node)), if has_name_servers => (),
-    }
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let has_name_servers = !node.config.name_servers.is_empty();
+        tokio::select! {
+            () = stop.cancelled() => (),
+            () = Box::pin(sync_periodically(&node)) => (),
+            () = Box::pin(sync_when_elected(&node)), if has_name_servers => (),
+            () = Box::pin(complete_returns(&node)) => (),
+            () = Box::pin(super::known_broker_groups::run(&node)), if has_name_servers => (),
+        }
+    })
 }
 
 async fn sync_periodically(node: &Node) {
@@ -257,18 +260,22 @@ pub enum Discovery {
 ///
 /// # Errors
 /// Returns an error if some groups differ and none of them responds, or if joining fails.
-pub async fn sync(node: &Node) -> Result<Discovery, ClusterError> {
-    let Some(listed) = node.query_name_servers().await else { return Ok(Discovery::NoNameServer) };
-    let is_other = |name: &String| *name != node.config.broker_group;
-    let has_others = listed.broker_groups.iter().any(|group| is_other(&group.name));
-    let knows_others = has_others || listed.unreachable_broker_groups.iter().any(is_other);
-    let pulled = pull_all(node, listed.broker_groups).await;
-    // A cluster without an ID has no topics yet, so a failed pull does not matter.
-    if listed.cluster_id != 0 {
-        pulled?;
-    }
-    join(node, listed.cluster_id, has_others).await?;
-    Ok(if knows_others { Discovery::OtherGroups } else { Discovery::NoOtherGroup })
+pub fn sync(node: &Node) -> BoxFuture<'_, Result<Discovery, ClusterError>> {
+    Box::pin(async move {
+        let Some(listed) = node.query_name_servers().await else {
+            return Ok(Discovery::NoNameServer);
+        };
+        let is_other = |name: &String| *name != node.config.broker_group;
+        let has_others = listed.broker_groups.iter().any(|group| is_other(&group.name));
+        let knows_others = has_others || listed.unreachable_broker_groups.iter().any(is_other);
+        let pulled = pull_all(node, listed.broker_groups).await;
+        // A cluster without an ID has no topics yet, so a failed pull does not matter.
+        if listed.cluster_id != 0 {
+            pulled?;
+        }
+        join(node, listed.cluster_id, has_others).await?;
+        Ok(if knows_others { Discovery::OtherGroups } else { Discovery::NoOtherGroup })
+    })
 }
 
 /// Records in the log that the cluster has other broker groups. After a failure, the next exchange
@@ -378,46 +385,51 @@ async fn pull(
 
 /// Pushes the current state of a topic, consumer group or user to all broker groups that sync from
 /// the local group. Returns the names of the groups that did not respond.
-pub async fn broadcast(node: &Node, kind: Kind, name: &str) -> Vec<String> {
-    let definition = {
-        let state = node.state.read();
-        let is_shared = state.is_shared(kind, name) && (kind != Kind::User || shares_users(node));
-        if !is_shared {
-            return Vec::new();
-        }
-        state.export_metadata(kind, name)
-    };
-    let others = node.metadata_sync_targets().await.unwrap_or_default();
-    let remembered = node.with_remembered(Default::default()).into_iter();
-    let mut missing: Vec<_> = remembered.map(|other| other.route.name).collect();
-    missing.retain(|name| others.iter().all(|other| other.name != *name));
-    let pushes = others.into_iter().map(async |other| {
-        let result = push(node, &other, definition.clone()).await;
-        result.err().map(|error| {
-            // The response names the broker group, which pulls the change when it is back.
-            tracing::debug!(%error, "failed to push a metadata change to another broker group");
-            other.name
-        })
-    });
-    missing.extend(join_all(pushes).await.into_iter().flatten());
-    missing.retain(|name| !node.has_forgotten(name));
-    missing
+pub fn broadcast<'a>(node: &'a Node, kind: Kind, name: &'a str) -> BoxFuture<'a, Vec<String>> {
+    Box::pin(async move {
+        let definition = {
+            let state = node.state.read();
+            let is_shared =
+                state.is_shared(kind, name) && (kind != Kind::User || shares_users(node));
+            if !is_shared {
+                return Vec::new();
+            }
+            state.export_metadata(kind, name)
+        };
+        let others = node.metadata_sync_targets().await.unwrap_or_default();
+        let remembered = node.with_remembered(Default::default()).into_iter();
+        let mut missing: Vec<_> = remembered.map(|other| other.route.name).collect();
+        missing.retain(|name| others.iter().all(|other| other.name != *name));
+        let pushes = others.into_iter().map(async |other| {
+            let result = push(node, &other, definition.clone()).await;
+            result.err().map(|error| {
+                // The response names the broker group, which pulls the change when it is back.
+                tracing::debug!(%error, "failed to push a metadata change to another broker group");
+                other.name
+            })
+        });
+        missing.extend(join_all(pushes).await.into_iter().flatten());
+        missing.retain(|name| !node.has_forgotten(name));
+        missing
+    })
 }
 
 /// Pushes one topic, consumer group or user to another broker group.
 ///
 /// # Errors
 /// Returns an error if the group has no leader, fails to merge the item, or does not respond.
-pub async fn push(
-    node: &Node,
-    other: &wire::BrokerGroup,
+pub fn push<'a>(
+    node: &'a Node,
+    other: &'a wire::BrokerGroup,
     definition: wire::MetadataEntry,
-) -> Result<(), ClusterError> {
-    let result =
-        node.call_peer(leader(other)?, &MergeMetadata(Protobuf(definition)), TIMEOUT).await;
-    result.map_err(|status| request_error(other, status.message()))?;
-    record_other_groups(node).await;
-    Ok(())
+) -> BoxFuture<'a, Result<(), ClusterError>> {
+    Box::pin(async move {
+        let result =
+            node.call_peer(leader(other)?, &MergeMetadata(Protobuf(definition)), TIMEOUT).await;
+        result.map_err(|status| request_error(other, status.message()))?;
+        record_other_groups(node).await;
+        Ok(())
+    })
 }
 
 fn leader(other: &wire::BrokerGroup) -> Result<Destination<'_>, ClusterError> {

@@ -13,6 +13,7 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
@@ -77,14 +78,16 @@ const UNCONFIRMED_LIMIT_MS: u64 = 120_000;
 const WAKE_WINDOW_MS: u64 = OWNER_GRACE_MS + 1_000;
 
 /// Runs the redelivery and cleanup loops until `stop` is cancelled.
-pub async fn run(node: Node, stop: CancellationToken) {
-    tokio::select! {
-        () = stop.cancelled() => (),
-        () = run_deliveries(&node) => (),
-        () = renew_before_leader_transfers(&node) => (),
-        () = sweep(&node) => (),
-        () = recount_state(&node) => (),
-    }
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        tokio::select! {
+            () = stop.cancelled() => (),
+            () = run_deliveries(&node) => (),
+            () = renew_before_leader_transfers(&node) => (),
+            () = sweep(&node) => (),
+            () = recount_state(&node) => (),
+        }
+    })
 }
 
 async fn run_deliveries(node: &Node) {

@@ -16,6 +16,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_env::net::Channel;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::{GroupRoute, RegisterRequest, RegisterResponse};
@@ -55,44 +56,47 @@ enum RegistrationError {
 }
 
 /// Sends heartbeats to `name_server` until `stop` is cancelled.
-pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
-    let mut leadership = node.leadership.clone();
-    let mut metadata = node.metadata.clone();
-    let mut was_accepted = None;
-    loop {
-        leadership.mark_unchanged();
-        metadata.mark_unchanged();
-        let addresses = node.remoting_addresses();
-        let registration = async {
-            match node.leading_term() {
-                Some(_) => register(&node, &name_server, &mut was_accepted).await,
-                None => {
-                    was_accepted = None;
-                    reserve_name(&node, &name_server).await;
-                    Ok(())
+pub fn run(node: Node, name_server: String, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut leadership = node.leadership.clone();
+        let mut metadata = node.metadata.clone();
+        let mut was_accepted = None;
+        loop {
+            leadership.mark_unchanged();
+            metadata.mark_unchanged();
+            let addresses = node.remoting_addresses();
+            let registration = async {
+                match node.leading_term() {
+                    Some(_) => register(&node, &name_server, &mut was_accepted).await,
+                    None => {
+                        was_accepted = None;
+                        reserve_name(&node, &name_server).await;
+                        Ok(())
+                    }
                 }
+            };
+            let ((), registered) =
+                tokio::join!(biased; announce(&node, &name_server), registration);
+            let warning = registered
+                .err()
+                .map(|error| format!("failed to register with name server {name_server}: {error}"));
+            node.raft.problems.update(Problem::Registration(name_server.clone()), warning);
+            let topic_count = node.state.read().topics.len() as u32;
+            let pause_end = Instant::now() + HEARTBEAT_INTERVAL.min(PAUSE_PER_TOPIC * topic_count);
+            let changed = async {
+                let changed = metadata.changed().await;
+                tokio::time::sleep_until(pause_end).await;
+                changed
+            };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                Ok(()) = leadership.changed() => (),
+                Ok(()) = changed => (),
+                () = node.wait_for_address_change(&addresses), if node.leading_term().is_some() => (),
+                () = sleep_aligned(HEARTBEAT_INTERVAL) => (),
             }
-        };
-        let ((), registered) = tokio::join!(biased; announce(&node, &name_server), registration);
-        let warning = registered
-            .err()
-            .map(|error| format!("failed to register with name server {name_server}: {error}"));
-        node.raft.problems.update(Problem::Registration(name_server.clone()), warning);
-        let topic_count = node.state.read().topics.len() as u32;
-        let pause_end = Instant::now() + HEARTBEAT_INTERVAL.min(PAUSE_PER_TOPIC * topic_count);
-        let changed = async {
-            let changed = metadata.changed().await;
-            tokio::time::sleep_until(pause_end).await;
-            changed
-        };
-        tokio::select! {
-            () = stop.cancelled() => return,
-            Ok(()) = leadership.changed() => (),
-            Ok(()) = changed => (),
-            () = node.wait_for_address_change(&addresses), if node.leading_term().is_some() => (),
-            () = sleep_aligned(HEARTBEAT_INTERVAL) => (),
         }
-    }
+    })
 }
 
 /// Announces this node's addresses. A failure is not reported, because the leader's registration

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::State;
@@ -29,28 +30,30 @@ const PAIRS_MAX: usize = 100_000;
 impl Node {
     /// Asks the other broker groups which topics the consumer groups consume, unless this node has
     /// just done so. Returns after at most 2 s; a slower refresh continues in the background.
-    pub async fn refresh_remote_consumers(&self) {
-        if self.config.name_servers.is_empty() {
-            return;
-        }
-        let lock = self.cluster_view.remote_consumers.next_refresh_at.clone();
-        let refresh = Box::pin(async {
-            let mut next_refresh_at = lock.lock_owned().await;
-            let node = self.clone();
-            let started_at = Instant::now();
-            if next_refresh_at.is_some_and(|at| started_at < at) {
+    pub fn refresh_remote_consumers(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.config.name_servers.is_empty() {
                 return;
             }
-            let task = raftmq_env::task::spawn(async move {
-                tokio::select! {
-                    () = node.fetch_remote_consumers() => (),
-                    () = node.stop.cancelled() => (),
+            let lock = self.cluster_view.remote_consumers.next_refresh_at.clone();
+            let refresh = Box::pin(async {
+                let mut next_refresh_at = lock.lock_owned().await;
+                let node = self.clone();
+                let started_at = Instant::now();
+                if next_refresh_at.is_some_and(|at| started_at < at) {
+                    return;
                 }
-                *next_refresh_at = Some(Instant::now() + started_at.elapsed() * PAUSE_FACTOR);
+                let task = raftmq_env::task::spawn(async move {
+                    tokio::select! {
+                        () = node.fetch_remote_consumers() => (),
+                        () = node.stop.cancelled() => (),
+                    }
+                    *next_refresh_at = Some(Instant::now() + started_at.elapsed() * PAUSE_FACTOR);
+                });
+                let _stopped = task.await;
             });
-            let _stopped = task.await;
-        });
-        let _late = tokio::time::timeout(TIMEOUT, refresh).await;
+            let _late = tokio::time::timeout(TIMEOUT, refresh).await;
+        })
     }
 
     async fn fetch_remote_consumers(&self) {

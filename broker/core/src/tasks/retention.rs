@@ -30,6 +30,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use raftmq_env::time;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
@@ -78,25 +79,27 @@ const EXPIRING_TRIMS_MAX: usize = 1000;
 const QUEUE_SCAN_MAX: usize = 500;
 
 /// Runs retention periodically, one round at a time, until `stop` is cancelled.
-pub async fn run(node: Node, stop: CancellationToken) {
-    let mut has_more = false;
-    let mut pending = PendingBytes::default();
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = wait_for_next_round(&node, has_more) => (),
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut has_more = false;
+        let mut pending = PendingBytes::default();
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = wait_for_next_round(&node, has_more) => (),
+            }
+            node.retention_rounds.fetch_add(1, Ordering::Relaxed);
+            let is_leader = node.leading_term().is_some();
+            has_more = is_leader && run_round(&node, &mut pending).await;
+            if is_leader {
+                expire_segments(&node).await;
+            }
+            if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
+                tracing::warn!(%error, "failed to delete expired segments");
+            }
+            node.raft.problems.update(Problem::TieredStorage, node.raft.tier_failure());
         }
-        node.retention_rounds.fetch_add(1, Ordering::Relaxed);
-        let is_leader = node.leading_term().is_some();
-        has_more = is_leader && run_round(&node, &mut pending).await;
-        if is_leader {
-            expire_segments(&node).await;
-        }
-        if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
-            tracing::warn!(%error, "failed to delete expired segments");
-        }
-        node.raft.problems.update(Problem::TieredStorage, node.raft.tier_failure());
-    }
+    })
 }
 
 /// Waits for the next round. The wait is short while a disk is nearly full, or if `has_more`

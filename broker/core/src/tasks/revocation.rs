@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::{ClientKey, raftmq as wire};
@@ -40,10 +41,12 @@ const REPLACED_KEY_TTL: Duration = Duration::from_secs(60);
 type ReplacedKeys = HashMap<u64, (u64, Instant)>;
 
 /// Runs a pass after each change to users and each change of the leader, until `stop` is cancelled.
-pub async fn run(node: Node, stop: CancellationToken) {
-    if node.config.require_auth {
-        stop.run_until_cancelled(follow_changes(&node)).await;
-    }
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        if node.config.require_auth {
+            stop.run_until_cancelled(follow_changes(&node)).await;
+        }
+    })
 }
 
 async fn follow_changes(node: &Node) {

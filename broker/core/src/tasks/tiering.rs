@@ -19,6 +19,7 @@
 use std::io;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::manifest::{SegmentRecord, State};
@@ -40,11 +41,13 @@ const RELOCATE_DIVISOR: u64 = 4;
 const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Runs tiering rounds until `stop` is cancelled.
-pub async fn run(node: Node, stop: CancellationToken) {
-    tokio::select! {
-        () = stop.cancelled() => (),
-        () = run_rounds(&node) => (),
-    }
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        tokio::select! {
+            () = stop.cancelled() => (),
+            () = run_rounds(&node) => (),
+        }
+    })
 }
 
 async fn run_rounds(node: &Node) {

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::timer::until_aligned;
 use tokio::sync::mpsc;
@@ -35,13 +36,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const DUE_CHECKS_MAX: usize = 65_536;
 
 /// Fires timers until `stop` is cancelled.
-pub async fn run(node: Node, stop: CancellationToken) {
-    let (checks, due_checks) = mpsc::channel(DUE_CHECKS_MAX);
-    tokio::select! {
-        () = stop.cancelled() => (),
-        () = fire_when_due(&node, &checks) => (),
-        () = Box::pin(transaction_checks::run(&node, due_checks)) => (),
-    }
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (checks, due_checks) = mpsc::channel(DUE_CHECKS_MAX);
+        tokio::select! {
+            () = stop.cancelled() => (),
+            () = fire_when_due(&node, &checks) => (),
+            () = Box::pin(transaction_checks::run(&node, due_checks)) => (),
+        }
+    })
 }
 
 async fn fire_when_due(node: &Node, checks: &mpsc::Sender<TransactionCheck>) {
