@@ -183,7 +183,9 @@ class RaftMq(Server):
 
     def status(self, client):
         queues = json.loads(self.admin("topic", "describe", client.topic))["queues"]
-        leader = json.loads(self.admin("cluster", "status"))["leader_id"]
+        status = json.loads(self.admin("cluster", "status"))
+        # Version 0.1.0, which is a baseline of comparisons, prints a list of broker groups.
+        leader = (status[0] if isinstance(status, list) else status)["leader_id"]
         return {"stored": sum(queue["message_count"] for queue in queues), "leader": str(leader)}
 
     def index_bytes(self):
