@@ -115,7 +115,7 @@ impl NameServer for Registry {
         let response = ListRoutesResponse {
             http_port: self.http_port.into(),
             routes,
-            unreachable_broker_groups: unreachable_broker_groups,
+            unreachable_broker_groups,
             missing_topics,
         };
         self.table.responses.respond(&request, response)

@@ -177,7 +177,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> RpcResult<AppendResult<TypeConfig>> {
         // openraft sends no further heartbeat until this one has ended, and does not time it out.
         let response = tokio::time::timeout(option.hard_ttl(), self.send_heartbeat(rpc)).await;
-        response.unwrap_or_else(|_| Err(unreachable("heartbeat response timed out")))
+        response.map_err(|_| unreachable("heartbeat response timed out"))?
     }
 
     fn stream_append<'s, S>(

@@ -23,8 +23,10 @@ pub struct RequestRegistry {
     types: BTreeMap<&'static str, RequestType>,
 }
 
+type Decoder = fn(&[u8]) -> Result<Box<dyn AnyRequest>, Status>;
+
 struct RequestType {
-    decode: fn(&[u8]) -> Result<Box<dyn AnyRequest>, Status>,
+    decode: Decoder,
     #[cfg(feature = "fuzzing")]
     decode_outcome: fn(&[u8]),
 }
