@@ -22,7 +22,7 @@ build_optimized() {
 
 case ${1:-} in
 quick)
-    step "compiling the simulation" "5 min the first time, then under 2 min" build
+    step "compiling the simulation" "5 min the first time, then up to 4 min" build
     "${sim[@]}" twice --seeds 1..2
     "${sim[@]}" run --seeds 1..8
     ;;
