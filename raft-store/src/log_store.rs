@@ -37,8 +37,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const FETCH_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The commit log as Raft's log storage.
+#[derive(Clone)]
 pub struct LogStore {
-    log: CommitLog,
+    pub(crate) log: CommitLog,
     incoming: Option<Incoming>,
     /// Reads entries from the local files or, if they lack them, from peers or the object store.
     pub(crate) segments: Option<Arc<Segments>>,
@@ -47,22 +48,13 @@ pub struct LogStore {
     pub(crate) unreadable_index: Arc<AtomicU64>,
     /// The lowest index that this process has appended. No proposal waits for an earlier entry.
     first_appended_index: Arc<AtomicU64>,
-    /// The first index and the task of a fetch for a follower that has outlasted [`FETCH_WAIT_MAX`].
-    pending_fetch: Option<(u64, AbortOnDropHandle<Vec<Entry>>)>,
 }
 
-/// Each clone reads for one follower, and has its own pending fetch.
-impl Clone for LogStore {
-    fn clone(&self) -> Self {
-        Self {
-            log: self.log.clone(),
-            incoming: self.incoming.clone(),
-            segments: self.segments.clone(),
-            unreadable_index: self.unreadable_index.clone(),
-            first_appended_index: self.first_appended_index.clone(),
-            pending_fetch: None,
-        }
-    }
+/// Reads the log for Raft. Each follower's replication stream has its own reader.
+pub struct LogReader {
+    store: LogStore,
+    /// The first index and the task of a fetch for a follower that has outlasted [`FETCH_WAIT_MAX`].
+    pending_fetch: Option<(u64, AbortOnDropHandle<Vec<Entry>>)>,
 }
 
 impl LogStore {
@@ -75,7 +67,6 @@ impl LogStore {
             segments: None,
             unreadable_index: Arc::new(u64::MAX.into()),
             first_appended_index: Arc::new(u64::MAX.into()),
-            pending_fetch: None,
         }
     }
 
@@ -108,6 +99,16 @@ impl LogStore {
         }
     }
 
+    /// Reads entries for a follower, or returns `None` if the local files cannot provide them.
+    async fn local_entries(&self, start: u64, end: u64) -> Option<Vec<Entry>> {
+        if start < self.log.first_unpurged_index() {
+            return None;
+        }
+        let end = end.min(self.log.next_index());
+        let frames = self.log.fetch_range(start, end, REPLICATION_BYTES_MAX).await.ok()?;
+        frames.into_iter().map(|frame| types::entry_from_frame(frame).ok()).collect()
+    }
+
     /// Fetches entries that the local files lack. Returns none after a failure, because an error
     /// would stop the leader because of one follower.
     async fn fetch_for_follower(self, start: u64, end: u64) -> Vec<Entry> {
@@ -135,11 +136,12 @@ impl LogStore {
     pub(crate) async fn has_terms(&mut self) -> bool {
         let first = self.log.first_unpurged_index();
         let Some(last) = self.log.last().filter(|last| last.index >= first) else { return true };
-        let found = self.try_get_log_entries(first..=first).await.unwrap_or_default();
+        let mut reader = self.get_log_reader().await;
+        let found = reader.try_get_log_entries(first..=first).await.unwrap_or_default();
         let Some(entry) = found.first().filter(|entry| entry.log_id.index == first) else {
             return false;
         };
-        self.get_key_log_ids(entry.log_id..=types::from_position(last)).await.is_ok()
+        reader.get_key_log_ids(entry.log_id..=types::from_position(last)).await.is_ok()
     }
 }
 
@@ -173,17 +175,17 @@ fn without_commands(mut entry: Entry) -> Entry {
     entry
 }
 
-impl RaftLogReader<TypeConfig> for LogStore {
+impl RaftLogReader<TypeConfig> for LogReader {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
         let (start, end) = bounds(&range);
-        let next = self.log.next_index();
+        let next = self.store.log.next_index();
         let mut entries: Vec<Entry> = Vec::new();
-        let mut from = start.max(self.log.first_unpurged_index());
+        let mut from = start.max(self.store.log.first_unpurged_index());
         while from < end.min(next) {
-            let more = self.entries(from, end.min(next)).await?;
+            let more = self.store.entries(from, end.min(next)).await?;
             let Some(last) = more.last() else { break };
             from = last.log_id.index + 1;
             entries.extend(more.into_iter().map(without_commands));
@@ -204,9 +206,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        let end = end.min(self.log.next_index());
+        let end = end.min(self.store.log.next_index());
         let first_proposal =
-            self.first_appended_index.load(Ordering::Relaxed).min(end.saturating_sub(1));
+            self.store.first_appended_index.load(Ordering::Relaxed).min(end.saturating_sub(1));
         let start = start.max(first_proposal).max(end.saturating_sub(APPLY_HEADERS_MAX));
         let results: Vec<_> = match self.try_get_log_entries(start..end).await {
             Ok(entries) => entries.into_iter().map(Ok).collect(),
@@ -220,15 +222,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut fetch = match pending {
             Some((_, fetch)) => fetch,
             None => {
-                if start >= self.log.first_unpurged_index()
-                    && let Ok(frames) = self
-                        .log
-                        .fetch_range(start, end.min(self.log.next_index()), REPLICATION_BYTES_MAX)
-                        .await
-                {
-                    return frames.into_iter().map(types::entry_from_frame).collect();
+                if let Some(entries) = self.store.local_entries(start, end).await {
+                    return Ok(entries);
                 }
-                AbortOnDropHandle::new(task::spawn(self.clone().fetch_for_follower(start, end)))
+                AbortOnDropHandle::new(task::spawn(
+                    self.store.clone().fetch_for_follower(start, end),
+                ))
             }
         };
         // An empty result makes Raft send a heartbeat and read again.
@@ -242,12 +241,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.log.vote().map(types::vote_from_wire))
+        Ok(self.store.log.vote().map(types::vote_from_wire))
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
-    type LogReader = Self;
+    type LogReader = LogReader;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         Ok(LogState {
@@ -256,8 +255,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         })
     }
 
-    async fn get_log_reader(&mut self) -> Self {
-        self.clone()
+    async fn get_log_reader(&mut self) -> LogReader {
+        LogReader { store: self.clone(), pending_fetch: None }
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
@@ -338,11 +337,27 @@ mod tests {
         std::fs::write(&path, bytes).unwrap();
 
         let mut store = LogStore::new(log, None);
-        assert!(store.try_get_log_entries(0..3).await.is_err(), "entries must not be skipped");
-        assert!(store.limited_get_log_entries(1, 3).await.unwrap().is_empty());
+        let mut reader = store.get_log_reader().await;
+        assert!(reader.try_get_log_entries(0..3).await.is_err(), "entries must not be skipped");
+        assert!(reader.limited_get_log_entries(1, 3).await.unwrap().is_empty());
         assert!(store.has_terms().await);
         std::fs::write(path, "").unwrap();
         assert!(!store.has_terms().await, "the frame headers are gone too");
+    }
+
+    /// Raft waits for this read before it purges, and an error would stop the leader.
+    #[tokio::test]
+    async fn undecodable_entry_neither_stops_nor_blocks_the_leader() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = open_with_entries(directory.path()).await;
+        let frame = format::encode_frame(1, 3, format::FrameKind::Membership, &[0xff; 8]);
+        let frames = vec![(LogPosition { term: 1, index: 3 }, frame)];
+        log.append(frames, |result| result.unwrap()).await.unwrap();
+        let mut reader = LogStore::new(log, None).get_log_reader().await;
+
+        tokio::time::pause();
+        assert!(reader.limited_get_log_entries(3, 4).await.unwrap().is_empty());
+        assert!(reader.pending_fetch.is_some(), "the read must not wait for the slow fetch");
     }
 
     #[tokio::test]
@@ -350,7 +365,8 @@ mod tests {
         use futures::TryStreamExt;
         let directory = tempfile::tempdir().unwrap();
         let mut store = LogStore::new(open_with_entries(directory.path()).await, None);
-        let headers: Vec<_> = store.entries_stream(0..3).await.try_collect().await.unwrap();
+        let mut reader = store.get_log_reader().await;
+        let headers: Vec<_> = reader.entries_stream(0..3).await.try_collect().await.unwrap();
         let last = store.committed_entries(2, 3).await.unwrap().remove(0);
         assert_eq!(headers, [without_commands(last)]);
     }
@@ -359,6 +375,7 @@ mod tests {
     async fn startup_reads_omit_commands() {
         let directory = tempfile::tempdir().unwrap();
         let mut store = LogStore::new(open_with_entries(directory.path()).await, None);
+        let mut reader = store.get_log_reader().await;
         let bytes = |entries: Vec<Entry>| {
             let commands = entries.into_iter().map(|entry| match entry.payload {
                 EntryPayload::Normal(body) => body.commands.len(),
@@ -366,7 +383,7 @@ mod tests {
             });
             commands.collect::<Vec<_>>()
         };
-        assert_eq!(bytes(store.try_get_log_entries(0..3).await.unwrap()), [0; 3]);
-        assert_eq!(bytes(store.limited_get_log_entries(0, 3).await.unwrap()), [100; 3]);
+        assert_eq!(bytes(reader.try_get_log_entries(0..3).await.unwrap()), [0; 3]);
+        assert_eq!(bytes(reader.limited_get_log_entries(0, 3).await.unwrap()), [100; 3]);
     }
 }

@@ -282,12 +282,11 @@ impl RaftGroup {
             .map_err(|error| StartError::TooOld(error.to_string()))?;
         let exit_reason = Arc::new(OnceLock::new());
         let mut state_machine = StateMachine::new(shared.clone(), machine, snapshots.clone());
-        state_machine.log = Some(log.clone());
         state_machine.local_node = Some((config.node_id, local_node, exit_reason.clone()));
         let replica = state_machine.replica.clone();
         let mut log_store = LogStore::new(log.clone(), Some(incoming.clone()));
         log_store.segments = Some(segments.clone());
-        state_machine.reader = Some(log_store.clone());
+        state_machine.log_store = Some(log_store.clone());
 
         let [maintenance, peer, replica_thread] =
             ["maintenance", "peer", "replica"].map(DedicatedRuntime::new);

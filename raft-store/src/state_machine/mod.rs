@@ -106,10 +106,9 @@ pub struct StateMachine {
     /// The lock is contended only while a corrupt or diverged state store is rebuilt.
     pub(crate) replica: Arc<tokio::sync::Mutex<Replica>>,
     snapshots: SnapshotDirectory,
-    /// If set, entries must be applied without gaps, and only after this log has flushed them.
-    pub(crate) log: Option<CommitLog>,
-    /// If set, the commands of the entries are read from here (see `LogStore::entries_stream`).
-    pub(crate) reader: Option<LogStore>,
+    /// The log from which the commands are read (see `LogReader::entries_stream`). If it is set,
+    /// entries must be applied without gaps, and only after the log has flushed them.
+    pub(crate) log_store: Option<LogStore>,
     /// The id and description of this node, and the slot for the reason why it must exit. Applying
     /// fails at a membership that requires a higher feature level (format version) than it has.
     pub(crate) local_node: Option<(NodeId, Node, Arc<OnceLock<String>>)>,
@@ -123,7 +122,11 @@ impl StateMachine {
         snapshots: SnapshotDirectory,
     ) -> Self {
         let replica = Arc::new(Replica::new(shared.clone(), machine).into());
-        Self { shared, replica, snapshots, log: None, reader: None, local_node: None }
+        Self { shared, replica, snapshots, log_store: None, local_node: None }
+    }
+
+    fn log(&self) -> Option<&CommitLog> {
+        self.log_store.as_ref().map(|store| &store.log)
     }
 
     fn check_feature_level(&self, membership: &Membership) -> io::Result<()> {
@@ -166,7 +169,7 @@ impl StateMachine {
 
     /// Applies `entries` and sends their replies, then lets the broker wake waiting consumers.
     async fn apply_chunk(&self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
-        if let (Some(log), Some((last, _))) = (&self.log, entries.last()) {
+        if let (Some(log), Some((last, _))) = (self.log(), entries.last()) {
             log.wait_flushed(last.log_id.index).await;
         }
         let mut replica = self.replica.clone().lock_owned().await;
@@ -183,7 +186,7 @@ impl StateMachine {
             let next = self.shared.applied().next_index();
             // openraft's conformance suite has no log, and applies entries with gaps.
             assert!(
-                self.log.is_none() || entry.log_id.index == next,
+                self.log().is_none() || entry.log_id.index == next,
                 "applying entry {}, but expected index {next}",
                 entry.log_id
             );
@@ -216,7 +219,7 @@ impl StateMachine {
         if let EntryPayload::Membership(membership) = &entry.payload {
             self.check_feature_level(membership)?;
         }
-        let group_id = self.log.as_ref().map(|log| log.identity().group_id);
+        let group_id = self.log().map(|log| log.identity().group_id);
         let apply = move || {
             // Tag the store with the Raft group's id, which is known once a term has begun.
             if let (EntryPayload::Blank, Some(group_id)) = (&entry.payload, group_id) {
@@ -242,14 +245,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         let given: Vec<_> = entries.try_collect().await?;
-        match &self.reader {
+        match &self.log_store {
             Some(reader) => self.apply_from_log(reader, given.into()).await,
             None => self.apply_chunk(given).await,
         }
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        self.snapshots.builder(self.log.as_ref(), &self.shared.store)
+        self.snapshots.builder(self.log(), &self.shared.store)
     }
 
     async fn install_snapshot(
@@ -270,14 +273,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotFiles>>> {
-        let purged = self.log.as_ref().and_then(CommitLog::purged);
+        let purged = self.log().and_then(CommitLog::purged);
         let snapshots = self.snapshots.clone();
         let is_usable =
             move |snapshot: &SnapshotFiles| snapshot.has_all_files() && snapshot.last() >= purged;
         let find_usable = move || snapshots.pin_newest().filter(is_usable);
         let mut newest = raftmq_env::task::spawn_blocking(find_usable).await?;
         // Raft stops if there is no snapshot for a follower that lacks purged entries.
-        if let (None, Some(log), Some(_)) = (&newest, &self.log, purged) {
+        if let (None, Some(log), Some(_)) = (&newest, self.log(), purged) {
             tracing::warn!("no readable snapshot; building a new one");
             self.snapshots.rebuild(log, &self.shared.store).await?;
             let snapshots = self.snapshots.clone();
@@ -343,6 +346,27 @@ mod tests {
         assert_eq!(snapshot.meta.last_log_id, last.map(types::from_position));
     }
 
+    /// A rebuild rewinds the state and replays the log while it holds the replica's lock.
+    #[tokio::test]
+    async fn apply_continues_after_the_entries_that_a_rebuild_replays() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = CommitLog::open(LogConfig::for_test(directory.path().join("log"))).unwrap();
+        let entry = |index| Entry { log_id: types::log_id(1, index), payload: EntryPayload::Blank };
+        let frames = (0..2).map(|index| types::entry_to_frame(&entry(index))).collect();
+        log.append(frames, |result| result.unwrap()).await.unwrap();
+        let log_store = Some(LogStore::new(log, None));
+        let mut machine = StateMachine { log_store, ..open(directory.path()) };
+        let shared = machine.shared.clone();
+
+        let mut rebuild = machine.replica.clone().lock_owned().await;
+        let mut applying = Box::pin(apply(&mut machine, 1));
+        assert!(futures::poll!(&mut applying).is_pending());
+        rebuild.apply(entry(0)).unwrap();
+        drop(rebuild);
+        applying.await;
+        assert_eq!(shared.applied().next_index(), 2);
+    }
+
     /// Without a usable snapshot, Raft stops the leader when a follower needs purged entries.
     #[tokio::test]
     async fn missing_or_corrupt_snapshot_is_rebuilt() {
@@ -351,7 +375,8 @@ mod tests {
         let log = log.unwrap();
         let entry = Entry { log_id: types::log_id(1, 0), payload: EntryPayload::Blank };
         log.append(vec![types::entry_to_frame(&entry)], |result| result.unwrap()).await.unwrap();
-        let mut machine = StateMachine { log: Some(log.clone()), ..open(directory.path()) };
+        let log_store = Some(LogStore::new(log.clone(), None));
+        let mut machine = StateMachine { log_store, ..open(directory.path()) };
         apply(&mut machine, 0).await;
         assert!(machine.get_current_snapshot().await.unwrap().is_none(), "nothing is purged yet");
 

@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::handle_as_leader;
-use super::registry::{AnyRequest, AnyResponse, RequestRegistry};
+use super::registry::{AnyRequest, AnyResponse, RequestRegistry, downcast};
 use crate::admission::limits::REQUESTS_MAX;
 use crate::admission::memory::{RequestPermit, ResponsePermit, requester};
 use crate::clients::notification::{Notification, Recipient};
@@ -31,7 +31,7 @@ use crate::consume;
 use crate::node::Node;
 use crate::peers::FORWARDED_FRAME_BYTES_MAX;
 use crate::remote::{self, Destination, EncodedRequest};
-use crate::request::{HandleError, Receiver, RequestContext};
+use crate::request::{BrokerRequest, HandleError, Receiver, RequestContext};
 
 /// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
 /// requests the rest once its memory budget allows.
@@ -79,6 +79,16 @@ pub(super) async fn forward_to_broker_group(
         tracing::debug!(%status, "failed to forward the request to another broker group");
         Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
     })
+}
+
+/// Calls [`forward_to_broker_group`], and returns the response as its own type.
+pub(super) async fn call_broker_group<C: BrokerRequest>(
+    node: &Node,
+    broker_group_id: u64,
+    context: &RequestContext,
+    request: &C,
+) -> Result<C::Response, HandleError> {
+    forward_to_broker_group(node, broker_group_id, context, request).await.map(downcast::<C>)
 }
 
 async fn forward(

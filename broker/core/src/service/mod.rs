@@ -301,7 +301,7 @@ async fn handle_while_authorized(
     if node.has_stale_revision(&context.access) {
         return Err(stale);
     }
-    let may_outlive_revision = context.access.revision != 0 && request.empty_response().is_some();
+    let may_outlive_revision = context.access.revision != 0 && request.is_long_poll();
     let revoked = async { Box::pin(node.wait_for_revocation(context, request.resources())).await };
     tokio::select! {
         biased;

@@ -88,16 +88,11 @@ impl Service {
         let others = tokio::time::timeout_at(deadline, listing).await;
         let requests = others.ok().and_then(Result::ok).into_iter().flatten().map(|other| {
             let request =
-                forward::forward_to_broker_group(&self.node, other.broker_group_id, context, &time);
+                forward::call_broker_group(&self.node, other.broker_group_id, context, &time);
             tokio::time::timeout_at(deadline, request)
         });
         let responses = join_all(requests.collect::<Vec<_>>()).await;
-        Ok(responses
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(super::registry::downcast::<GetSubscriptionTime>)
-            .any(is_earlier))
+        Ok(responses.into_iter().flatten().flatten().any(is_earlier))
     }
 
     /// Returns whether the locally read messages may be delivered. Requests a lease from the leader

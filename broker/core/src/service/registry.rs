@@ -90,6 +90,7 @@ pub(super) trait AnyRequest: Send + Sync {
     fn target_topic(&self) -> Option<&str>;
     fn validate(&self, node: &Node) -> Result<(), RequestError>;
     fn decoded_bytes(&self) -> usize;
+    fn is_long_poll(&self) -> bool;
     fn empty_response(&self) -> Option<AnyResponse>;
     fn handle<'a>(
         &'a self,
@@ -129,6 +130,10 @@ impl<C: BrokerRequest> AnyRequest for C {
 
     fn decoded_bytes(&self) -> usize {
         BrokerRequest::decoded_bytes(self)
+    }
+
+    fn is_long_poll(&self) -> bool {
+        BrokerRequest::empty_response(self).is_some()
     }
 
     fn empty_response(&self) -> Option<AnyResponse> {
