@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::{env, fs};
 
 use prost::Message;
+use tonic_prost_build::FileDescriptorSet;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let files = [
@@ -25,8 +26,9 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let descriptors = protox::compile(files, ["."])?;
     // The descriptors are embedded in the crate for gRPC reflection and request size checks.
-    let out = PathBuf::from(env::var("OUT_DIR")?).join("descriptors.bin");
-    fs::write(out, descriptors.encode_to_vec())?;
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    fs::write(out.join("admin_rpcs.rs"), admin_rpcs(&descriptors))?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
     // `Secret` has a hand-written `Debug` implementation that redacts the key.
@@ -41,4 +43,35 @@ fn main() -> Result<(), Box<dyn Error>> {
         .codec_path("crate::codec::Codec")
         .compile_fds_with_config(descriptors, config)?;
     Ok(())
+}
+
+/// Returns the source of one `Rpc` constant for each unary method of the admin service.
+fn admin_rpcs(descriptors: &FileDescriptorSet) -> String {
+    let services = descriptors.file.iter().flat_map(|file| &file.service);
+    let methods =
+        services.filter(|service| service.name() == "Admin").flat_map(|admin| &admin.method);
+    let mut source = String::new();
+    for method in methods.filter(|method| !method.server_streaming()) {
+        let name = method.name();
+        let constant = upper_snake_case(name);
+        let request = method.input_type().replace(".raftmq.v1.", "wire::");
+        let response = method.output_type().replace(".raftmq.v1.", "wire::");
+        source += &format!(
+            "/// The method `Admin.{name}`.\n\
+             pub const {constant}: Rpc<{request}, {response}> =\n\
+             Rpc {{ path: \"/raftmq.v1.Admin/{name}\", types: PhantomData }};\n"
+        );
+    }
+    source
+}
+
+fn upper_snake_case(camel_case: &str) -> String {
+    let mut converted = String::new();
+    for letter in camel_case.chars() {
+        if letter.is_ascii_uppercase() && !converted.is_empty() {
+            converted.push('_');
+        }
+        converted.push(letter.to_ascii_uppercase());
+    }
+    converted
 }

@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 
 use raftmq_client::Admin;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     ListGroupsRequest, ListSettingsRequest, ListTopicsRequest, ListUsersRequest, MissingBrokerGroup,
 };
+use raftmq_proto::rpc;
 
 pub use self::file::Definitions;
 use self::file::UserDefinition;
@@ -41,14 +41,14 @@ async fn read_topics_and_groups(
     admin: &Admin,
 ) -> Result<(Definitions, Vec<MissingBrokerGroup>), Failure> {
     let mut definitions = Definitions::default();
-    let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics).await?;
+    let listed = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await?;
     for topic in listed.topics {
         if names::validate_new_topic(&topic.name).is_ok() && !names::is_system_topic(&topic.name) {
             definitions.topics.insert(topic.name.clone(), topic.into());
         }
     }
     let missing = listed.missing_broker_groups;
-    let listed = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await?;
+    let listed = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await?;
     for group in listed.groups.into_iter().filter(|group| group.name != names::TOOLS_GROUP) {
         definitions.groups.insert(group.name.clone(), group.into());
     }
@@ -65,7 +65,7 @@ async fn user_stores(admin: &Admin) -> Result<Vec<Admin>, Failure> {
     let mut failure = Failure::new(Exit::Unavailable, "no node reported its settings");
     for node in admin.nodes().await? {
         let request = ListSettingsRequest { node_id: node.node_id };
-        let settings = match admin.for_node(&node).call(request, AdminClient::list_settings).await {
+        let settings = match admin.for_node(&node).call(request, rpc::LIST_SETTINGS).await {
             Ok(listed) => listed.settings,
             Err(error) => {
                 failure = error.into();
@@ -96,6 +96,6 @@ pub async fn has_unshared_users(admin: &Admin) -> bool {
 }
 
 async fn read_users(store: &Admin) -> Result<BTreeMap<String, UserDefinition>, Failure> {
-    let listed = store.call(ListUsersRequest::default(), AdminClient::list_users).await?;
+    let listed = store.call(ListUsersRequest::default(), rpc::LIST_USERS).await?;
     Ok(listed.users.into_iter().map(|user| (user.name.clone(), user.into())).collect())
 }

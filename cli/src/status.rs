@@ -7,11 +7,11 @@ use raftmq_admin::health::{self, Problem};
 pub use raftmq_admin::health::{has_quorum, leader, statuses};
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names::shell_quote;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     AbsentNode, BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, ConsumerLag,
     ListBrokerGroupsRequest, MissingBrokerGroup,
 };
+use raftmq_proto::rpc;
 use tracing::warn;
 
 use crate::exit::{Exit, Failure};
@@ -38,7 +38,7 @@ pub fn down_remedy(name: &str) -> String {
 async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, AdminError> {
     let nodes = admin.per_node().await?;
     let query = async |node: Admin| {
-        node.for_broker_group("").call(ClusterStatusRequest {}, AdminClient::cluster_status).await
+        node.for_broker_group("").call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await
     };
     let mut responses = Vec::new();
     let mut causes = Vec::new();
@@ -105,7 +105,7 @@ pub struct Overview {
 /// Fails if no node reports its status.
 pub async fn overview(admin: &Admin) -> Result<Overview, AdminError> {
     let mut broker_groups = status(admin).await?;
-    let listed = admin.call(ListBrokerGroupsRequest {}, AdminClient::list_broker_groups);
+    let listed = admin.call(ListBrokerGroupsRequest {}, rpc::LIST_BROKER_GROUPS);
     let (listed, names) = Box::pin(join(listed, admin.broker_group_names())).await;
     let (mut names, incomplete) =
         names.unwrap_or_else(|error| (BTreeSet::new(), error.to_string()));
@@ -119,7 +119,7 @@ pub async fn overview(admin: &Admin) -> Result<Overview, AdminError> {
     });
     let others = names.into_iter().map(async |name| {
         let broker_group = admin.for_broker_group(name.as_str());
-        let status = broker_group.call(ClusterStatusRequest {}, AdminClient::cluster_status).await;
+        let status = broker_group.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await;
         status.map_err(|error| MissingBrokerGroup { reason: first_cause(&name, &error), name })
     });
     let mut missing = Vec::new();

@@ -5,11 +5,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use raftmq_proto::raftmq::ListBrokerGroupsRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{DiscoveredNode, MissingBrokerGroup, PortKind};
 use raftmq_proto::route::{BROKER_GROUP_HEADER, is_unknown_broker_group, missing_broker_groups};
+use raftmq_proto::rpc::{self, AnyMessage, AnyRpc, AnyValue, Rpc};
 use raftmq_proto::signature::Credentials;
 use raftmq_transport::is_loopback;
 use tonic::metadata::AsciiMetadataValue;
@@ -33,17 +36,6 @@ const UNIMPLEMENTED_CAUSE: &str = concat!(
     env!("CARGO_PKG_VERSION"),
     " and needs an upgrade"
 );
-
-/// A method of the admin service, such as `AdminClient::list_topics`.
-pub trait AdminCall<Req, Res>:
-    AsyncFn(&mut AdminClient<Channel>, Request<Req>) -> Result<Response<Res>, Status>
-{
-}
-
-impl<Req, Res, F> AdminCall<Req, Res> for F where
-    F: AsyncFn(&mut AdminClient<Channel>, Request<Req>) -> Result<Response<Res>, Status>
-{
-}
 
 /// The nodes that an [`Admin`] sends its requests to.
 #[derive(Clone, Debug)]
@@ -247,7 +239,7 @@ impl Admin {
     /// # Errors
     /// Fails if no node responds.
     pub async fn broker_group_names(&self) -> Result<(BTreeSet<String>, String), AdminError> {
-        let listed = self.call(ListBrokerGroupsRequest {}, AdminClient::list_broker_groups).await;
+        let listed = self.call(ListBrokerGroupsRequest {}, rpc::LIST_BROKER_GROUPS).await;
         let nodes = self.nodes().await.unwrap_or_default().into_iter();
         // A broker group that has never formed holds no data. Name servers still list the silent
         // nodes of a broker group that the cluster was told to forget.
@@ -387,10 +379,10 @@ impl Admin {
     /// ```no_run
     /// # use raftmq_client::Admin;
     /// # use raftmq_proto::raftmq::ListTopicsRequest;
-    /// # use raftmq_proto::raftmq::admin_client::AdminClient;
+    /// # use raftmq_proto::rpc;
     /// # async fn example() -> Result<(), raftmq_client::AdminError> {
     /// let admin = Admin::new(vec!["127.0.0.1:8183".to_owned()]);
-    /// let topics = admin.call(ListTopicsRequest::default(), AdminClient::list_topics).await?;
+    /// let topics = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -398,10 +390,43 @@ impl Admin {
     /// # Errors
     /// Returns an [`AdminError`]. A request that may have taken effect is not retried on another
     /// node.
-    pub async fn call<Req: Clone, Res>(
+    pub fn call<Req: AnyMessage, Res: prost::Name + Default + 'static>(
         &self,
         request: Req,
-        call: impl AdminCall<Req, Res>,
+        method: Rpc<Req, Res>,
+    ) -> impl Future<Output = Result<Res, AdminError>> + Send {
+        self.call_any(Arc::new(request), method.erase()).map_ok(rpc::downcast)
+    }
+
+    fn call_any(
+        &self,
+        message: Arc<dyn AnyMessage>,
+        method: AnyRpc,
+    ) -> BoxFuture<'_, Result<AnyValue, AdminError>> {
+        Box::pin(self.try_nodes(move |channel, headers| {
+            method.call(channel, headers.map(|()| message.clone()), RESPONSE_BYTES_MAX)
+        }))
+    }
+
+    /// Like [`Self::call`], for a server-streaming method such as `AdminClient::begin_backup`.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub async fn open_stream<Req: Clone, Res>(
+        &self,
+        request: Req,
+        method: impl AsyncFn(&mut AdminClient<Channel>, Request<Req>) -> Result<Response<Res>, Status>,
+    ) -> Result<Res, AdminError> {
+        self.try_nodes(async |channel, headers: Request<()>| {
+            let mut node = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            method(&mut node, headers.map(|()| request.clone())).await
+        })
+        .await
+    }
+
+    async fn try_nodes<Res, F: Future<Output = Result<Response<Res>, Status>>>(
+        &self,
+        call: impl Fn(Channel, Request<()>) -> F,
     ) -> Result<Res, AdminError> {
         let broker_group = self.broker_group.as_deref().map(broker_group_header).transpose()?;
         let mut causes = Vec::new();
@@ -436,8 +461,7 @@ impl Admin {
                     continue;
                 }
             };
-            let mut node = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let mut request = Request::new(request.clone());
+            let mut request = Request::new(());
             request.set_timeout(self.timeout);
             if let Some(credentials) = &self.credentials {
                 credentials.sign(request.metadata_mut());
@@ -445,7 +469,7 @@ impl Admin {
             if let Some(broker_group) = &broker_group {
                 request.metadata_mut().insert(BROKER_GROUP_HEADER, broker_group.clone());
             }
-            let Ok(result) = tokio::time::timeout(self.timeout, call(&mut node, request)).await
+            let Ok(result) = tokio::time::timeout(self.timeout, call(channel, request)).await
             else {
                 let message = format!("no response within {:?}", self.timeout);
                 return Err(AdminError::Unknown { address, message });
@@ -527,7 +551,7 @@ mod tests {
     async fn unreachable_error_lists_every_address() {
         // Nothing listens on ports 1 and 2.
         let admin = Admin::new(vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()]);
-        let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
+        let listed = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS);
         let error = listed.await.unwrap_err().to_string();
         assert_eq!(
             error,
@@ -542,7 +566,7 @@ mod tests {
     async fn invalid_address_is_rejected() {
         for address in ["nowhere", "http://127.0.0.1:1"] {
             let admin = Admin::new(vec![address.to_owned()]);
-            let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
+            let listed = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS);
             assert!(matches!(listed.await, Err(AdminError::InvalidAddress(_))), "{address}");
         }
     }
@@ -551,7 +575,7 @@ mod tests {
     async fn non_ascii_broker_group_name_is_rejected() {
         // The name contains an en dash, as word processors insert.
         let admin = Admin::new(vec!["127.0.0.1:1".to_owned()]).for_broker_group("broker\u{2013}b");
-        let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
+        let listed = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS);
         assert!(matches!(listed.await, Err(AdminError::InvalidBrokerGroup(_))));
     }
 }

@@ -26,15 +26,15 @@
 //!
 //! ```no_run
 //! use raftmq_client::Admin;
-//! use raftmq_proto::raftmq::admin_client::AdminClient;
+//! use raftmq_proto::rpc;
 //! use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest};
 //!
 //! # async fn example() -> Result<(), raftmq_client::AdminError> {
 //! let admin = Admin::discover(vec!["127.0.0.1:8081".to_owned()]);
 //! let topic = CreateTopicRequest { name: "orders".to_owned(), ..Default::default() };
-//! admin.call(topic, AdminClient::create_topic).await?;
+//! admin.call(topic, rpc::CREATE_TOPIC).await?;
 //! let group = CreateGroupRequest { name: "billing".to_owned(), ..Default::default() };
-//! admin.call(group, AdminClient::create_group).await?;
+//! admin.call(group, rpc::CREATE_GROUP).await?;
 //! # Ok(())
 //! # }
 //! ```

@@ -32,6 +32,7 @@ mod permission;
 pub mod remoting;
 mod roles;
 pub mod route;
+pub mod rpc;
 mod settings;
 pub mod signature;
 

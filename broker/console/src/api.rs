@@ -16,10 +16,10 @@ use bytes::{Buf, BufMut, BytesMut};
 use futures::StreamExt;
 use prost::Message;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor};
+use raftmq_admin::service::AdminGrpcServer;
 use raftmq_proto::json;
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::raftmq::MissingBrokerGroup;
-use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::console_server::ConsoleServer;
 use raftmq_proto::route::{BROKER_GROUP_HEADER, missing_broker_groups};
 use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, hold_until_sent};
@@ -169,7 +169,7 @@ impl Route {
         let response = match self.method.parent_service().name() {
             "Admin" => {
                 let admin = Replica::new(service).into_admin_service(AdminOrigin::Client(access));
-                call(AdminServer::new(admin.cluster_wide()), path, message).await?
+                call(AdminGrpcServer::new(admin.cluster_wide()), path, message).await?
             }
             _ => {
                 let is_from_browser = parts.headers.contains_key(header::ORIGIN);

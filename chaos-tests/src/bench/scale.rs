@@ -27,10 +27,10 @@ use raftmq_client::{
     ReceiveOptions,
 };
 use raftmq_proto::limits::MESSAGES_MAX;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateGroupRequest, CreateTopicRequest, GroupSettings, TopicSettings, TriggerSnapshotRequest,
 };
+use raftmq_proto::rpc;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::{MessageQueue, MessageType, PullMessageRequest, Resource};
 use rand::Rng;
@@ -694,11 +694,11 @@ async fn connect(all: impl Iterator<Item = ConsumerOptions>) -> anyhow::Result<V
 }
 
 async fn create_topic(admin: &Admin, topic: CreateTopicRequest) -> anyhow::Result<()> {
-    ignore_already_exists(admin.call(topic, AdminClient::create_topic).await)
+    ignore_already_exists(admin.call(topic, rpc::CREATE_TOPIC).await)
 }
 
 async fn create_group(admin: &Admin, group: CreateGroupRequest) -> anyhow::Result<()> {
-    ignore_already_exists(admin.call(group, AdminClient::create_group).await)
+    ignore_already_exists(admin.call(group, rpc::CREATE_GROUP).await)
 }
 
 /// Treats `AlreadyExists` as success, because an earlier run may have created the resource.
@@ -787,7 +787,7 @@ async fn metrics(address: &str) -> String {
 async fn snapshots(admin: Admin) {
     loop {
         // Ignore errors, because a snapshot may already be in progress.
-        let _ = admin.call(TriggerSnapshotRequest {}, AdminClient::trigger_snapshot).await;
+        let _ = admin.call(TriggerSnapshotRequest {}, rpc::TRIGGER_SNAPSHOT).await;
         sleep(Duration::from_millis(100)).await;
     }
 }

@@ -8,6 +8,7 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     BackupSource, BeginBackupRequest, ReadLogRequest, ReadSnapshotFileRequest, RecordBackupRequest,
 };
+use raftmq_proto::rpc;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::Frame;
 use tonic::{Status, Streaming};
@@ -80,7 +81,7 @@ pub async fn create(
     };
     manifest.write(store).await?;
     let request = RecordBackupRequest { begun_ms };
-    if let Err(error) = transfer.node.call(request, AdminClient::record_backup).await {
+    if let Err(error) = transfer.node.call(request, rpc::RECORD_BACKUP).await {
         tracing::warn!(%error, "backup complete, but failed to update raftmq_backup_age_seconds");
     }
     Ok(manifest)
@@ -102,7 +103,10 @@ async fn begin(
         causes.clear();
         for node in &nodes {
             let node = node.clone().with_timeout(REQUEST_TIMEOUT);
-            match node.call(BeginBackupRequest { at_leader }, AdminClient::begin_backup).await {
+            match node
+                .open_stream(BeginBackupRequest { at_leader }, AdminClient::begin_backup)
+                .await
+            {
                 Ok(source) => return Ok((node, source)),
                 Err(AdminError::Unreachable(cause)) => causes.extend(cause),
                 Err(AdminError::Unavailable(cause)) => {
@@ -135,7 +139,7 @@ impl Transfer<'_> {
                 snapshot_id: source.snapshot_id.clone(),
                 name: file.name.clone(),
             };
-            let read = self.node.call(request, AdminClient::read_backup_file);
+            let read = self.node.open_stream(request, AdminClient::read_backup_file);
             let mut chunks = read.await?;
             let mut bytes = Vec::new();
             while let Some(chunk) = chunks.message().await.map_err(stream_error)? {
@@ -182,7 +186,7 @@ impl Transfer<'_> {
         let mut next = previous.as_ref().map_or(first_index, |part| part.last_index);
         let request =
             ReadLogRequest { first_index: next, next_index: u64::MAX, ..Default::default() };
-        let read = self.node.call(request, AdminClient::read_backup_log);
+        let read = self.node.open_stream(request, AdminClient::read_backup_log);
         let mut chunks = read.await?;
         let mut is_behind = previous.is_some();
         let mut builder =

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     AddNodeRequest, AddNodeResponse, ClusterStatusRequest, ClusterStatusResponse,
     RemoveNodeRequest, RemoveNodeResponse, TransferLeaderCommand, TransferLeaderResult,
     TriggerSnapshotRequest, TriggerSnapshotResponse,
 };
+use raftmq_proto::rpc;
 
 use super::AdminCommand;
 use crate::confirm::ConfirmArgs;
@@ -168,7 +168,7 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
                 from_node_id: from.unwrap_or_default(),
                 is_stopping: false,
             };
-            let result = admin.call(request, AdminClient::transfer_leader).await?;
+            let result = admin.call(request, rpc::TRANSFER_LEADER).await?;
             report(ResponseJson::new(&result), format!("node {} leads", result.leader_id))
         }
         ClusterCommand::DrainNode { node_id, wait, wait_for_clients } => {
@@ -218,7 +218,7 @@ async fn snapshot(
         if only.is_some_and(|only| only != node_id) {
             continue;
         }
-        match client.call(TriggerSnapshotRequest {}, AdminClient::trigger_snapshot).await {
+        match client.call(TriggerSnapshotRequest {}, rpc::TRIGGER_SNAPSHOT).await {
             Ok(built) => return Ok((node_id, built)),
             Err(error @ (AdminError::Unreachable(_) | AdminError::Unavailable(_))) => {
                 failure = error.into();
@@ -251,7 +251,7 @@ async fn drain_node(
     };
     let mut progress = Progress::new(output, wait_for_clients.as_secs().max(1));
     loop {
-        let response = admin.call(ClusterStatusRequest {}, AdminClient::cluster_status).await;
+        let response = admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await;
         let broker_group = match response {
             Ok(broker_group) => broker_group,
             // The node that was queried may be a leader that is merely overloaded, so retry. If it
@@ -282,7 +282,7 @@ async fn drain_node(
         if (may_stop || leader_id == Some(node_id)) && broker_group.members.len() > 1 {
             let request =
                 TransferLeaderCommand { to_node_id: 0, from_node_id: node_id, is_stopping: true };
-            let permission = admin.call(request, AdminClient::transfer_leader).await;
+            let permission = admin.call(request, rpc::TRANSFER_LEADER).await;
             blockers.extend(permission.err().map(|error| error.to_string()));
         }
         if blockers.is_empty() {
@@ -352,7 +352,7 @@ async fn add(
     let mut progress = Progress::new(output, 100);
     let mut last_response_at = None;
     loop {
-        match admin.call(request.clone(), AdminClient::add_node).await {
+        match admin.call(request.clone(), rpc::ADD_NODE).await {
             Ok(added) if added.done => return Ok(added),
             Ok(added) => {
                 last_response_at = Some(Instant::now());
@@ -377,7 +377,7 @@ async fn remove(
 ) -> Result<RemoveNodeResponse, Failure> {
     let request = |execute| RemoveNodeRequest { node_id, execute };
     if !confirm.execute {
-        let preview = admin.call(request(false), AdminClient::remove_node).await?;
+        let preview = admin.call(request(false), rpc::REMOVE_NODE).await?;
         let remaining: Vec<_> = preview.remaining_node_ids.iter().map(u64::to_string).collect();
         let text = format!(
             "node {node_id} would leave the broker group permanently; nodes that keep a copy of the \
@@ -391,7 +391,7 @@ async fn remove(
     let mut removed = RemoveNodeResponse { executed: true, ..Default::default() };
     let mut last_response_at = None;
     loop {
-        match admin.call(request(true), AdminClient::remove_node).await {
+        match admin.call(request(true), rpc::REMOVE_NODE).await {
             Ok(response) => {
                 removed = response;
                 last_response_at = Some(Instant::now());

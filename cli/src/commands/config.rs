@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use clap::Subcommand;
 use futures::future::join_all;
 use raftmq_client::{Admin, AdminError};
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::setting::Source;
 use raftmq_proto::raftmq::{
     ChangeSettingRequest, ClusterStatusRequest, ListSettingsRequest, ListSettingsResponse,
     MemberStatus, Setting,
 };
+use raftmq_proto::rpc;
 
 use super::AdminCommand;
 use crate::exit::{Exit, Failure};
@@ -105,7 +105,7 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
                 let key = key.clone();
                 let value = value.clone();
                 let request = ChangeSettingRequest { node_id, key, value };
-                let changed = admin.call(request, AdminClient::change_setting).await?;
+                let changed = admin.call(request, rpc::CHANGE_SETTING).await?;
                 json.push(of_node(ResponseJson::new(&changed), node_id));
                 let listed = ListSettingsResponse { settings: vec![changed], ..Default::default() };
                 nodes.push((node_id, Ok(listed)));
@@ -118,7 +118,7 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
 /// Returns the members of the broker group that `admin` connects to, or just the node `only`.
 /// Unreachable members come last.
 async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, Failure> {
-    let status = admin.call(ClusterStatusRequest {}, AdminClient::cluster_status).await?;
+    let status = admin.call(ClusterStatusRequest {}, rpc::CLUSTER_STATUS).await?;
     let mut members = status.members;
     members.retain(|member| only.is_none_or(|node_id| node_id == member.node_id));
     members.sort_by_key(|member| !member.unreachable.is_empty());
@@ -132,7 +132,7 @@ async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, 
 async fn settings(admin: &Admin, member: &MemberStatus) -> NodeSettings {
     let node_id = member.node_id;
     let response = if member.unreachable.is_empty() {
-        let listed = admin.call(ListSettingsRequest { node_id }, AdminClient::list_settings).await;
+        let listed = admin.call(ListSettingsRequest { node_id }, rpc::LIST_SETTINGS).await;
         listed.map_err(SettingsError::Request)
     } else {
         Err(SettingsError::Unreachable(member.unreachable.clone()))

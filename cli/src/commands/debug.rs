@@ -13,10 +13,10 @@ use clap::{Args, Subcommand};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use raftmq_client::{Admin, probe};
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     GetMetricsRequest, ListRoutesResponse, ListSettingsRequest, MemberStatus,
 };
+use raftmq_proto::rpc;
 use serde::Serialize;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -151,14 +151,14 @@ impl Bundle {
         }
         let node_id = member.node_id;
         let directory = format!("nodes/{}", file_name(&member.broker_name));
-        let listed = admin.call(ListSettingsRequest { node_id }, AdminClient::list_settings).await;
+        let listed = admin.call(ListSettingsRequest { node_id }, rpc::LIST_SETTINGS).await;
         let settings = listed.map_err(Failure::failed)?.settings;
         let settings = settings.iter().map(|setting| {
             let source = setting.source().as_str_name().to_lowercase();
             format!("{} = {}  # {source}", setting.key, setting.value)
         });
         self.add(&format!("{directory}/settings.txt"), &output::lines(settings));
-        let metrics = admin.call(GetMetricsRequest { node_id }, AdminClient::get_metrics).await;
+        let metrics = admin.call(GetMetricsRequest { node_id }, rpc::GET_METRICS).await;
         let metrics = metrics.map_err(Failure::failed)?;
         self.add(&format!("{directory}/metrics.txt"), &metrics.text);
         Ok(())

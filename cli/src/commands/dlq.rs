@@ -6,8 +6,8 @@ mod sweep;
 
 use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{DeadLetterQueueStatus, DeadLettersRequest, ListDeadLettersRequest};
+use raftmq_proto::rpc;
 
 use self::sweep::SweepAction;
 use super::AdminCommand;
@@ -45,7 +45,7 @@ pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
     match args.command {
         DlqCommand::List => {
             let request = ListDeadLettersRequest {};
-            let listed = admin.call(request, AdminClient::list_dead_letters).await?;
+            let listed = admin.call(request, rpc::LIST_DEAD_LETTERS).await?;
             output.print_response(&listed, |listed| list_text(&listed.queues))?;
             Failure::check_complete(&listed.missing_broker_groups)
         }
@@ -59,7 +59,7 @@ pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
 /// that, because the topic is created with the first dead letter.
 async fn check_group(admin: &Admin, group: &str) -> Result<(), AdminError> {
     let request = DeadLettersRequest { group: group.to_owned(), ..Default::default() };
-    admin.call(request, AdminClient::purge_dead_letters).await.map(drop)
+    admin.call(request, rpc::PURGE_DEAD_LETTERS).await.map(drop)
 }
 
 fn list_text(queues: &[DeadLetterQueueStatus]) -> String {

@@ -8,11 +8,11 @@ mod settings;
 use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Subcommand};
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     Backoff, DeleteGroupRequest, GroupSettings, ListGroupsRequest, ListGroupsResponse,
     UpdateGroupRequest,
 };
+use raftmq_proto::rpc;
 
 pub use self::create::{ATTEMPTS_DEFAULT, parse_backoff_update};
 use self::settings::{backoff_text, order_text, start_text};
@@ -125,7 +125,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
                     ..Default::default()
                 }),
             };
-            let group = admin.call(request, AdminClient::update_group).await?;
+            let group = admin.call(request, rpc::UPDATE_GROUP).await?;
             output.print_response(&group, |group| {
                 let name = &group.name;
                 let settings = group.settings();
@@ -143,7 +143,7 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
         GroupCommand::List { read } => {
             let request = ListGroupsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
-            let listed = admin.call(request, AdminClient::list_groups).await?;
+            let listed = admin.call(request, rpc::LIST_GROUPS).await?;
             output.print_response(&listed, list_text)?;
             Failure::check_complete(&listed.missing_broker_groups)
         }
@@ -152,14 +152,14 @@ pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
         GroupCommand::Delete { name, confirm } => {
             let request = |execute| DeleteGroupRequest { name: name.clone(), execute };
             if !confirm.execute {
-                let preview = admin.call(request(false), AdminClient::delete_group).await?;
+                let preview = admin.call(request(false), rpc::DELETE_GROUP).await?;
                 let lost = preview.impact.clone().unwrap_or_default();
                 let summary = format!("consumer group {name} would lose its offsets and retries");
                 let question = format!("Delete consumer group {name}?");
                 let text = impact::text(&summary, &lost, &preview.missing_broker_groups);
                 confirm.confirm_response(output, &preview, text, &question)?;
             }
-            let deleted = admin.call(request(true), AdminClient::delete_group).await?;
+            let deleted = admin.call(request(true), rpc::DELETE_GROUP).await?;
             output.print_response(&deleted, |_| format!("consumer group {name} is deleted"))
         }
     }

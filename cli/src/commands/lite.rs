@@ -2,10 +2,10 @@
 
 use clap::Subcommand;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     ListLiteTopicsRequest, ListLiteTopicsResponse, LiteTopic, LiteTopicGroup,
 };
+use raftmq_proto::rpc;
 
 use super::{AdminCommand, ReadArgs};
 use crate::exit::Failure;
@@ -46,7 +46,7 @@ pub async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
         local: read.local,
     };
     let admin = read.scoped_admin(&admin).await?;
-    let listed = admin.call(request, AdminClient::list_lite_topics).await?;
+    let listed = admin.call(request, rpc::LIST_LITE_TOPICS).await?;
     output.print_response(&listed, |page| text(&topic, page))?;
     Failure::check_complete(&listed.missing_broker_groups)
 }

@@ -2,8 +2,8 @@
 
 use clap::{Subcommand, ValueEnum};
 use raftmq_proto::names;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{ListUsersRequest, Policy, UpdatePoliciesRequest, User};
+use raftmq_proto::rpc;
 use serde::{Deserialize, Serialize};
 
 use super::{AdminCommand, ReadArgs};
@@ -79,7 +79,7 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
         PolicyCommand::List { user, read } => {
             let request = ListUsersRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
-            let mut listed = admin.call(request, AdminClient::list_users).await?;
+            let mut listed = admin.call(request, rpc::LIST_USERS).await?;
             let users = &mut listed.users;
             let all = users.iter().map(|candidate| candidate.name.as_str());
             let similar = user.as_ref().and_then(|user| names::suggestion(user, all));
@@ -108,9 +108,9 @@ pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
             UpdatePoliciesRequest { user, removed: resources, added: Vec::new() }
         }
     };
-    let users = admin.call(ListUsersRequest::default(), AdminClient::list_users).await?.users;
+    let users = admin.call(ListUsersRequest::default(), rpc::LIST_USERS).await?.users;
     let before = users.into_iter().find(|user| user.name == request.user).unwrap_or_default();
-    let user = admin.call(request, AdminClient::update_policies).await?;
+    let user = admin.call(request, rpc::UPDATE_POLICIES).await?;
     for notice in before.policies.iter().filter_map(|old| replacement_notice(old, &user)) {
         logging::print(&format!("warning: {}\n", crate::output::escape(&notice)));
     }

@@ -5,12 +5,12 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use raftmq_client::Admin;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
     ListTopicsRequest, Topic, TopicPermission, TopicSettings, UndeleteTopicRequest,
     UpdateTopicRequest,
 };
+use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
 
 use super::{AdminCommand, ReadArgs, impact, messages_per_second};
@@ -206,7 +206,7 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                     ..Default::default()
                 }),
             };
-            let created = admin.call(request, AdminClient::create_topic).await?;
+            let created = admin.call(request, rpc::CREATE_TOPIC).await?;
             output.print_response(&created, created_text)
         }
         TopicCommand::Update(update) => {
@@ -226,7 +226,7 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
             if !update.confirm.execute {
                 confirm_update(&request, update.confirm, &admin, output).await?;
             }
-            let updated = admin.call(request, AdminClient::update_topic).await?;
+            let updated = admin.call(request, rpc::UPDATE_TOPIC).await?;
             Failure::check_complete(&updated.missing_broker_groups)?;
             output.print_response(&updated, |updated| {
                 updated_text(&updated.topic.clone().unwrap_or_default())
@@ -235,21 +235,21 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
         TopicCommand::List { read } => {
             let request = ListTopicsRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
-            let listed = admin.call(request, AdminClient::list_topics).await?;
+            let listed = admin.call(request, rpc::LIST_TOPICS).await?;
             output.print_response(&listed, |listed| list_text(&listed.topics))?;
             Failure::check_complete(&listed.missing_broker_groups)
         }
         TopicCommand::Describe { name, read } => {
             let request = DescribeTopicRequest { name, local: read.local };
             let admin = read.scoped_admin(&admin).await?;
-            let described = admin.call(request, AdminClient::describe_topic).await?;
+            let described = admin.call(request, rpc::DESCRIBE_TOPIC).await?;
             output.print_response(&described, describe_text)?;
             Failure::check_complete(&described.missing_broker_groups)
         }
         TopicCommand::Delete { name, confirm } => {
             let request = |execute| DeleteTopicRequest { name: name.clone(), execute };
             if !confirm.execute {
-                let preview = admin.call(request(false), AdminClient::delete_topic).await?;
+                let preview = admin.call(request(false), rpc::DELETE_TOPIC).await?;
                 let lost = preview.impact.clone().unwrap_or_default();
                 let count = lost.message_count;
                 let summary = format!("messages of topic {name} that would be deleted: {count}");
@@ -257,14 +257,14 @@ pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
                 let text = impact::text(&summary, &lost, &preview.missing_broker_groups);
                 confirm.confirm_response(output, &preview, text, &question)?;
             }
-            let deleted = admin.call(request(true), AdminClient::delete_topic).await?;
+            let deleted = admin.call(request(true), rpc::DELETE_TOPIC).await?;
             Failure::check_complete(&deleted.missing_broker_groups)?;
             output.print_response(&deleted, |_| format!("topic {name} is deleted"))
         }
         TopicCommand::Undelete { name: deleted_name, new_name } => {
             let name = new_name.unwrap_or_else(|| deleted_name.clone());
             let request = UndeleteTopicRequest { name, deleted_name };
-            let topic = admin.call(request, AdminClient::undelete_topic).await?;
+            let topic = admin.call(request, rpc::UNDELETE_TOPIC).await?;
             output.print_response(&topic, |topic| format!("topic {} is restored", topic.name))
         }
     }
@@ -283,7 +283,7 @@ async fn confirm_update(
         return Ok(());
     }
     let preview = UpdateTopicRequest { execute: false, ..request.clone() };
-    let preview = admin.call(preview, AdminClient::update_topic).await?;
+    let preview = admin.call(preview, rpc::UPDATE_TOPIC).await?;
     if preview.impact.is_none() && preview.missing_broker_groups.is_empty() {
         return Ok(());
     }

@@ -2,11 +2,11 @@
 
 use clap::{Args, Subcommand};
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
 use raftmq_proto::raftmq::{
     ListTransactionsRequest, ListTransactionsResponse, ResolveTransactionRequest,
 };
+use raftmq_proto::rpc;
 
 use super::AdminCommand;
 use crate::exit::Failure;
@@ -55,7 +55,7 @@ pub async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> 
     match args.command {
         TransactionCommand::List { topic, count } => {
             let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
-            let listed = admin.call(request, AdminClient::list_transactions).await?;
+            let listed = admin.call(request, rpc::LIST_TRANSACTIONS).await?;
             output.print_response(&listed, text)?;
             Failure::check_complete(&listed.missing_broker_groups)
         }
@@ -78,7 +78,7 @@ async fn resolve(
     let text = format!("transaction {transaction_id} of topic {topic} is {outcome}");
     let request =
         ResolveTransactionRequest { topic, transaction_id, resolution: resolution.into() };
-    let resolved = admin.call(request, AdminClient::resolve_transaction).await?;
+    let resolved = admin.call(request, rpc::RESOLVE_TRANSACTION).await?;
     output.print_response(&resolved, |_| output::lines([text]))?;
     Failure::check_complete(&resolved.missing_broker_groups)
 }

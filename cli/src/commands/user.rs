@@ -2,10 +2,10 @@
 
 use clap::Subcommand;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateUserRequest, DeleteUserRequest, ListUsersRequest, Secret, UpdateUserRequest, User,
 };
+use raftmq_proto::rpc;
 use rand::RngExt;
 use rand::distr::Alphanumeric;
 
@@ -80,7 +80,7 @@ pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
             let given = secret_key.as_ref().map(SecretString::read).transpose()?;
             let secret = generated.clone().or(given).map(|key| Secret { key });
             let request = CreateUserRequest { name, secret, is_super, disabled: false };
-            let user = admin.call(request, AdminClient::create_user).await?;
+            let user = admin.call(request, rpc::CREATE_USER).await?;
             let mut json = ResponseJson::new(&user);
             if let Some(key) = &generated {
                 json = json.with("secret_key", key.as_str());
@@ -92,18 +92,18 @@ pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
             let secret = secret.map(|key| Secret { key });
             let request =
                 UpdateUserRequest { name, secret, is_super, disabled, validate_only: false };
-            let user = admin.call(request, AdminClient::update_user).await?;
+            let user = admin.call(request, rpc::UPDATE_USER).await?;
             output.print_response(&user, |user| format!("user {} is updated", user.name))
         }
         UserCommand::List { read } => {
             let request = ListUsersRequest { local: read.local };
             let admin = read.scoped_admin(&admin).await?;
-            let listed = admin.call(request, AdminClient::list_users).await?;
+            let listed = admin.call(request, rpc::LIST_USERS).await?;
             output.print_response(&listed, |listed| list_text(&listed.users))
         }
         UserCommand::Delete { name } => {
             let request = DeleteUserRequest { name: name.clone() };
-            let deleted = admin.call(request, AdminClient::delete_user).await?;
+            let deleted = admin.call(request, rpc::DELETE_USER).await?;
             output
                 .print_response(&deleted, |_| format!("user {name} is deleted, with its policies"))
         }

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_client::{Admin, AdminError};
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateGroupRequest, CreateTopicRequest, CreateUserRequest, GroupSettings, Impact,
     TopicSettings, UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest,
     UpdateUserRequest,
 };
+use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
 use serde::Serialize;
 use toml::Value;
@@ -131,7 +131,7 @@ async fn plan_topic(
     to: &TopicDefinition,
 ) -> Result<Change, Failure> {
     let mut change = Change::new("topic", name, from, to);
-    change.check(admin.call(to.create_request(name, true), AdminClient::create_topic).await)?;
+    change.check(admin.call(to.create_request(name, true), rpc::CREATE_TOPIC).await)?;
     let Some(from) = from else {
         change.requests.push(Request::CreateTopic(to.create_request(name, false)));
         return Ok(change);
@@ -161,7 +161,7 @@ async fn plan_topic(
     let has_preview =
         request.settings().retention_ms.max(request.settings().lite_expiration_ms) > Some(0);
     if has_preview && change.errors.is_empty() {
-        let preview = admin.call(request.clone(), AdminClient::update_topic).await;
+        let preview = admin.call(request.clone(), rpc::UPDATE_TOPIC).await;
         if let Some(preview) = change.check(preview)? {
             Failure::check_complete(&preview.missing_broker_groups)?;
             change.loss = preview.impact;
@@ -178,7 +178,7 @@ async fn plan_group(
     to: &GroupDefinition,
 ) -> Result<Change, Failure> {
     let mut change = Change::new("consumer group", name, from, to);
-    change.check(admin.call(to.create_request(name, true), AdminClient::create_group).await)?;
+    change.check(admin.call(to.create_request(name, true), rpc::CREATE_GROUP).await)?;
     change.requests.push(match from {
         None => Request::CreateGroup(to.create_request(name, false)),
         Some(from) => Request::UpdateGroup(UpdateGroupRequest {
@@ -269,7 +269,7 @@ async fn plan_user(
             validate_only: true,
             ..unchanged.clone()
         };
-        if admin.call(compare, AdminClient::update_user).await?.secret_changed {
+        if admin.call(compare, rpc::UPDATE_USER).await?.secret_changed {
             request.secret = to.secret.clone();
             let from = Some("(old key)".into());
             let to = Some("(new key)".into());
@@ -386,25 +386,25 @@ impl Change {
         for request in &self.requests {
             match request {
                 Request::CreateTopic(request) => {
-                    admin.call(request.clone(), AdminClient::create_topic).await?;
+                    admin.call(request.clone(), rpc::CREATE_TOPIC).await?;
                 }
                 Request::UpdateTopic(request) => {
-                    admin.call(request.clone(), AdminClient::update_topic).await?;
+                    admin.call(request.clone(), rpc::UPDATE_TOPIC).await?;
                 }
                 Request::CreateGroup(request) => {
-                    admin.call(request.clone(), AdminClient::create_group).await?;
+                    admin.call(request.clone(), rpc::CREATE_GROUP).await?;
                 }
                 Request::UpdateGroup(request) => {
-                    admin.call(request.clone(), AdminClient::update_group).await?;
+                    admin.call(request.clone(), rpc::UPDATE_GROUP).await?;
                 }
                 Request::CreateUser(request) => {
-                    admin.call(request.clone(), AdminClient::create_user).await?;
+                    admin.call(request.clone(), rpc::CREATE_USER).await?;
                 }
                 Request::UpdateUser(request) => {
-                    admin.call(request.clone(), AdminClient::update_user).await?;
+                    admin.call(request.clone(), rpc::UPDATE_USER).await?;
                 }
                 Request::UpdatePolicies(request) => {
-                    admin.call(request.clone(), AdminClient::update_policies).await?;
+                    admin.call(request.clone(), rpc::UPDATE_POLICIES).await?;
                 }
             }
         }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use raftmq_client::{Admin, AdminError, probe, remoting};
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, ConsumerLag, DescribeGroupRequest, DescribeTopicRequest,
     DescribeTopicResponse, FilterConflict, ListGroupsRequest, ListMissingTopicsRequest,
@@ -19,6 +18,7 @@ use raftmq_proto::raftmq::{
 };
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::rpc;
 
 use super::health::{AdvertisedAddress, SkippedCheck};
 use super::liveness::{Endpoint, Topology, cause};
@@ -119,14 +119,14 @@ impl Collector {
         {
             return found;
         }
-        let topics = admin.call(ListTopicsRequest::default(), AdminClient::list_topics).await;
+        let topics = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await;
         for topic in topics.unwrap_or_default().topics {
             if topic.settings().permission() != TopicPermission::ReadWrite {
                 let permission = topic.settings().permission().name();
                 found.insert(format!("topic {} has permission {permission}", topic.name));
             }
         }
-        let groups = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
+        let groups = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await;
         let groups = groups.unwrap_or_default().groups.into_iter();
         let paused = groups.filter(|group| group.settings().paused());
         found.extend(paused.map(|group| format!("consumer group {} is paused", group.name)));
@@ -159,13 +159,13 @@ impl Collector {
         }
         let request = DescribeGroupRequest { name, local: false };
         let mut lags: BTreeMap<String, u64> = BTreeMap::new();
-        for queue in admin.call(request.clone(), AdminClient::describe_group).await?.progress {
+        for queue in admin.call(request.clone(), rpc::DESCRIBE_GROUP).await?.progress {
             *lags.entry(queue.broker_group.clone()).or_default() +=
                 ConsumerLag::from(&queue).lag_count;
         }
         let most_lagging = lags.into_iter().max_by_key(|(_, lag_count)| *lag_count);
         let admin = scoped(admin, &most_lagging.unwrap_or_default().0);
-        let describe = async || admin.call(request.clone(), AdminClient::describe_group).await;
+        let describe = async || admin.call(request.clone(), rpc::DESCRIBE_GROUP).await;
         let before = describe().await?;
         let started_at = Instant::now();
         let interval = if lag::has_offset_consumer(&before) {
@@ -218,7 +218,7 @@ impl Collector {
             (endpoint.clone(), route.map(drop))
         }));
         let (routes, ()) = join(routes, tokio::time::sleep(SAMPLE_INTERVAL)).await;
-        let after = TopicSample::from(admin.call(request, AdminClient::describe_topic).await);
+        let after = TopicSample::from(admin.call(request, rpc::DESCRIBE_TOPIC).await);
         let mut observations = not_writable::Observations {
             broker_group,
             before,
@@ -231,7 +231,7 @@ impl Collector {
         };
         if let Some(name) = user.filter(|_| observations.requires_auth()) {
             let request = ListUsersRequest { local: false };
-            let users = self.admin.call(request, AdminClient::list_users).await?.users;
+            let users = self.admin.call(request, rpc::LIST_USERS).await?.users;
             let user = users.into_iter().find(|user| user.name == name);
             observations.sender = Some(Sender { name, user });
         }
@@ -288,11 +288,11 @@ async fn describe_one_part(
     admin: &Admin,
     request: &DescribeTopicRequest,
 ) -> Result<(String, DescribeTopicResponse), AdminError> {
-    let whole = admin.call(request.clone(), AdminClient::describe_topic).await?;
+    let whole = admin.call(request.clone(), rpc::DESCRIBE_TOPIC).await?;
     let names: BTreeSet<_> = whole.queues.iter().map(|queue| queue.broker_group.clone()).collect();
     let mut parts = Vec::new();
     for name in names.into_iter().filter(|name| !name.is_empty()) {
-        let part = scoped(admin, &name).call(request.clone(), AdminClient::describe_topic).await;
+        let part = scoped(admin, &name).call(request.clone(), rpc::DESCRIBE_TOPIC).await;
         parts.extend(part.map(|part| (name, part)));
     }
     let chosen = parts.into_iter().max_by_key(|(_, part)| !part.block_reason.is_empty());
@@ -320,7 +320,7 @@ async fn measure_read_latency(admin: &Admin, local: bool) -> Duration {
         let sent_at = Instant::now();
         // No consumer group has an empty name, so the request does almost no work.
         let request = DescribeGroupRequest { name: String::new(), local };
-        let response = admin.call(request, AdminClient::describe_group).await;
+        let response = admin.call(request, rpc::DESCRIBE_GROUP).await;
         fastest = fastest.min(sent_at.elapsed());
         // A request that gets no response is already evidence of slowness, so stop probing.
         if !matches!(response, Ok(_) | Err(AdminError::Rejected { .. })) {
@@ -388,7 +388,7 @@ async fn missing_resources(
 ) -> (Vec<(String, MissingTopic)>, Vec<(String, MissingTopic)>) {
     let lists = reachable_members(admin, broker_groups).into_iter().map(async |(admin, member)| {
         let request = ListMissingTopicsRequest { node_id: member.node_id };
-        let listed = admin.call(request, AdminClient::list_missing_topics).await;
+        let listed = admin.call(request, rpc::LIST_MISSING_TOPICS).await;
         (member.broker_name.clone(), listed.unwrap_or_default())
     });
     let mut topics = Vec::new();
@@ -405,7 +405,7 @@ async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]
     let members = reachable_members(admin, broker_groups).into_iter();
     let problems = members.map(async |(admin, member)| {
         let request = ListSettingsRequest { node_id: member.node_id };
-        let problem = admin.call(request, AdminClient::list_settings).await.ok()?.restart_problem;
+        let problem = admin.call(request, rpc::LIST_SETTINGS).await.ok()?.restart_problem;
         let text = format!("{} would fail to restart: {problem}", member.broker_name);
         Some(text).filter(|_| !problem.is_empty())
     });
@@ -422,7 +422,7 @@ async fn oldest_transactions(
     let oldest = with_leader.map(async |broker_group| {
         let admin = admin.for_broker_group(broker_group.broker_group.as_str());
         let request = ListTransactionsRequest { count: 1, ..Default::default() };
-        admin.call(request, AdminClient::list_transactions).await.ok()?.transactions.pop()
+        admin.call(request, rpc::LIST_TRANSACTIONS).await.ok()?.transactions.pop()
     });
     join_all(oldest).await.into_iter().flatten().collect()
 }
@@ -436,7 +436,7 @@ async fn member_conflicts(
     let with_leader = broker_groups.iter().filter(|status| status::leader(status).is_some());
     let listed = with_leader.map(async |broker_group| {
         let admin = admin.for_broker_group(broker_group.broker_group.as_str());
-        let listed = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
+        let listed = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await;
         listed.map(|listed| (listed.filter_conflicts, listed.shared_client_ids)).unwrap_or_default()
     });
     let (conflicts, shared): (Vec<_>, Vec<_>) = join_all(listed).await.into_iter().unzip();

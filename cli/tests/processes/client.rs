@@ -7,7 +7,7 @@ use raftmq_client::{
     PullOptions, ReceiveOptions, RpcError,
 };
 use raftmq_proto::raftmq::ListTopicsRequest;
-use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::rpc;
 use raftmq_proto::v2::Code;
 
 use crate::cluster::Cluster;
@@ -264,7 +264,7 @@ async fn hung_node_delays_only_the_first_admin_request() {
     let cluster = Cluster::start(1);
     let addresses = vec![hung.local_addr().unwrap().to_string(), cluster.nodes[0].admin()];
     let admin = Admin::new(addresses);
-    let call = async || admin.call(ListTopicsRequest::default(), AdminClient::list_topics).await;
+    let call = async || admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await;
     assert!(call().await.is_ok());
     assert!(hung.accept().is_ok());
     while hung.accept().is_ok() {}

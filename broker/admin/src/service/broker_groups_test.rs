@@ -6,7 +6,6 @@ use raftmq_core::config::Config;
 use raftmq_core::node::Node;
 use raftmq_core::node::test_util::{mock_name_server, single_node_fixture};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::route::BROKER_GROUP_HEADER;
 use raftmq_state::command::Command;
 use raftmq_transport::Listener;
@@ -76,7 +75,7 @@ async fn moved_topic_can_be_recreated_after_deletion_at_its_target() {
     }
     let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
     let leader_peer_address = listener.local_addr().unwrap().to_string();
-    let admin = AdminServer::new(AdminService::new(target, AdminOrigin::PeerPort));
+    let admin = super::AdminGrpcServer::new(AdminService::new(target, AdminOrigin::PeerPort));
     let server = Server::builder().add_service(admin);
     tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
     let other = wire::BrokerGroup { broker_group_id, leader_peer_address, ..Default::default() };

@@ -14,6 +14,7 @@
 mod broker_groups_test;
 pub mod fan_out;
 mod merge;
+mod method;
 mod server;
 mod suggestion;
 mod table;
@@ -24,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER, UNSHARED_HEADER, UNSHARED_REASON};
+use raftmq_proto::rpc::AnyValue;
 use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::{ClientKey, header, raftmq as wire};
 use raftmq_raft_store::Leadership;
@@ -35,6 +36,7 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 
 use self::fan_out::{BrokerGroups, Part, Parts};
 use self::merge::Scope;
+use self::method::{Call, Target};
 pub use self::server::{AdminGrpcServer, serve_peers};
 use crate::handlers::backups::USE_A_FOLLOWER;
 use raftmq_core::admission::audit;
@@ -42,17 +44,12 @@ pub use raftmq_core::admission::audit::RequestJson;
 use raftmq_core::admission::memory::{ResponsePermit, response_budget_exceeded};
 use raftmq_core::node::Node;
 use raftmq_core::peers::BrokerGroupChannel;
-use raftmq_core::request::{AuthContext, RequestError, RequestName, Resources};
+use raftmq_core::request::{AuthContext, RequestError, RequestName};
 use raftmq_core::tasks::metadata_sync;
 use raftmq_state::metadata::Kind;
 
-/// The maximum size of a forwarded response.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum wait for a leader before a request is rejected.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The bytes that a read reserves while the size of its response is unknown. The reservation limits
-/// the number of listings that one client can have under construction.
-const READ_BYTES: usize = 1 << 20;
 /// The maximum wait for the memory that a request reserves.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The header of a forwarded request that names its user.
@@ -64,9 +61,6 @@ const LAST_HOP_HEADER: &str = "x-raftmq-last-hop";
 
 /// The result of an admin method: its response message, or a gRPC error status.
 pub type AdminResult<T> = Result<Response<T>, Status>;
-/// An admin client for another node.
-type PeerAdminClient = AdminClient<BrokerGroupChannel>;
-type Handler<R, A> = fn(&Node, R, Arc<ResponsePermit>) -> BoxFuture<'_, Result<A, Status>>;
 
 /// Handles admin requests. It has one method for each row of the request table.
 #[derive(Clone)]
@@ -94,81 +88,6 @@ pub enum AdminOrigin {
     ThisNode,
 }
 
-/// The node that executes an admin request.
-#[derive(Clone, Copy)]
-enum Target {
-    Leader,
-    /// The leader, after it has confirmed that it sees all previously acknowledged writes.
-    ConfirmedLeader,
-    /// `Here` if the flag from the request is set, and `ConfirmedLeader` otherwise.
-    HereIf(bool),
-    /// The node with the given ID. In another broker group, it is reached through the leader.
-    Member(u64),
-    /// This node, or the leader of the target broker group if that is another group.
-    AnyMember,
-    /// This node, which must belong to the target broker group.
-    Here,
-    /// This node, regardless of the target broker group.
-    Anywhere,
-}
-
-/// A row of the request table: the description of an admin method with request `R` and response
-/// `A`.
-struct MethodSpec<R, A> {
-    name: &'static str,
-    resources: fn(&R) -> Resources<'_>,
-    /// Returns the resource that the request takes data from, if any, with the name of the method
-    /// whose permission that resource requires.
-    source: fn(&R) -> Option<(&'static str, Resources<'_>)>,
-    target: Target,
-    /// Forwards the request to another node.
-    forward: fn(PeerAdminClient, Request<R>) -> BoxFuture<'static, AdminResult<A>>,
-    handler: Handler<R, A>,
-    /// The bytes of the response budget that a request waits for before it is executed.
-    reserved_bytes: usize,
-    /// Returns the bytes that a response is charged until it has been sent.
-    response_bytes: fn(&A) -> usize,
-    /// The kind and name of the resource to sync to other broker groups after the request succeeds.
-    syncs: Option<(Kind, String)>,
-    /// Whether the request only asks what a change would do.
-    is_preview: bool,
-    /// Returns the broker groups that the request covers if it selects none.
-    scope: fn(&R) -> Scope,
-    /// Combines the responses of several broker groups.
-    merge: fn(&R, Parts<A>) -> Result<A, Status>,
-}
-
-impl<R, A> MethodSpec<R, A> {
-    /// Creates a row that runs locally, names no resources and syncs nothing. An audited request
-    /// reserves no memory, so that an operator can still remove the cause of an exhausted budget.
-    fn new(name: &'static str, response_bytes: fn(&A) -> usize, handler: Handler<R, A>) -> Self {
-        Self {
-            name,
-            resources: |_| Resources::default(),
-            source: |_| None,
-            target: Target::Anywhere,
-            forward: |_, _| unreachable!("a request that runs locally is never forwarded"),
-            handler,
-            reserved_bytes: if RequestName::Method(name).is_audited() { 0 } else { READ_BYTES },
-            response_bytes,
-            syncs: None,
-            is_preview: false,
-            scope: |_| Scope::Local,
-            merge: |_, _| unreachable!("a request for one broker group has one response"),
-        }
-    }
-
-    /// Turns the row of a change into a read if the request is a preview. A preview keeps the
-    /// permission of the change, but is neither audited nor synced.
-    fn with_preview(self, is_preview: bool) -> Self {
-        if !is_preview {
-            return self;
-        }
-        let reserved_bytes = self.reserved_bytes.max(READ_BYTES);
-        Self { is_preview, target: Target::ConfirmedLeader, reserved_bytes, ..self }
-    }
-}
-
 impl AdminService {
     /// Creates the service. `origin` determines how its requests are authenticated.
     pub fn new(node: Node, origin: AdminOrigin) -> Self {
@@ -190,48 +109,40 @@ impl AdminService {
 
     /// Authorizes a request, executes it on the responsible node, and writes changes to the audit
     /// log.
-    fn call<R, A>(
-        &self,
-        spec: MethodSpec<R, A>,
-        mut request: Request<R>,
-    ) -> BoxFuture<'_, AdminResult<A>>
-    where
-        R: Clone + prost::Name + Send + Sync + 'static,
-        A: Send + 'static,
-    {
+    fn call(&self, call: Call, mut request: Request<()>) -> BoxFuture<'_, AdminResult<AnyValue>> {
         Box::pin(async move {
-            let access = self.admit(&spec, &request).await?;
+            let access = self.admit(&call, &request).await?;
             let is_audited = match self.origin {
-                _ if spec.is_preview => false,
+                _ if call.is_preview => false,
                 AdminOrigin::ThisNode => false,
                 // The forwarding node has logged the request. A change to users is logged again,
                 // because a peer with a stolen certificate would not log it.
-                AdminOrigin::PeerPort => matches!(spec.syncs, Some((Kind::User, _))),
+                AdminOrigin::PeerPort => matches!(call.syncs, Some((Kind::User, _))),
                 AdminOrigin::AdminPort | AdminOrigin::Client(_) => access.request.is_audited(),
             };
             set_user_headers(request.metadata_mut(), &access);
             // A change to a shared resource reaches every broker group, whichever one is selected,
             // so its preview must cover all of them.
             if let (true, Some((kind, name))) =
-                (spec.is_preview && self.is_cluster_wide, &spec.syncs)
+                (call.is_preview && self.is_cluster_wide, &call.syncs)
                 && self.node.state.read().is_shared(*kind, name)
             {
                 request.metadata_mut().remove(BROKER_GROUP_HEADER);
             }
             let permit = self.response_permit(&access, &request);
             if !is_audited {
-                let result = self.execute_within_budget(spec, request, permit).await;
+                let result = self.execute_within_budget(call, request, permit).await;
                 return self.with_suggestion(&access, result).await;
             }
             self.node.admit_change(&access).await;
             let service = self.clone();
-            let description = RequestJson::from_message(request.get_ref());
+            let description = call.message.to_json();
             // A change must complete and be audited even if the client disconnects: a half-moved
             // topic accepts no messages, and no change may bypass the audit log. Remove the
             // timeout, which would make the leader abort midway.
             request.metadata_mut().remove("grpc-timeout");
             let task = raftmq_env::task::spawn(async move {
-                let result = service.execute_within_budget(spec, request, permit).await;
+                let result = service.execute_within_budget(call, request, permit).await;
                 let error = result.as_ref().err();
                 let is_expected = |error: &Status| {
                     Some(error.code()) == service.expected || error.message() == USE_A_FOLLOWER
@@ -246,11 +157,11 @@ impl AdminService {
     }
 
     /// Suggests a similar name in a `NOT_FOUND` error. RocketMQ's tools and peers get none.
-    async fn with_suggestion<A>(
+    async fn with_suggestion(
         &self,
         access: &AuthContext,
-        result: AdminResult<A>,
-    ) -> AdminResult<A> {
+        result: AdminResult<AnyValue>,
+    ) -> AdminResult<AnyValue> {
         match result {
             Err(error) if self.is_cluster_wide => {
                 Err(suggestion::add(&self.node, access, error).await)
@@ -260,19 +171,15 @@ impl AdminService {
     }
 
     /// Authenticates and authorizes a request. Returns the caller's identity.
-    async fn admit<R, A>(
-        &self,
-        spec: &MethodSpec<R, A>,
-        request: &Request<R>,
-    ) -> Result<AuthContext, Status> {
-        let name = RequestName::Method(spec.name);
+    async fn admit(&self, call: &Call, request: &Request<()>) -> Result<AuthContext, Status> {
+        let name = RequestName::Method(call.name);
         let connection = request.extensions().get::<Connection>();
         let from = connection.map_or(AuthContext::default().from, |peer| peer.address.ip());
         let anonymous = AuthContext { from, request: name, ..AuthContext::default() };
         let access = match &self.origin {
             AdminOrigin::ThisNode => return Ok(anonymous),
             AdminOrigin::PeerPort => {
-                return self.admit_forwarded(spec.target, request.metadata(), anonymous);
+                return self.admit_forwarded(call.target, request.metadata(), anonymous);
             }
             AdminOrigin::Client(client) => AuthContext {
                 request: name,
@@ -280,7 +187,7 @@ impl AdminService {
                 ..client.clone()
             },
             AdminOrigin::AdminPort => {
-                if spec.name == "create_user" && self.allows_bootstrap_user(from).await {
+                if call.name == "create_user" && self.allows_bootstrap_user(from).await {
                     return Ok(anonymous);
                 }
                 let signed = || SignedRequest::from_headers(request.metadata().as_ref());
@@ -293,8 +200,8 @@ impl AdminService {
         let authorize = |access: &AuthContext, resources| {
             self.node.authorize(access, resources).map_err(|error| auth_status(&error))
         };
-        authorize(&access, (spec.resources)(request.get_ref()))?;
-        if let Some((method, source)) = (spec.source)(request.get_ref()) {
+        authorize(&access, call.message.resources())?;
+        if let Some((method, source)) = call.message.source() {
             let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
             authorize(&access, source)?;
         }
@@ -333,25 +240,21 @@ impl AdminService {
 
     /// Returns the permit for a response. The admin requests of a user from one address count as
     /// one client.
-    fn response_permit<R>(
-        &self,
-        access: &AuthContext,
-        request: &Request<R>,
-    ) -> Arc<ResponsePermit> {
+    fn response_permit(&self, access: &AuthContext, request: &Request<()>) -> Arc<ResponsePermit> {
         let address = request.extensions().get::<Connection>().map(|peer| peer.address);
         let key = ClientKey::new(access.user.as_deref(), &format!("admin@{}", access.from));
         self.node.memory.response_permit_on(address, &key)
     }
 
     /// Executes a request and charges its response to `permit`. The size of the response is not
-    /// known in advance, so [`MethodSpec::reserved_bytes`] stands in for it until it is.
-    async fn execute_within_budget<R: Clone + Send + Sync + 'static, A: Send + 'static>(
+    /// known in advance, so [`Call::reserved_bytes`] stands in for it until it is.
+    async fn execute_within_budget(
         &self,
-        spec: MethodSpec<R, A>,
-        request: Request<R>,
+        call: Call,
+        request: Request<()>,
         permit: Arc<ResponsePermit>,
-    ) -> AdminResult<A> {
-        let MethodSpec { reserved_bytes, response_bytes, .. } = spec;
+    ) -> AdminResult<AnyValue> {
+        let reserved_bytes = call.reserved_bytes;
         // The internal requests of all clients share one account, so they must not wait for it.
         if reserved_bytes > 0 && !matches!(self.origin, AdminOrigin::ThisNode) {
             let exceeded = |_| Status::resource_exhausted(response_budget_exceeded().to_string());
@@ -359,12 +262,12 @@ impl AdminService {
             reserved.await.map_err(exceeded)?;
         }
         let is_selected = request.metadata().contains_key(BROKER_GROUP_HEADER);
-        let mut result = self.execute_in_scope(&spec, request, permit.clone()).await;
-        if self.is_unshared(&spec) {
+        let mut result = self.execute_in_scope(&call, request, permit.clone()).await;
+        if self.is_unshared(&call) {
             result = Box::pin(self.report_unshared(result, is_selected)).await;
         }
         let mut response = result?;
-        let bytes = response_bytes(response.get_ref());
+        let bytes = call.message.response_bytes(&**response.get_ref());
         permit.resize_unless_small(bytes);
         response.extensions_mut().insert(permit);
         // Encoding copies the response.
@@ -374,11 +277,11 @@ impl AdminService {
 
     /// Returns whether a request relies on a metadata sync that the TLS settings rule out, so that
     /// it covers only one broker group.
-    fn is_unshared<R, A>(&self, spec: &MethodSpec<R, A>) -> bool {
-        let is_shared = match &spec.syncs {
-            _ if spec.is_preview || matches!(spec.target, Target::HereIf(true)) => true,
+    fn is_unshared(&self, call: &Call) -> bool {
+        let is_shared = match &call.syncs {
+            _ if call.is_preview || matches!(call.target, Target::HereIf(true)) => true,
             Some((Kind::User, _)) => metadata_sync::shares_users(&self.node),
-            None if spec.name == "list_users" => metadata_sync::shares_users(&self.node),
+            None if call.name == "list_users" => metadata_sync::shares_users(&self.node),
             Some(_) => self.node.trusts_broker_groups(),
             None => true,
         };
@@ -387,11 +290,11 @@ impl AdminService {
 
     /// Names the other broker groups in the result of a request for which [`Self::is_unshared`]
     /// holds, unless the caller has selected one broker group.
-    async fn report_unshared<A>(
+    async fn report_unshared(
         &self,
-        mut result: AdminResult<A>,
+        mut result: AdminResult<AnyValue>,
         is_selected: bool,
-    ) -> AdminResult<A> {
+    ) -> AdminResult<AnyValue> {
         if let Ok(response) = &mut result {
             // No broker group will apply the change later.
             response.metadata_mut().remove(MISSING_HEADER);
@@ -422,24 +325,24 @@ impl AdminService {
     }
 
     /// Executes a request in the broker group that it selects, or else in those of its scope.
-    async fn execute_in_scope<R: Clone + Send + Sync + 'static, A: Send + 'static>(
+    async fn execute_in_scope(
         &self,
-        spec: &MethodSpec<R, A>,
-        request: Request<R>,
+        call: &Call,
+        request: Request<()>,
         permit: Arc<ResponsePermit>,
-    ) -> AdminResult<A> {
+    ) -> AdminResult<AnyValue> {
         let node = &self.node;
         let local_group = &self.node.config.broker_group;
         let selected = request.metadata().contains_key(BROKER_GROUP_HEADER);
         let selected = selected.then(|| header(request.metadata(), BROKER_GROUP_HEADER));
         let remote_group = selected.filter(|name| !name.is_empty() && name != local_group);
-        let scope = match (spec.target, remote_group) {
+        let scope = match (call.target, remote_group) {
             (Target::Anywhere, _) | (Target::HereIf(true), None) => Scope::Local,
             (Target::Member(_), Some(_)) if node.trusts_broker_groups() => Scope::Owner,
             // `Unavailable` makes the CLI try its next address, which may be in the target group.
             (Target::Here | Target::HereIf(true) | Target::Member(_), Some(target_group)) => {
                 if self.is_cluster_wide {
-                    BrokerGroups::select(node, spec.name, selected).await.check_exists()?;
+                    BrokerGroups::select(node, call.name, selected).await.check_exists()?;
                 }
                 let text = format!(
                     "this node is in broker group {local_group}; connect to a node of {target_group} (--admin)"
@@ -448,34 +351,30 @@ impl AdminService {
             }
             (_, Some(_)) => Scope::Owner,
             _ if selected.is_some() || !self.is_cluster_wide => Scope::Local,
-            _ => match (spec.scope)(request.get_ref()) {
+            _ => match call.scope {
                 Scope::AllOverHttp if matches!(self.origin, AdminOrigin::AdminPort) => Scope::Local,
                 scope => scope,
             },
         };
         if scope == Scope::Local {
-            return Box::pin(self.execute(spec, request, permit)).await;
+            return Box::pin(self.execute(call, request, permit)).await;
         }
-        let broker_groups = BrokerGroups::select(node, spec.name, selected).await;
+        let broker_groups = BrokerGroups::select(node, call.name, selected).await;
         if self.is_cluster_wide {
             broker_groups.check_exists()?;
         }
         if broker_groups.is_local_only() {
-            return Box::pin(self.execute(spec, request, permit)).await;
+            return Box::pin(self.execute(call, request, permit)).await;
         }
         let mut metadata = request.metadata().clone();
-        let message = request.get_ref().clone();
         metadata.remove(USER_REVISION_HEADER);
         let remote = |_: &wire::BrokerGroup, channel| {
-            let leader = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let request =
-                Request::from_parts(metadata.clone(), Default::default(), message.clone());
-            (spec.forward)(leader, request)
+            call.forward(channel, Request::from_parts(metadata.clone(), Default::default(), ()))
         };
-        let local: Part<'_, _> = Box::pin(self.execute(spec, request, permit));
+        let local: Part<'_, _> = Box::pin(self.execute(call, request, permit));
         let is_synced_topic = || {
             let state = node.state.read();
-            (spec.resources)(&message).topic.is_some_and(|name| {
+            call.message.resources().topic.is_some_and(|name| {
                 state.contains(Kind::Topic, name) && state.is_shared(Kind::Topic, name)
             })
         };
@@ -492,20 +391,20 @@ impl AdminService {
             _ => {
                 let Parts { found, missing } = broker_groups.all(local, &remote).await?;
                 let found = found.into_iter().map(|(name, part)| (name, part.into_inner()));
-                (spec.merge)(&message, Parts { found: found.collect(), missing }).map(Response::new)
+                call.message.merge(Parts { found: found.collect(), missing }).map(Response::new)
             }
         }
     }
 
     /// Executes a request on this node, or forwards it to the responsible node of its broker group.
-    async fn execute<R, A>(
+    async fn execute(
         &self,
-        spec: &MethodSpec<R, A>,
-        mut request: Request<R>,
+        call: &Call,
+        mut request: Request<()>,
         permit: Arc<ResponsePermit>,
-    ) -> AdminResult<A> {
+    ) -> AdminResult<AnyValue> {
         let node = &self.node;
-        let peer = match spec.target {
+        let peer = match call.target {
             Target::Anywhere | Target::Here | Target::HereIf(true) | Target::AnyMember => None,
             Target::Member(node_id) => self.remote_member(node_id, request.metadata_mut())?,
             Target::Leader | Target::ConfirmedLeader | Target::HereIf(false) => {
@@ -513,19 +412,19 @@ impl AdminService {
             }
         };
         if let Some(peer) = peer {
-            return map_transport_error(spec.name, (spec.forward)(peer, request).await);
+            return map_transport_error(call.name, call.forward(peer, request).await);
         }
-        if matches!(spec.target, Target::HereIf(true)) && node.raft.is_quarantined() {
+        if matches!(call.target, Target::HereIf(true)) && node.raft.is_quarantined() {
             return Err(Status::unavailable("this node is rebuilding its state; use another node"));
         }
-        if matches!(spec.target, Target::ConfirmedLeader | Target::HereIf(false)) {
+        if matches!(call.target, Target::ConfirmedLeader | Target::HereIf(false)) {
             node.raft
                 .confirm_leadership()
                 .await
                 .map_err(|error| Status::unavailable(error.to_string()))?;
         }
-        let mut response = Response::new((spec.handler)(node, request.into_inner(), permit).await?);
-        if let Some((kind, name)) = spec.syncs.as_ref().filter(|_| !spec.is_preview) {
+        let mut response = Response::new(call.message.handle(node, permit).await?);
+        if let Some((kind, name)) = call.syncs.as_ref().filter(|_| !call.is_preview) {
             let missing = metadata_sync::broadcast(node, *kind, name).await.join(",");
             if let (false, Ok(missing)) = (missing.is_empty(), missing.parse()) {
                 response.metadata_mut().insert(MISSING_HEADER, missing);
@@ -534,8 +433,8 @@ impl AdminService {
         Ok(response)
     }
 
-    /// Waits for a leader and returns a client for it, or `None` if this node is the leader.
-    async fn remote_leader(&self) -> Result<Option<PeerAdminClient>, Status> {
+    /// Waits for a leader and returns a channel to it, or `None` if this node is the leader.
+    async fn remote_leader(&self) -> Result<Option<BrokerGroupChannel>, Status> {
         let mut leadership = self.node.leadership.clone();
         let current = leadership.wait_for(|current| *current != Leadership::None);
         let address = match tokio::time::timeout(LEADER_TIMEOUT, current).await {
@@ -554,16 +453,16 @@ impl AdminService {
         let leader = self.node.peers.peer_channel(&address).ok_or_else(|| {
             Status::unavailable(format!("the leader's address {address:?} is invalid"))
         })?;
-        Ok(Some(AdminClient::new(leader).max_decoding_message_size(RESPONSE_BYTES_MAX)))
+        Ok(Some(leader))
     }
 
-    /// Returns a client for the member with the given ID, or `None` if that is this node. Marks the
+    /// Returns a channel to the member with the given ID, or `None` if that is this node. Marks the
     /// request in `metadata`, so that a stale address cannot make it circle.
     fn remote_member(
         &self,
         node_id: u64,
         metadata: &mut MetadataMap,
-    ) -> Result<Option<PeerAdminClient>, Status> {
+    ) -> Result<Option<BrokerGroupChannel>, Status> {
         if node_id == self.node.config.node_id {
             return Ok(None);
         }
@@ -572,8 +471,7 @@ impl AdminService {
         let channel = member.and_then(|member| self.node.peers.peer_channel(&member.peer_address));
         let unknown =
             || Status::not_found(format!("node {node_id} is not a member of the broker group"));
-        let member = AdminClient::new(channel.ok_or_else(unknown)?);
-        Ok(Some(member.max_decoding_message_size(RESPONSE_BYTES_MAX)))
+        channel.ok_or_else(unknown).map(Some)
     }
 }
 
@@ -638,7 +536,6 @@ pub fn audit_change(access: &AuthContext, asked: &RequestJson, reason: Option<&s
 #[cfg(all(test, not(feature = "simulation")))]
 mod tests {
     use futures::FutureExt;
-    use raftmq_proto::raftmq::admin_server::AdminServer;
     use raftmq_transport::Listener;
     use tokio::sync::watch;
     use tonic::transport::Server;
@@ -669,7 +566,7 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();
-        let leader = AdminServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
+        let leader = AdminGrpcServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
         let server = Server::builder().add_service(leader);
         tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
         let remote = Leadership::Remote { term: 1, node_id: 2, peer_address };

@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
-use futures::TryFutureExt;
-use raftmq_proto::raftmq::admin_server::AdminServer;
+use futures::FutureExt;
+use raftmq_proto::raftmq::admin_server::SERVICE_NAME;
 use raftmq_transport::hold_until_sent;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -24,17 +24,17 @@ pub fn serve_peers(node: &Node, routes: PeerRoutes) -> PeerRoutes {
 
 /// Serves an [`AdminService`] over gRPC, and keeps each response charged until it has been sent.
 #[derive(Clone)]
-pub struct AdminGrpcServer(AdminServer<AdminService>);
+pub struct AdminGrpcServer(AdminService);
 
 impl AdminGrpcServer {
     /// Creates the server for `service`.
     pub fn new(service: AdminService) -> Self {
-        Self(AdminServer::new(service))
+        Self(service)
     }
 }
 
 impl NamedService for AdminGrpcServer {
-    const NAME: &'static str = <AdminServer<AdminService>>::NAME;
+    const NAME: &'static str = SERVICE_NAME;
 }
 
 impl Service<http::Request<Body>> for AdminGrpcServer {
@@ -47,6 +47,6 @@ impl Service<http::Request<Body>> for AdminGrpcServer {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        Box::pin(self.0.call(request).map_ok(hold_until_sent::<ResponsePermit>))
+        Box::pin(self.0.clone().serve(request).map(hold_until_sent::<ResponsePermit>).map(Ok))
     }
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{Backlog, DrainBrokerGroupRequest, DrainBrokerGroupResponse};
+use raftmq_proto::rpc;
 
 use super::tolerate_transient;
 use crate::exit::Failure;
@@ -59,15 +59,14 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
     // The number of messages ever sent to the broker group, and the time at which it last changed.
     let mut last_send = (0, Instant::now());
     loop {
-        let remaining =
-            match broker_group.call(request.clone(), AdminClient::drain_broker_group).await {
-                Ok(remaining) => remaining,
-                Err(error) => {
-                    tolerate_transient(error, &mut last_response_at)?;
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-            };
+        let remaining = match broker_group.call(request.clone(), rpc::DRAIN_BROKER_GROUP).await {
+            Ok(remaining) => remaining,
+            Err(error) => {
+                tolerate_transient(error, &mut last_response_at)?;
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+        };
         last_response_at = Some(Instant::now());
         request.has_begun = true;
         if args.cancel {
@@ -110,7 +109,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
 async fn forget(admin: &Admin, name: &str) -> Result<DrainBrokerGroupResponse, Failure> {
     let request = DrainBrokerGroupRequest { forget: name.to_owned(), ..Default::default() };
     let admin = admin.for_all_broker_groups();
-    let mut forgotten = admin.call(request, AdminClient::drain_broker_group).await?;
+    let mut forgotten = admin.call(request, rpc::DRAIN_BROKER_GROUP).await?;
     forgotten.missing_broker_groups.retain(|missing| missing.name != name);
     Ok(forgotten)
 }

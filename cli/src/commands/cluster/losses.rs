@@ -3,8 +3,8 @@
 
 use clap::Args;
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{AcceptLossRequest, IndexRange, ListLossesRequest, ListLossesResponse};
+use raftmq_proto::rpc;
 
 use crate::backup::recovery;
 use crate::backup::recovery::{EntriesView, LossView};
@@ -34,7 +34,7 @@ fn parse_range(text: &str) -> Result<IndexRange, Failure> {
 }
 
 pub async fn list(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    let listed = admin.call(ListLossesRequest {}, AdminClient::list_losses).await?;
+    let listed = admin.call(ListLossesRequest {}, rpc::LIST_LOSSES).await?;
     let mut all = String::new();
     for losses in &listed.broker_groups {
         all += &text(losses, Some(losses.broker_group.as_str()));
@@ -53,12 +53,12 @@ pub async fn accept(
 ) -> Result<(), Failure> {
     let request = |execute| AcceptLossRequest { ranges: args.ranges.clone(), execute };
     if !args.confirm.execute {
-        let preview = admin.call(request(false), AdminClient::accept_loss).await?;
+        let preview = admin.call(request(false), rpc::ACCEPT_LOSS).await?;
         let count = preview.entry_count;
         let text = format!("log entries whose messages would be removed permanently: {count}");
         args.confirm.confirm_response(output, &preview, text, "Accept the loss?")?;
     }
-    let accepted = admin.call(request(true), AdminClient::accept_loss).await?;
+    let accepted = admin.call(request(true), rpc::ACCEPT_LOSS).await?;
     output.print_response(&accepted, |accepted| {
         text(&accepted.losses.clone().unwrap_or_default(), admin.broker_group())
     })

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, ListGroupsRequest, ListTopicsRequest, MemberStatus, MissingBrokerGroup,
     NodeStatusResponse,
 };
+use raftmq_proto::rpc;
 
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
@@ -87,8 +87,8 @@ async fn lacking_metadata(
         }
         let name = &status.broker_group;
         let admin = admin.for_broker_group(name.as_str());
-        let topics = admin.call(ListTopicsRequest::default(), AdminClient::list_topics).await;
-        let groups = admin.call(ListGroupsRequest::default(), AdminClient::list_groups).await;
+        let topics = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await;
+        let groups = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await;
         let (Ok(topics), Ok(groups)) = (topics, groups) else { continue };
         let topics = topics.topics.into_iter().filter(|topic| {
             names::validate_new_topic(&topic.name).is_ok() && !topic.settings().is_ordered()

@@ -6,7 +6,7 @@ use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq::PeekMessagesRequest;
-use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::rpc;
 use raftmq_proto::v2::Message;
 
 use super::check_group;
@@ -36,7 +36,7 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
         count: args.count,
         ..PeekMessagesRequest::default()
     };
-    let peeked = match admin.call(request, AdminClient::peek_messages).await {
+    let peeked = match admin.call(request, rpc::PEEK_MESSAGES).await {
         Ok(peeked) => peeked,
         // The dead-letter topic is created only with the first dead letter.
         Err(error) if error.is_not_found() => {

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names::dead_letter_topic;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     DeadLettersRequest, DeadLettersResponse, DescribeTopicRequest, DescribeTopicResponse,
     MissingBrokerGroup, QueueRange,
 };
+use raftmq_proto::rpc;
 use raftmq_proto::v2::{FilterExpression, FilterType};
 use tracing::warn;
 
@@ -90,8 +90,8 @@ impl SweepAction {
         loop {
             let page = request.clone();
             let result = match self {
-                SweepAction::Redrive => admin.call(page, AdminClient::redrive_dead_letters).await,
-                SweepAction::Purge => admin.call(page, AdminClient::purge_dead_letters).await,
+                SweepAction::Redrive => admin.call(page, rpc::REDRIVE_DEAD_LETTERS).await,
+                SweepAction::Purge => admin.call(page, rpc::PURGE_DEAD_LETTERS).await,
             };
             let Err(error @ (Unavailable(_) | Unknown { .. } | Unreachable(_))) = &result else {
                 return result;
@@ -138,7 +138,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     // The preview and the change use the same end offsets, however long the confirmation takes.
     let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), local: false };
-    let topic = match admin.call(request, AdminClient::describe_topic).await {
+    let topic = match admin.call(request, rpc::DESCRIBE_TOPIC).await {
         Ok(topic) => Some(topic),
         // The dead-letter topic is created only with the first dead letter.
         Err(error) if error.is_not_found() => {

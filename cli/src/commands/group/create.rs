@@ -3,8 +3,8 @@
 use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, GroupSettings, Start};
+use raftmq_proto::rpc;
 
 use crate::exit::Failure;
 use crate::output::OutputArgs;
@@ -74,7 +74,7 @@ pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<
             ..Default::default()
         }),
     };
-    let created = admin.call(request, AdminClient::create_group).await?;
+    let created = admin.call(request, rpc::CREATE_GROUP).await?;
     output.print_response(&created, |group| format!("consumer group {} is ready", group.name))
 }
 

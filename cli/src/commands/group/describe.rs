@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use raftmq_client::Admin;
 use raftmq_proto::names::shell_quote;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     ConsumerLag, DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
 };
+use raftmq_proto::rpc;
 
 use super::settings::{backoff_text, order_text, start_text};
 use crate::commands::{ReadArgs, messages_per_second, queue_name};
@@ -24,7 +24,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let request = DescribeGroupRequest { name, local: read.local };
     let admin = read.scoped_admin(admin).await?;
-    let described = admin.call(request, AdminClient::describe_group).await?;
+    let described = admin.call(request, rpc::DESCRIBE_GROUP).await?;
     output.print_response(&described, text)?;
     Failure::check_complete(&described.missing_broker_groups)
 }

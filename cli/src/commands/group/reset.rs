@@ -2,10 +2,10 @@
 
 use clap::Args;
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{ResetOffsetRequest, ResetOffsetResponse, ResetQueue};
+use raftmq_proto::rpc;
 
 use crate::commands::queue_name;
 use crate::confirm::{ConfirmArgs, missing_text};
@@ -63,7 +63,7 @@ pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(
         lite_topic: args.lite_topic.clone(),
     };
     if !args.confirm.execute {
-        let preview = admin.call(request(false), AdminClient::reset_offset).await?;
+        let preview = admin.call(request(false), rpc::RESET_OFFSET).await?;
         args.confirm.confirm_response(
             output,
             &preview,
@@ -71,7 +71,7 @@ pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(
             "Reset the offsets?",
         )?;
     }
-    let reset = admin.call(request(true), AdminClient::reset_offset).await?;
+    let reset = admin.call(request(true), rpc::RESET_OFFSET).await?;
     output.print_response(&reset, |reset| text(&args, reset))?;
     Failure::check_complete(&reset.missing_broker_groups)
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::names::DEAD_LETTER_PREFIX;
-use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::MessageState;
 use raftmq_proto::raftmq::group_state::State;
@@ -16,6 +15,7 @@ use raftmq_proto::raftmq::{
     FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, MessageHistoryResponse,
     Scan, ScanProgress,
 };
+use raftmq_proto::rpc;
 
 use super::{history, peek};
 use crate::commands::{AdminArgs, ReadArgs};
@@ -174,7 +174,7 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
             result = follow(&admin, &args, output) => result,
         };
     }
-    let found = admin.call(args.request(args.by(), args.count), AdminClient::find_messages).await?;
+    let found = admin.call(args.request(args.by(), args.count), rpc::FIND_MESSAGES).await?;
     let extent = found.scan.as_ref().map(|scan| extent(scan, found.is_truncated));
     if found.messages.is_empty() {
         Failure::check_complete(&found.missing_broker_groups)?;
@@ -235,7 +235,7 @@ async fn follow(admin: &Admin, args: &FindArgs, output: OutputArgs) -> Result<()
         let count = if is_first { args.count } else { FOLLOW_COUNT };
         let request = args.request(By::Scan(scan.clone()), count);
         let mut is_waiting = true;
-        let warnings = match admin.call(request, AdminClient::find_messages).await {
+        let warnings = match admin.call(request, rpc::FIND_MESSAGES).await {
             Ok(mut found) => {
                 let progress = found.scan.unwrap_or_default();
                 if is_first {
@@ -290,7 +290,7 @@ async fn read_history(
     let local = args.read.local;
     let request = MessageHistoryRequest { topic, queue_id, offset, local };
     let admin = admin.for_listed_group(&found.broker_group);
-    Ok(Some(admin.call(request, AdminClient::message_history).await?))
+    Ok(Some(admin.call(request, rpc::MESSAGE_HISTORY).await?))
 }
 
 /// Formats a message. With its history, the outcomes replace the states of the consumer groups.

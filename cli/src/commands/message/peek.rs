@@ -2,7 +2,7 @@
 
 use clap::Args;
 use raftmq_proto::raftmq::PeekMessagesRequest;
-use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::rpc;
 use raftmq_proto::v2::Message;
 
 use crate::commands::body::{ContentView, peeked_text};
@@ -49,7 +49,7 @@ pub async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
         lite_topic: args.lite_topic,
     };
     let admin = args.read.scoped_admin(&args.admin.admin()).await?;
-    let peeked = admin.call(request, AdminClient::peek_messages).await?;
+    let peeked = admin.call(request, rpc::PEEK_MESSAGES).await?;
     if peeked.messages.is_empty() {
         Failure::check_complete(&peeked.missing_broker_groups)?;
     }
