@@ -1,8 +1,8 @@
 //! A broker node for the deterministic simulation.
 //!
 //! The node is assembled by the same function as [`crate::Broker`], but runs on simulated disks and
-//! network links. Clients call the messaging service directly. Most admin requests, TLS, metrics
-//! and name servers are not simulated.
+//! network links. Clients call the messaging and admin services directly. TLS and metrics are not
+//! simulated.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -23,11 +23,13 @@ use tonic::{Status, Streaming};
 use crate::broker::StartError;
 use crate::peers::peer_routes;
 use raftmq_admin::handlers::losses;
+use raftmq_admin::service::AdminOrigin;
+pub use raftmq_admin::service::AdminService;
 use raftmq_core::config::Config;
 use raftmq_core::log::proposer::ProposeResult;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::Service;
-use raftmq_core::tasks::{redelivery, retention, tiering, timers};
+use raftmq_core::tasks::{metadata_sync, redelivery, registrar, retention, tiering, timers};
 use raftmq_grpc::MessagingService;
 use raftmq_state as state;
 use raftmq_state::command::Command;
@@ -89,6 +91,10 @@ impl SimulatedBroker {
         task::spawn(redelivery::run(node.clone(), stop.clone()));
         task::spawn(retention::run(node.clone(), stop.clone()));
         task::spawn(tiering::run(node.clone(), stop.clone()));
+        task::spawn(metadata_sync::run(node.clone(), stop.clone()));
+        for name_server in &config.name_servers {
+            task::spawn(registrar::run(node.clone(), name_server.clone(), stop.clone()));
+        }
         task::spawn(timers::run(node.clone(), stop));
         let service = MessagingService::new(Service::new(node.clone()));
         Ok(Self { node, service, raft })
@@ -97,6 +103,16 @@ impl SimulatedBroker {
     /// Returns a client whose requests run in the simulated process of this node.
     pub fn client(&self) -> Client {
         self.service.clone()
+    }
+
+    /// Returns the service of this node's admin port.
+    pub fn admin(&self) -> AdminService {
+        AdminService::new(self.node.clone(), AdminOrigin::AdminPort)
+    }
+
+    /// Returns the replicated state of this node.
+    pub fn state(&self) -> &state::SharedState {
+        &self.node.state
     }
 
     /// Returns the Raft handle of this node.

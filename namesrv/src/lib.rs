@@ -29,6 +29,7 @@ mod response_budget;
 pub mod route_table;
 mod rpc;
 mod server;
+pub mod simulation;
 
 pub use config::Config;
 pub use server::{NameServer, StartError};

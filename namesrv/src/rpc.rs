@@ -39,7 +39,7 @@ pub(crate) struct SharedTable {
 
 impl SharedTable {
     pub(crate) fn read<T>(&self, query: impl FnOnce(&RouteTable, Instant) -> T) -> T {
-        query(&self.table.read(), Instant::now())
+        query(&self.table.read(), now())
     }
 
     /// Records that the client at `from` requested a topic that does not exist, and logs the request
@@ -82,8 +82,13 @@ impl SharedTable {
     /// Runs `change` under the write lock and updates the table size gauges.
     pub(crate) fn write<T>(&self, change: impl FnOnce(&mut RouteTable, Instant) -> T) -> T {
         let mut table = self.table.write();
-        let result = change(&mut table, Instant::now());
+        let result = change(&mut table, now());
         metrics::table_size(table.size());
         result
     }
+}
+
+/// Returns the time of the Tokio runtime, which the simulation controls.
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
 }

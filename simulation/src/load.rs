@@ -48,11 +48,11 @@ pub struct Load {
     pub history: Arc<Mutex<History>>,
 }
 
-fn resource(name: &str) -> v2::Resource {
+pub fn resource(name: &str) -> v2::Resource {
     v2::Resource { name: name.into(), ..Default::default() }
 }
 
-fn request<T>(client: &str, message: T, timeout: Duration) -> Request<T> {
+pub fn request<T>(client: &str, message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     if let Ok(id) = client.parse() {
         request.metadata_mut().insert("x-mq-client-id", id);
@@ -398,7 +398,7 @@ fn pick_message_kind(client: &str, plan: &Plan) -> (&'static str, v2::SystemProp
     (TOPIC, kind)
 }
 
-fn message(
+pub fn message(
     topic: &str,
     id: &str,
     kind: &v2::SystemProperties,
@@ -422,6 +422,6 @@ fn id_of(message: &v2::Message) -> String {
     message.system_properties.as_ref().map_or_else(String::new, |p| p.message_id.clone())
 }
 
-fn code(status: &Option<v2::Status>) -> Option<Code> {
+pub fn code(status: &Option<v2::Status>) -> Option<Code> {
     status.as_ref().map(v2::Status::code)
 }

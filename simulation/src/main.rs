@@ -17,6 +17,7 @@
 //! first invariant violation ends the run. The simulated environment is in `env/src/simulated`;
 //! `chaos-tests` covers real processes, disks and clients.
 
+mod catalog;
 mod checks;
 mod cluster;
 mod faults;
@@ -163,6 +164,7 @@ fn main() -> anyhow::Result<ExitCode> {
                 let state = if plan.is_known_failure { "open" } else { "holds" };
                 println!("{:20} {state:5} {}", plan.name, plan.property);
             }
+            println!("{:20} holds {}", catalog::PLAN, catalog::PROPERTY);
             Ok(ExitCode::SUCCESS)
         }
         Command::Run { seeds, plan, trace, stop_at_first, budget_s } => {

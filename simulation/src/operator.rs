@@ -3,7 +3,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -15,7 +15,7 @@ use raftmq_env::{Process, draw, time, trace};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::objects::ObjectStore;
-use raftmq_raft_store::offline::{Recovery, Report, Survivor, Target};
+use raftmq_raft_store::offline::{Recover, Recovery, Report, Survivor, Target};
 use raftmq_raft_store::{LogIndex, RaftHandle};
 use tokio::time::Instant;
 
@@ -47,7 +47,7 @@ pub struct Operator {
 }
 
 /// An in-memory backup: a snapshot and the log.
-struct Backup {
+pub struct Backup {
     source: wire::BackupSource,
     /// The content of each of `source.files`.
     files: Vec<Vec<u8>>,
@@ -326,24 +326,7 @@ impl Operator {
             let directory = tool.directory();
             let machine = cluster.checks.watch_recovery();
             let location = cluster.storage.directory().join("backup").display().to_string();
-            let report = tool.run(async move {
-                let target = Target::empty(&directory)?;
-                let mut recovery = Recovery::default();
-                for (file, bytes) in backup.source.files.iter().zip(&backup.files) {
-                    target.add_snapshot_file(&backup.source.snapshot_id, &file.name, bytes)?;
-                }
-                let store = Arc::new(ObjectStore::open(&location)?);
-                store.write("log", &backup.frames).await?;
-                recovery.add_backup(&store, vec![(backup.entries, "log".to_owned())]);
-                recovery.is_self_contained = true;
-                recovery.retention_start_ms =
-                    time::wall().duration_since(UNIX_EPOCH).ok().map(|now| now.as_millis() as u64);
-                let report = recovery.run(&target, machine).await?;
-                if !report.is_complete() {
-                    return Err(io::Error::other(format!("the backup lacks entries: {report:?}")));
-                }
-                target.commit(&report, "restored").map(|_| report)
-            });
+            let report = tool.run(restore_backup(backup, directory, location, machine));
             self.begin_group(first, report.await, expected)
         });
         if restore.await {
@@ -463,7 +446,7 @@ impl Operator {
 }
 
 /// Reads a backup from a node, as `raftmq backup create` does.
-async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
+pub async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
     let requested_at = raft.status().applied_index;
     let mut guard = raft.begin_backup().await?;
     let source = guard.next().await.context("the node offered no snapshot")??;
@@ -509,4 +492,29 @@ fn last_entry_with_timer(raft: &RaftHandle, entries: Range<u64>) -> Option<u64> 
         true
     });
     last
+}
+
+/// Restores `backup` into `directory`. Its log passes through the object store at `location`.
+pub async fn restore_backup(
+    backup: Backup,
+    directory: PathBuf,
+    location: String,
+    machine: Box<dyn Recover>,
+) -> io::Result<Report> {
+    let target = Target::empty(&directory)?;
+    let mut recovery = Recovery::default();
+    for (file, bytes) in backup.source.files.iter().zip(&backup.files) {
+        target.add_snapshot_file(&backup.source.snapshot_id, &file.name, bytes)?;
+    }
+    let store = Arc::new(ObjectStore::open(&location)?);
+    store.write("log", &backup.frames).await?;
+    recovery.add_backup(&store, vec![(backup.entries, "log".to_owned())]);
+    recovery.is_self_contained = true;
+    recovery.retention_start_ms =
+        time::wall().duration_since(UNIX_EPOCH).ok().map(|now| now.as_millis() as u64);
+    let report = recovery.run(&target, machine).await?;
+    if !report.is_complete() {
+        return Err(io::Error::other(format!("the backup lacks entries: {report:?}")));
+    }
+    target.commit(&report, "restored").map(|_| report)
 }

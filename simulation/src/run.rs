@@ -17,10 +17,10 @@ use tokio::time::Instant;
 
 use crate::checks::History;
 use crate::cluster::Cluster;
-use crate::faults;
 use crate::load::Load;
 use crate::operator::Operator;
 use crate::plan::Plan;
+use crate::{catalog, faults};
 
 /// The time for the group to converge after all faults are healed.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(240);
@@ -35,7 +35,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The result and statistics of a run.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
@@ -78,7 +78,7 @@ pub struct Report {
 /// Fails if the plan is unknown, the process was not started by `sim run`, or the trace file or the
 /// runtime cannot be created. An invariant violation is not an error; it is part of the report.
 pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::Result<Report> {
-    let plan = Plan::new(seed, plan)?;
+    let plan = (plan != Some(catalog::PLAN)).then(|| Plan::new(seed, plan)).transpose()?;
     anyhow::ensure!(
         std::env::var("RAFTMQ_SIM_SEED").is_ok_and(|text| text == seed.to_string()),
         "system entropy is not deterministic in this process; use: sim run --seeds {seed}"
@@ -98,7 +98,10 @@ pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::
     }));
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    let report = runtime.block_on(simulate(seed, plan));
+    let report = match plan {
+        Some(plan) => runtime.block_on(simulate(seed, plan)),
+        None => runtime.block_on(simulate_broker_groups(seed)),
+    };
     // Leak the runtime, because dropping it would run the destructors of the tasks of killed
     // simulated processes.
     std::mem::forget(runtime);
@@ -139,6 +142,32 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
         restarts: cluster.ids().map(incarnations).sum(),
         snapshots_installed: cluster.checks.installed(),
         disk_changes: cluster.ids().map(|node_id| cluster.disk(node_id).changes()).sum(),
+    }
+}
+
+async fn simulate_broker_groups(seed: u64) -> Report {
+    time::elapsed();
+    let world = catalog::World::new();
+    tokio::select! {
+        biased;
+        () = wait_for_violation() => (),
+        () = Box::pin(catalog::run(&world)) => (),
+    }
+    let (hash, events) = trace::finish();
+    let counts = *world.counts.lock();
+    Report {
+        seed,
+        violation: trace::first_violation(),
+        trace_hash: format!("{hash:016x}"),
+        events,
+        simulated_ms: time::elapsed().as_millis() as u64,
+        faults: counts.faults,
+        calls: counts.calls,
+        unknown: counts.unknown,
+        acknowledged: counts.acknowledged,
+        consumed: counts.consumed,
+        restarts: counts.restarts,
+        ..Report::default()
     }
 }
 
@@ -369,23 +398,6 @@ fn check_contents(node_id: u64, contents: &[StoredMessage], history: &History) {
 impl Report {
     /// Creates the report for a run that crashed or hung before it could report.
     pub fn failed(seed: u64, violation: String) -> Self {
-        Self {
-            seed,
-            violation: Some(violation),
-            trace_hash: String::new(),
-            events: 0,
-            simulated_ms: 0,
-            node_count: 0,
-            faults: 0,
-            calls: 0,
-            unknown: 0,
-            acknowledged: 0,
-            consumed: 0,
-            entries: 0,
-            leaders: 0,
-            restarts: 0,
-            snapshots_installed: 0,
-            disk_changes: 0,
-        }
+        Self { seed, violation: Some(violation), ..Self::default() }
     }
 }

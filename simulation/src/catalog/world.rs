@@ -1,0 +1,254 @@
+//! The processes of the simulated cluster, and requests to them.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftmq_broker::simulation::SimulatedBroker;
+use raftmq_broker::{Config, Member, Tls};
+use raftmq_env::{Disk, Process, draw, net, task, trace};
+use raftmq_namesrv::simulation::SimulatedNameServer;
+use tonic::Status;
+
+use super::model::Model;
+
+/// The indexes of the broker groups that belong to the cluster.
+pub const MEMBERS: Range<usize> = 0..3;
+/// The hosts of the name servers.
+pub const NAME_SERVERS: [u64; 2] = [1, 2];
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The configuration of a broker group.
+#[derive(Clone)]
+pub struct BrokerGroup {
+    pub name: String,
+    /// The host of each node, in the order of the node IDs.
+    pub hosts: Vec<u64>,
+    pub has_name_servers: bool,
+}
+
+#[derive(Default)]
+struct Host {
+    disk: Disk,
+    process: Option<Process>,
+    broker: Option<Arc<SimulatedBroker>>,
+    name_server: Option<SimulatedNameServer>,
+}
+
+/// The statistics of a run, which `Report` documents.
+#[derive(Clone, Copy, Default)]
+pub struct Counts {
+    pub faults: u64,
+    pub calls: u64,
+    pub unknown: u64,
+    pub acknowledged: u64,
+    pub consumed: u64,
+    pub restarts: u64,
+}
+
+/// All simulated hosts, and the model of what they must contain.
+pub struct World {
+    /// The [`MEMBERS`], followed by the copies that faults have started.
+    pub broker_groups: Mutex<Vec<BrokerGroup>>,
+    hosts: Mutex<BTreeMap<u64, Host>>,
+    pub model: Mutex<Model>,
+    pub counts: Mutex<Counts>,
+}
+
+/// Returns a random item, or `None` if there is none.
+pub fn pick<T>(items: impl IntoIterator<Item = T>) -> Option<T> {
+    let mut items = Vec::from_iter(items);
+    let last = items.len().checked_sub(1)?;
+    Some(items.swap_remove(draw().between(0, last as u64) as usize))
+}
+
+/// Returns the index of a random broker group of the cluster.
+pub fn any_member() -> usize {
+    draw().between(0, MEMBERS.end as u64 - 1) as usize
+}
+
+impl World {
+    /// Creates the cluster without starting it. One broker group has three nodes, and the others
+    /// have one, which keeps a run short.
+    pub fn new() -> Arc<Self> {
+        let replicated = any_member();
+        let broker_groups = MEMBERS.map(|index| {
+            let node_count = if index == replicated { 3 } else { 1 };
+            BrokerGroup {
+                name: format!("broker-{index}"),
+                hosts: (1..=node_count).map(|node_id| 10 * (index as u64 + 1) + node_id).collect(),
+                has_name_servers: true,
+            }
+        });
+        Arc::new(Self {
+            broker_groups: Mutex::new(broker_groups.collect()),
+            hosts: Mutex::default(),
+            model: Mutex::default(),
+            counts: Mutex::default(),
+        })
+    }
+
+    pub fn broker_group(&self, index: usize) -> BrokerGroup {
+        self.broker_groups.lock()[index].clone()
+    }
+
+    /// Starts a process on `host`, unless one is running.
+    pub fn start_process(&self, host: u64) -> Option<Process> {
+        let mut hosts = self.hosts.lock();
+        let slot = hosts.entry(host).or_default();
+        let incarnation = match &slot.process {
+            Some(previous) if !previous.is_dead() => return None,
+            Some(previous) => previous.incarnation() + 1,
+            None => 0,
+        };
+        self.counts.lock().restarts += incarnation.min(1);
+        slot.process = Some(Process::start(host, incarnation, slot.disk.clone()));
+        slot.process.clone()
+    }
+
+    pub fn start_name_server(&self, host: u64) {
+        let Some(process) = self.start_process(host) else { return };
+        let name_server = SimulatedNameServer::default();
+        let service = name_server.service();
+        self.hosts.lock().entry(host).or_default().name_server = Some(name_server);
+        process.run_sync(|| {
+            task::spawn(async move {
+                let listener = net::Listener::bind(&address(host, 9876))?;
+                let (incoming, _framed) = net::incoming(listener, usize::MAX)?;
+                let server = tonic::transport::Server::builder()
+                    .add_service(net::bind_service_to_node(service));
+                anyhow::Ok(server.serve_with_incoming(incoming).await?)
+            })
+        });
+    }
+
+    /// Starts the nodes of a broker group that are not running.
+    pub async fn start(&self, index: usize) {
+        let broker_group = self.broker_group(index);
+        for (node_id, host) in (1..).zip(&broker_group.hosts) {
+            let Some(process) = self.start_process(*host) else { continue };
+            let config = config(&broker_group, node_id, &process);
+            let on_fatal = Arc::new(|error: &std::io::Error| {
+                trace::violation(format_args!("fatal error: {error}"))
+            });
+            match process.run(SimulatedBroker::start(config, on_fatal, |machine| machine)).await {
+                Ok(broker) => {
+                    self.hosts.lock().entry(*host).or_default().broker = Some(Arc::new(broker))
+                }
+                Err(error) => {
+                    trace::violation(format_args!("{process:?} failed to start: {error}"))
+                }
+            }
+        }
+    }
+
+    pub fn kill(&self, host: u64) {
+        let process = {
+            let mut hosts = self.hosts.lock();
+            let slot = hosts.entry(host).or_default();
+            // A killed process runs no destructors.
+            std::mem::forget(slot.broker.take());
+            slot.name_server = None;
+            slot.process.clone()
+        };
+        if let Some(process) = process.filter(|process| !process.is_dead()) {
+            process.kill("injected crash");
+            process.disk().crash(false);
+        }
+    }
+
+    pub fn kill_broker_group(&self, index: usize) {
+        self.broker_group(index).hosts.into_iter().for_each(|host| self.kill(host));
+    }
+
+    /// Removes all partitions, and starts all processes of the cluster.
+    pub async fn heal(&self) {
+        let hosts: Vec<_> = self.hosts.lock().keys().copied().collect();
+        set_cut(&hosts, &hosts, false);
+        NAME_SERVERS.into_iter().for_each(|host| self.start_name_server(host));
+        for index in MEMBERS {
+            self.start(index).await;
+        }
+    }
+
+    /// Returns the broker groups in the route of `topic` on the name server at `host`.
+    pub fn route(&self, host: u64, topic: &str) -> Vec<String> {
+        let name_server = self.hosts.lock().get(&host).and_then(|host| host.name_server.clone());
+        name_server.map(|name_server| name_server.route(topic)).unwrap_or_default()
+    }
+
+    /// Returns the running nodes of a broker group.
+    pub fn nodes(&self, index: usize) -> Vec<(Process, Arc<SimulatedBroker>)> {
+        let broker_group = self.broker_group(index);
+        let hosts = self.hosts.lock();
+        let slots = broker_group.hosts.iter().filter_map(|host| hosts.get(host));
+        slots.filter_map(|slot| slot.process.clone().zip(slot.broker.clone())).collect()
+    }
+
+    pub fn leader(&self, index: usize) -> Option<(Process, Arc<SimulatedBroker>)> {
+        let leaders =
+            self.nodes(index).into_iter().filter(|(_, broker)| broker.leading_term().is_some());
+        leaders.max_by_key(|(_, broker)| broker.leading_term())
+    }
+
+    /// Runs a request on a random node of a broker group.
+    pub async fn call<T, F>(
+        &self,
+        index: usize,
+        call: impl FnOnce(Arc<SimulatedBroker>) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+        T: Send + 'static,
+    {
+        let (process, broker) =
+            pick(self.nodes(index)).ok_or_else(|| Status::unavailable("no node is running"))?;
+        self.counts.lock().calls += 1;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, process.run(call(broker))).await;
+        response.unwrap_or_else(|_| {
+            self.counts.lock().unknown += 1;
+            Err(Status::unknown("no response"))
+        })
+    }
+}
+
+/// Cuts or restores all links between two sets of hosts.
+pub fn set_cut(hosts: &[u64], others: &[u64], is_cut: bool) {
+    for host in hosts {
+        for other in others {
+            net::set_cut(*host, *other, is_cut);
+            net::set_cut(*other, *host, is_cut);
+        }
+    }
+}
+
+fn address(host: u64, port: u16) -> String {
+    format!("node-{host}:{port}")
+}
+
+fn config(broker_group: &BrokerGroup, node_id: u64, process: &Process) -> Config {
+    let host = process.node_id();
+    let members = (1..).zip(&broker_group.hosts);
+    let name_servers = NAME_SERVERS.into_iter().filter(|_| broker_group.has_name_servers);
+    Config {
+        broker_group: broker_group.name.clone(),
+        node_id,
+        members: members
+            .map(|(node_id, host)| Member { node_id, peer_address: address(*host, 8082) })
+            .collect(),
+        name_servers: name_servers.map(|host| address(host, 9876)).collect(),
+        client_advertise: address(host, 8081),
+        peer_listen: address(host, 8082),
+        // The files are never read. The setting makes the nodes count as authenticated.
+        tls: Tls::Files {
+            certificate: "node.crt".into(),
+            key: "node.key".into(),
+            ca: Some("ca.crt".into()),
+        },
+        auto_create_topics: true,
+        segment_bytes: 256 << 10,
+        ..Config::single(process.directory())
+    }
+}
