@@ -47,6 +47,17 @@ groups:
         annotations:
           summary: "Broker group {{ $labels.broker_group }} is down, so its messages cannot be consumed."
           runbook_url: docs/guides/runbooks.md#raftmqbrokergroupdown
+      - alert: RaftmqCatalogLagging
+        # The comparison with an earlier revision ignores the lag between two scrapes.
+        expr: |
+          max by (cluster, broker_group) (raftmq_catalog_revision)
+          < on (cluster) group_left max by (cluster) (raftmq_catalog_revision offset 1m)
+          or max by (cluster, broker_group) (raftmq_catalog_is_member) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Broker group {{ $labels.broker_group }} does not follow the catalog, so it misses new topics and revoked access."
+          runbook_url: docs/guides/runbooks.md#raftmqcataloglagging
       - alert: RaftmqBrokerGroupMissing
         # Drained broker groups are excluded, because they may be removed on purpose.
         expr: |

@@ -72,6 +72,21 @@ tests:
             exp_annotations:
               summary: "Broker group b is down, so its messages cannot be consumed."
               runbook_url: docs/guides/runbooks.md#raftmqbrokergroupdown
+  # Broker group b stops following the catalog. Broker group c is only scraped earlier than a.
+  - interval: 1m
+    input_series:
+      - {series: 'raftmq_catalog_revision{cluster="c", broker_group="a", node_id="1"}', values: '10+10x20'}
+      - {series: 'raftmq_catalog_revision{cluster="c", broker_group="b", node_id="1"}', values: '10+10x5 60x15'}
+      - {series: 'raftmq_catalog_revision{cluster="c", broker_group="c", node_id="1"}', values: '5+10x20'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: RaftmqCatalogLagging, exp_alerts: []}
+      - eval_time: 10m
+        alertname: RaftmqCatalogLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, broker_group: b}
+            exp_annotations:
+              summary: "Broker group b does not follow the catalog, so it misses new topics and revoked access."
+              runbook_url: docs/guides/runbooks.md#raftmqcataloglagging
   # Broker group b was drained.
   - interval: 1m
     input_series:

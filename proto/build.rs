@@ -15,6 +15,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "raftmq/v1/peer.proto",
         "raftmq/v1/store.proto",
         "raftmq/v1/command.proto",
+        "raftmq/v1/catalog.proto",
         "raftmq/v1/route.proto",
         "raftmq/v1/admin.proto",
         "raftmq/v1/console.proto",
@@ -35,6 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.skip_debug([".raftmq.v1.Secret"]);
     // Log ids are ordered by term, then by index, which is the order of their fields.
     config.type_attribute(".raftmq.v1.LogId", "#[derive(PartialOrd, Ord)]");
+    config.type_attribute(".raftmq.v1.CatalogVersion", "#[derive(PartialOrd, Ord)]");
     // A `Message` takes 600 bytes. Boxing it makes the items of the `ReceiveMessage` response
     // stream cheap to move.
     config.boxed(".apache.rocketmq.v2.ReceiveMessageResponse.content.message");

@@ -25,6 +25,7 @@ quick)
     step "compiling the simulation" "5 min the first time, then up to 4 min" build
     "${sim[@]}" twice --seeds 1..2
     "${sim[@]}" run --seeds 1..8
+    "${sim[@]}" run --seeds 1..4 --plan catalog
     ;;
 plans)
     build_optimized

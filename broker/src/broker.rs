@@ -33,10 +33,7 @@ use raftmq_core::admission::memory::MemoryBudget;
 use raftmq_core::config::Config;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::{Service, members};
-use raftmq_core::tasks::{
-    bootstrap_user, disk, metadata_sync, redelivery, registrar, retention, revocation, tiering,
-    timers,
-};
+use raftmq_core::tasks::{disk, redelivery, registrar, retention, revocation, tiering, timers};
 use raftmq_grpc as grpc;
 use raftmq_grpc::{AdmissionLayer, MessagingService};
 use raftmq_remoting as remoting;
@@ -114,7 +111,14 @@ impl Broker {
             fatal_exit(&format!("unrecoverable storage error: {error}"));
         });
         let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
-        let (node, raft) = assemble(config.clone(), on_fatal, state_machine, stop.clone()).await?;
+        let (node, raft) = assemble(
+            config.clone(),
+            on_fatal,
+            state_machine,
+            raftmq_catalog::auto_create,
+            stop.clone(),
+        )
+        .await?;
 
         // Bind only after the data directory is open. A client that connected earlier would wait
         // for a response, whereas a refused client fails over to another node immediately.
@@ -170,11 +174,8 @@ impl Broker {
             tasks.spawn(tiering::run(node.clone(), stop.clone()));
         }
         tasks.spawn(timers::run(node.clone(), stop.clone()));
-        tasks.spawn(bootstrap_user::run(node.clone(), stop.clone()));
-        tasks.spawn(metadata_sync::run(node.clone(), stop.clone()));
-        for name_server in &config.name_servers {
-            tasks.spawn(registrar::run(node.clone(), name_server.clone(), stop.clone()));
-        }
+        tasks.spawn(raftmq_catalog::run(node.clone(), stop.clone()));
+        tasks.spawn(registrar::run(node.clone(), stop.clone()));
         tasks.spawn(members::run(service.clone(), stop.clone()));
         for (name, listener) in remoting {
             tasks.spawn(remoting::serve(service.clone(), listener, name, stop.clone()));

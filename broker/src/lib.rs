@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `raftmq-grpc`, `raftmq-remoting`, `raftmq-console` | decode requests and encode responses |
 //! | `raftmq-admin` | executes admin requests, also across broker groups |
+//! | `raftmq-catalog` | keeps the cluster's definitions, settings and members |
 //! | `raftmq-core` | authorizes, forwards and executes requests; runs background tasks |
 //! | `raftmq-filter` | evaluates tag and SQL92 filters |
 //! | `raftmq-state` | applies commands deterministically on every replica |
@@ -29,7 +30,8 @@ pub use fatal::{fatal_exit, set_fatal_exit_hook};
 pub use http::http_routes;
 pub use raftmq_core::broker_settings;
 pub use raftmq_core::config::{
-    Config, FlushMode, Member, Plaintext, Settings, Timing, Tls, duration_text, size_text,
+    Config, FlushMode, Member, Plaintext, Settings, Timing, Tls, cluster_setting_texts,
+    duration_text, size_text,
 };
 pub use raftmq_env::CorruptStateStore;
 pub use raftmq_raft_store::FatalError;

@@ -29,7 +29,7 @@ use raftmq_core::config::Config;
 use raftmq_core::log::proposer::ProposeResult;
 use raftmq_core::node::{Node, assemble};
 use raftmq_core::service::Service;
-use raftmq_core::tasks::{metadata_sync, redelivery, registrar, retention, tiering, timers};
+use raftmq_core::tasks::{redelivery, registrar, retention, tiering, timers};
 use raftmq_grpc::MessagingService;
 use raftmq_state as state;
 use raftmq_state::command::Command;
@@ -84,17 +84,22 @@ impl SimulatedBroker {
         let stop = CancellationToken::new();
         let config = Arc::new(config);
         let state_machine = |applier| state_machine(Box::new(applier));
-        let (node, raft) = assemble(config.clone(), on_fatal, state_machine, stop.clone()).await?;
+        let (node, raft) = assemble(
+            config.clone(),
+            on_fatal,
+            state_machine,
+            raftmq_catalog::auto_create,
+            stop.clone(),
+        )
+        .await?;
         net::Listener::bind(&config.peer_listen)
             .and_then(|peers| raft.serve_peers(peers, usize::MAX, peer_routes(&node)))
             .map_err(raftmq_raft_store::StartError::from)?;
         task::spawn(redelivery::run(node.clone(), stop.clone()));
         task::spawn(retention::run(node.clone(), stop.clone()));
         task::spawn(tiering::run(node.clone(), stop.clone()));
-        task::spawn(metadata_sync::run(node.clone(), stop.clone()));
-        for name_server in &config.name_servers {
-            task::spawn(registrar::run(node.clone(), name_server.clone(), stop.clone()));
-        }
+        task::spawn(raftmq_catalog::run(node.clone(), stop.clone()));
+        task::spawn(registrar::run(node.clone(), stop.clone()));
         task::spawn(timers::run(node.clone(), stop));
         let service = MessagingService::new(Service::new(node.clone()));
         Ok(Self { node, service, raft })

@@ -7,6 +7,7 @@
 pub mod backup;
 mod body;
 pub mod broker;
+pub mod catalog;
 pub mod cluster;
 pub mod config;
 pub mod debug;

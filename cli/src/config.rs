@@ -6,6 +6,7 @@
 //! from the file. Unknown keys in the file are errors. Durations and sizes have units (`units`).
 
 mod broker;
+pub mod cluster;
 mod namesrv;
 mod running;
 pub mod units;

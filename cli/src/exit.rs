@@ -1,13 +1,12 @@
 //! Command failures: the error message, an optional hint, and the exit code.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 use std::{fmt, io};
 
-use raftmq_client::{AdminError, RpcError, SendError, probe, remoting};
+use raftmq_client::{AdminError, Missing, RpcError, SendError, probe, remoting};
 use raftmq_proto::raftmq::MissingBrokerGroup;
-use raftmq_proto::route::UNSHARED_REASON;
 use raftmq_proto::v2::Code;
 use raftmq_transport::TlsError;
 
@@ -70,10 +69,34 @@ fn connection_exit_and_hint(cause: &str) -> (Exit, Option<&'static str>) {
 /// The broker groups that the requests of this command have not covered, with the reasons.
 static MISSING: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
-/// Records that a request has not covered a broker group. The command continues, because it must
-/// still print its result, such as a generated secret key.
-pub fn record_missing(MissingBrokerGroup { name, reason }: MissingBrokerGroup) {
-    MISSING.lock().unwrap_or_else(PoisonError::into_inner).insert(name, reason);
+/// The name servers that do not reflect a change of this command yet.
+static MISSING_NAME_SERVERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Records that a request has not covered a server. The command continues, because it must still
+/// print its result, such as a generated secret key.
+pub fn record_missing(missing: Missing) {
+    match missing {
+        Missing::BrokerGroup(MissingBrokerGroup { name, reason }) => {
+            MISSING.lock().unwrap_or_else(PoisonError::into_inner).insert(name, reason);
+        }
+        Missing::NameServer(address) => {
+            let is_new = MISSING_NAME_SERVERS
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(address.clone());
+            if is_new {
+                tracing::warn!(
+                    name_server = address,
+                    "a name server does not reflect the change yet"
+                );
+            }
+        }
+    }
+}
+
+/// Returns the name servers that [`record_missing`] has recorded.
+pub fn recorded_name_servers() -> Vec<String> {
+    MISSING_NAME_SERVERS.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
 }
 
 /// Returns the broker groups that [`record_missing`] has recorded.
@@ -82,7 +105,7 @@ pub fn recorded_missing() -> Vec<MissingBrokerGroup> {
     recorded.into_iter().map(|(name, reason)| MissingBrokerGroup { name, reason }).collect()
 }
 
-/// Fails like [`Failure::check_complete`] if [`record_missing`] has been called.
+/// Fails like [`Failure::check_complete`] if [`record_missing`] has recorded a broker group.
 pub fn check_missing() -> Result<(), Failure> {
     let missing = recorded_missing();
     MISSING.lock().unwrap_or_else(PoisonError::into_inner).clear();
@@ -142,10 +165,6 @@ impl Failure {
         };
         let failure = Self::new(Exit::Unavailable, "the result does not cover the whole cluster");
         let failure = failure.details(missing.iter().map(line));
-        // This reason contains its remedy.
-        if missing.iter().all(|missing| missing.reason == UNSHARED_REASON) {
-            return Err(failure);
-        }
         Err(failure.hint("if a broker group is down, `raftmq cluster status` shows the remedy"))
     }
 

@@ -124,7 +124,10 @@ enum Command {
     /// Show cluster status, and add, remove, replace or drain nodes.
     #[command(after_help = commands::cluster::AFTER_HELP)]
     Cluster(AdminCommand<commands::cluster::ClusterCommand>),
-    /// Show the settings of running brokers, and change some of them until the next restart.
+    /// Move the ownership of the cluster's definitions, and admit broker groups that have data.
+    #[command(after_help = commands::catalog::AFTER_HELP)]
+    Catalog(AdminCommand<commands::catalog::CatalogCommand>),
+    /// Show the settings of running brokers, and change some of them at run time.
     #[command(after_help = commands::config::AFTER_HELP)]
     Config(AdminCommand<commands::config::ConfigCommand>),
     Backup(Box<commands::backup::BackupArgs>),
@@ -211,6 +214,7 @@ async fn dispatch(command: Command) -> Result<(), Failure> {
         Command::Profile(args) => commands::profile::run(args),
         Command::InitSecurity(args) => commands::init_security::run(args),
         Command::Cluster(args) => Box::pin(commands::cluster::run(args)).await,
+        Command::Catalog(args) => Box::pin(commands::catalog::run(args)).await,
         Command::Config(args) => Box::pin(commands::config::run(args)).await,
         Command::Backup(args) => Box::pin(commands::backup::run(*args)).await,
         Command::Doctor(args) => Box::pin(commands::doctor::run(args)).await,

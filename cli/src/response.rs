@@ -37,8 +37,12 @@ impl ResponseJson {
         let unknown = || serde_json::Error::custom(format!("unknown type {}", self.type_name));
         let descriptor =
             json::descriptors().get_message_by_name(&self.type_name).ok_or_else(unknown)?;
-        let text =
-            json::from_response(descriptor, self.encoded.clone(), &exit::recorded_missing())?;
+        let text = json::from_response(
+            descriptor,
+            self.encoded.clone(),
+            &exit::recorded_missing(),
+            &exit::recorded_name_servers(),
+        )?;
         let mut object: Value = serde_json::from_slice(&text)?;
         for (name, value) in &self.added {
             object[*name] = value.clone();

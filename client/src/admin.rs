@@ -11,7 +11,10 @@ use parking_lot::Mutex;
 use raftmq_proto::raftmq::ListBrokerGroupsRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{DiscoveredNode, MissingBrokerGroup, PortKind};
-use raftmq_proto::route::{BROKER_GROUP_HEADER, is_unknown_broker_group, missing_broker_groups};
+use raftmq_proto::route::{
+    BROKER_GROUP_HEADER, is_unknown_broker_group, missing_broker_groups, missing_name_servers,
+    unavailable_owner,
+};
 use raftmq_proto::rpc::{self, AnyMessage, AnyRpc, AnyValue, Rpc};
 use raftmq_proto::signature::Credentials;
 use raftmq_transport::is_loopback;
@@ -63,7 +66,16 @@ pub struct Admin {
     /// the group of the responding node.
     broker_group: Option<String>,
     /// See [`Self::on_missing`].
-    on_missing: fn(MissingBrokerGroup),
+    on_missing: fn(Missing),
+}
+
+/// A part of the cluster that a successful response does not cover.
+#[derive(Debug)]
+pub enum Missing {
+    /// A broker group that did not respond, or has not applied a change yet.
+    BrokerGroup(MissingBrokerGroup),
+    /// The `host:port` of a name server whose routes do not reflect a change yet.
+    NameServer(String),
 }
 
 /// The error of a failed admin request.
@@ -151,9 +163,7 @@ impl Admin {
             timeout: TIMEOUT,
             credentials: super::credentials(),
             broker_group: None,
-            on_missing: |MissingBrokerGroup { name, reason }| {
-                warn!(broker_group = name, reason, "a request did not cover a broker group")
-            },
+            on_missing: |missing| warn!(?missing, "a request did not cover the whole cluster"),
         }
     }
 
@@ -362,9 +372,9 @@ impl Admin {
         self.broker_group.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// Sets the function that is called with each broker group that the headers of a successful
+    /// Sets the function that is called with each server that the headers of a successful
     /// response report as missing. By default, a warning is logged.
-    pub fn on_missing(self, on_missing: fn(MissingBrokerGroup)) -> Self {
+    pub fn on_missing(self, on_missing: fn(Missing)) -> Self {
         Self { on_missing, ..self }
     }
 
@@ -476,8 +486,15 @@ impl Admin {
             };
             let status = match result {
                 Ok(response) => {
-                    let missing = missing_broker_groups(response.metadata());
-                    missing.into_iter().for_each(self.on_missing);
+                    let headers = response.metadata();
+                    missing_broker_groups(headers)
+                        .into_iter()
+                        .map(Missing::BrokerGroup)
+                        .for_each(self.on_missing);
+                    missing_name_servers(headers)
+                        .into_iter()
+                        .map(Missing::NameServer)
+                        .for_each(self.on_missing);
                     return Ok(response.into_inner());
                 }
                 Err(status) => status,
@@ -490,6 +507,17 @@ impl Admin {
             match status.code() {
                 // The node has no leader to forward to, but another node may have one.
                 Code::Unavailable => {
+                    // Every node outside the catalog owner would wait for it in vain.
+                    if let Some(owner) = unavailable_owner(&status) {
+                        targets.retain(|(_, node)| {
+                            node.as_ref().is_some_and(|node| {
+                                node.broker_group == owner
+                                    && node.has_leader
+                                    && !node.is_unavailable
+                            })
+                        });
+                        targets.truncate(1);
+                    }
                     has_responded = true;
                     causes.push((address, message));
                 }

@@ -106,7 +106,7 @@ mod route;
 mod security;
 mod session;
 
-pub use admin::{Admin, AdminError};
+pub use admin::{Admin, AdminError, Missing};
 pub use consumer::{Consumer, ConsumerOptions, ReceiveOptions, Received};
 pub use error::{Outcome, RpcError};
 pub use message::{Delivery, OutgoingMessage};

@@ -35,6 +35,7 @@ broker:
   #   RAFTMQ_RETENTION: 24h
   #   RUST_LOG: debug
   #   HTTPS_PROXY: {secretKeyRef: {name: proxy, key: url}}
+  # The catalog can override cluster-wide settings, such as the retention (docs/guides/catalog.md).
   env: {}
   # Additional volumes of the pods and their mounts, in Kubernetes syntax.
   extraVolumes: []

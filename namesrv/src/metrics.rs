@@ -51,7 +51,9 @@ pub(crate) fn registration(result: &Result<Accepted, RegisterError>) {
         Err(RegisterError::NameTaken { .. } | RegisterError::DuplicateGroup { .. }) => {
             "rejected_name_taken"
         }
-        Err(RegisterError::OtherCluster { .. }) => "rejected_other_cluster",
+        Err(RegisterError::OtherCluster { .. } | RegisterError::NotMember) => {
+            "rejected_other_cluster"
+        }
         Err(RegisterError::NeedsTopics) => "needs_topics",
         Err(RegisterError::TooMany(_) | RegisterError::Malformed(_)) => "rejected_invalid",
     };

@@ -16,8 +16,10 @@
 //! - A rejected registration evicts no group.
 //! - The numbers of groups, members and topics are bounded. At the limit, the group that registered
 //!   last is evicted or rejected.
-//! - All groups with the same cluster name have the same cluster id, or none yet.
+//! - All groups with the same cluster name have the same cluster id.
+//! - The newest registered catalog decides which groups are members, and which topic a name means.
 
+mod clusters;
 mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -27,14 +29,13 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 use raftmq_proto::limits::TERM_STEP_MAX;
-use raftmq_proto::raftmq::{
-    BrokerGroup, DefinitionsVersion, GroupRoute, ListClusterRequest, ListedRoute, RouteMember,
-    RouteTopic,
-};
+use raftmq_proto::raftmq::{BrokerGroup, GroupRoute, ListClusterRequest, ListedRoute, RouteTopic};
 use raftmq_proto::remoting::route::Placement;
 use raftmq_proto::route::Shape;
 use raftmq_proto::v2::{Assignment, MessageQueue, Permission, Resource};
 use raftmq_proto::{names, route};
+
+pub use self::clusters::FoundingError;
 
 /// The minimum route TTL. With less, a single late heartbeat would expire a healthy group.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
@@ -52,9 +53,6 @@ pub const TOPICS_MAX: usize = 200_000;
 pub const TOPICS_GUARANTEED: usize = 200;
 /// The maximum encoded size of a route or assignment. Some official clients accept only 4 MiB.
 const RESPONSE_BYTES_MAX: usize = 3 << 20;
-/// The maximum number of groups returned to a leader as sources from which to sync topics, consumer
-/// groups and users. The leader needs only one that responds.
-const SYNC_SOURCES_MAX: usize = 16;
 /// The maximum number of queues per topic in one group. Each queue is an entry in every route
 /// response.
 pub const QUEUES_MAX: u32 = 1_024;
@@ -77,8 +75,8 @@ pub struct RouteTable {
     groups: BTreeMap<String, RouteEntry>,
     /// The owner of each group name. It outlives the route, so a leaderless group keeps its name.
     owners: HashMap<String, Owner>,
-    /// The first proposed cluster id, by cluster name. Used only while the cluster has no id.
-    proposed_ids: HashMap<String, u64>,
+    /// The group that may found each cluster, by cluster name, and the end of its lease.
+    founding_leases: HashMap<String, (u64, Instant)>,
     /// The end of [`STARTUP_GRACE_PERIOD`], set by the first registration.
     grace_period_end: Option<Instant>,
     nodes: nodes::Nodes,
@@ -98,25 +96,26 @@ impl RouteEntry {
     }
 }
 
-/// The topics of a group. They are immutable, so they can be listed without holding the table lock.
-#[derive(Debug, Default)]
+/// The topics of a group by name, including incomplete deletions. They are copied on write, so they
+/// can be listed without holding the table lock.
+#[derive(Clone, Debug, Default)]
 struct Topics {
-    all: Vec<RouteTopic>,
-    /// The index into `all`, by topic name.
-    by_name: HashMap<String, usize>,
+    all: BTreeMap<String, RouteTopic>,
 }
 
 impl From<Vec<RouteTopic>> for Topics {
     fn from(all: Vec<RouteTopic>) -> Self {
-        let positions = all.iter().enumerate();
-        let by_name = positions.map(|(position, topic)| (topic.name.clone(), position)).collect();
-        Self { all, by_name }
+        Self { all: all.into_iter().map(|topic| (topic.name.clone(), topic)).collect() }
     }
 }
 
 impl Topics {
     fn get(&self, name: &str) -> Option<&RouteTopic> {
-        self.by_name.get(name).map(|position| &self.all[*position])
+        self.all.get(name).filter(|topic| !topic.is_deleted)
+    }
+
+    fn existing(&self) -> impl Iterator<Item = &RouteTopic> {
+        self.all.values().filter(|topic| !topic.is_deleted)
     }
 
     /// Returns whether the topic exists and is ordered (FIFO or compacted). An ordered topic exists
@@ -141,14 +140,14 @@ pub struct RouteSnapshot {
 impl RouteSnapshot {
     /// Returns the cluster name and the topic name of each topic.
     pub fn topics(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.topics.all.iter().map(|topic| (self.route.cluster.as_str(), topic.name.as_str()))
+        self.topics.existing().map(|topic| (self.route.cluster.as_str(), topic.name.as_str()))
     }
 }
 
 impl From<RouteSnapshot> for ListedRoute {
     fn from(snapshot: RouteSnapshot) -> Self {
         let RouteSnapshot { route, topics, expires_in_ms, name_conflict } = snapshot;
-        let route = Some(GroupRoute { topics: topics.all.clone(), ..route });
+        let route = Some(GroupRoute { topics: topics.existing().cloned().collect(), ..route });
         Self { route, expires_in_ms, name_conflict }
     }
 }
@@ -179,8 +178,9 @@ impl From<GroupRoute> for Registration {
 struct Owner {
     group_id: u64,
     cluster: String,
-    /// The cluster id, or 0 if the group has not joined its cluster yet.
     cluster_id: u64,
+    /// Whether the group's catalog has no data.
+    is_catalog_empty: bool,
     /// A human-readable description of the group's last leader.
     leader: String,
     /// The client addresses of the group's members.
@@ -194,6 +194,13 @@ struct Owner {
     expired: Option<RouteEntry>,
     /// The leader of the last conflicting group that was rejected, and the time of the rejection.
     last_conflict: Option<(String, Instant)>,
+}
+
+impl Owner {
+    /// Returns whether a member of `route` has the address of one of this group's members.
+    fn shares_address(&self, route: &GroupRoute) -> bool {
+        route.members.iter().any(|member| self.addresses.contains(&member.client_address))
+    }
 }
 
 /// The effect of an accepted registration.
@@ -258,8 +265,8 @@ pub enum RegisterError {
     #[error(
         "the data of this broker group belongs to another cluster: its cluster id is \
          {cluster_id:016x}, but cluster {cluster} has id {registered:016x} on this name \
-         server; correct `name_servers` or `cluster`, or start the broker group with empty \
-         data directories to join this cluster; if the other cluster no longer \
+         server; correct `name_servers` or `cluster`, or add the broker group to this cluster \
+         with `raftmq catalog admit`; if the other cluster no longer \
          exists, restart the name servers"
     )]
     OtherCluster {
@@ -281,7 +288,12 @@ pub enum RegisterError {
         /// The leader of the registered group.
         leader: String,
     },
-    /// The route omits its topics, and the table has none for this term and revision.
+    /// A newer catalog does not list the group.
+    #[error(
+        "the cluster has forgotten or replaced this broker group; add it with `raftmq catalog admit`"
+    )]
+    NotMember,
+    /// The route has only changes, and the table lacks the topics to which they apply.
     #[error("the topics of this revision are not registered")]
     NeedsTopics,
     /// A limit is exceeded. The message contains the value and the limit.
@@ -319,7 +331,7 @@ impl RouteTable {
     /// Registers a leader's route until `now + ttl`, with `ttl` clamped to
     /// [`TTL_MIN`]..=[`TTL_MAX`].
     ///
-    /// The cost of a heartbeat without topics does not depend on the number of topics.
+    /// The cost of a heartbeat depends only on the number of topics that it contains.
     ///
     /// # Errors
     /// Returns a [`RegisterError`] if the route is stale, conflicts with another group, is
@@ -347,7 +359,8 @@ impl RouteTable {
         let route = &registration.route;
         let expires = now + ttl.clamp(TTL_MIN, TTL_MAX);
         let mut accepted = Accepted::Changed;
-        let mut has_topics = !route.without_topics;
+        let mut has_topics = route.base_revision.is_none();
+        self.check_membership(route, now)?;
         let displaced = self.check_cluster(route, now)?;
         let takes_name = displaced.contains(&route.broker_group);
         if !takes_name {
@@ -361,7 +374,8 @@ impl RouteTable {
             let existing = &existing.route;
             check_supersedes(route, existing)?;
             let same_topics = (existing.term, existing.revision) == (route.term, route.revision);
-            has_topics |= same_topics;
+            has_topics |=
+                existing.term == route.term && route.base_revision <= Some(existing.revision);
             if (existing.term, &existing.members) == (route.term, &route.members) {
                 accepted = if same_topics { Accepted::Renewed } else { Accepted::NewTopics };
             }
@@ -372,8 +386,8 @@ impl RouteTable {
             return Err(RegisterError::NeedsTopics);
         }
         let mut evicted = displaced.clone();
-        if !route.without_topics {
-            self.select_evictions(route, registration.topics.all.len(), now, &mut evicted)?;
+        if route.base_revision.is_none() || !registration.topics.all.is_empty() {
+            self.select_evictions(route, self.topic_count_after(registration), now, &mut evicted)?;
         }
         // The registration is accepted.
         for name in &displaced {
@@ -382,18 +396,37 @@ impl RouteTable {
         for name in &evicted {
             self.groups.remove(name);
         }
+        self.remove_former_members(route);
         self.record_owner(route, now);
         let existing = self.groups.remove(&route.broker_group);
         let mut route = mem::take(&mut registration.route);
         let mut topics = mem::take(&mut registration.topics);
-        match existing {
-            Some(existing) if route.without_topics => topics = existing.topics,
-            Some(existing) => registration.topics = existing.topics,
-            None => (),
+        let removed = mem::take(&mut route.removed_topics);
+        match (existing, route.base_revision.take()) {
+            (Some(existing), Some(_)) => {
+                let changed = Arc::unwrap_or_clone(mem::replace(&mut topics, existing.topics));
+                for name in removed {
+                    Arc::make_mut(&mut topics).all.remove(&name);
+                }
+                for (name, topic) in changed.all {
+                    Arc::make_mut(&mut topics).all.insert(name, topic);
+                }
+            }
+            (Some(existing), None) => registration.topics = existing.topics,
+            (None, _) => (),
         }
-        route.without_topics = false;
         self.groups.insert(route.broker_group.clone(), RouteEntry { route, topics, expires });
         Ok(accepted)
+    }
+
+    /// Returns the number of topics that a group has if its registration is accepted.
+    fn topic_count_after(&self, registration: &Registration) -> usize {
+        let Registration { route, topics, .. } = registration;
+        let base = route.base_revision.and(self.groups.get(&route.broker_group));
+        let Some(RouteEntry { topics: base, .. }) = base else { return topics.all.len() };
+        let mentioned: BTreeSet<_> = topics.all.keys().chain(&route.removed_topics).collect();
+        let replaced = mentioned.into_iter().filter(|name| base.all.contains_key(*name)).count();
+        base.all.len() - replaced + topics.all.len()
     }
 
     /// Extends a leaderless group's ownership of its name, if the reporting member has the owner's
@@ -403,69 +436,6 @@ impl RouteTable {
         if let Some(owner) = owner.filter(|owner| owner.group_id == route.broker_group_id) {
             owner.last_seen = now;
         }
-    }
-
-    /// Returns the id that new groups of `cluster` adopt: the id of its registered groups, or else
-    /// the first proposed id, or else 0.
-    pub fn cluster_id(&self, cluster: &str, now: Instant) -> u64 {
-        let registered = self.joined_groups(cluster, now).next().map(|(_, owner)| owner.cluster_id);
-        registered.or_else(|| self.proposed_ids.get(cluster).copied()).unwrap_or(0)
-    }
-
-    /// Records the first id proposed for a cluster, so that groups that start concurrently agree on
-    /// the same id.
-    pub fn propose_cluster_id(&mut self, cluster: &str, cluster_id: u64) {
-        if self.proposed_ids.len() >= GROUPS_MAX {
-            self.proposed_ids.clear();
-        }
-        self.proposed_ids.entry(cluster.to_owned()).or_insert(cluster_id);
-    }
-
-    /// Returns the groups of `cluster` that have a cluster id and reported within
-    /// [`UNREACHABLE_GROUP_TTL`].
-    fn joined_groups(
-        &self,
-        cluster: &str,
-        now: Instant,
-    ) -> impl Iterator<Item = (&String, &Owner)> {
-        self.owners.iter().filter(move |(_, owner)| {
-            owner.cluster == cluster
-                && owner.cluster_id != 0
-                && now < owner.last_seen + UNREACHABLE_GROUP_TTL
-        })
-    }
-
-    /// Rejects a group whose cluster id differs from the id of the known groups. An expired group
-    /// with the same name is ignored, because the new group may be replacing it.
-    ///
-    /// Returns the groups of another cluster that the registration displaces if it is accepted.
-    fn check_cluster(
-        &self,
-        route: &GroupRoute,
-        now: Instant,
-    ) -> Result<BTreeSet<String>, RegisterError> {
-        let is_live = self.is_live(&route.broker_group, now);
-        let other = self
-            .joined_groups(&route.cluster, now)
-            .find(|(name, _)| is_live || **name != route.broker_group);
-        let cluster_id = route.cluster_id;
-        let registered = other.map_or(cluster_id, |(_, owner)| owner.cluster_id);
-        if cluster_id == 0 || cluster_id == registered {
-            return Ok(BTreeSet::new());
-        }
-        let in_grace_period = self.grace_period_end.is_some_and(|end| now < end);
-        if !(in_grace_period && route.was_accepted && cluster_id < registered) {
-            return Err(RegisterError::OtherCluster {
-                cluster: route.cluster.clone(),
-                cluster_id,
-                registered,
-            });
-        }
-        // The sender reports that it was accepted before this name server restarted, and its
-        // cluster is older than the one that registered first. It displaces the younger cluster.
-        let younger = self.joined_groups(&route.cluster, now);
-        let younger = younger.filter(|(_, owner)| owner.cluster_id == registered);
-        Ok(younger.map(|(name, _)| name.clone()).collect())
     }
 
     /// Rejects a group whose name is owned by another group, or that is a copy of a live group.
@@ -479,11 +449,9 @@ impl RouteTable {
             let leader = "a node that has not registered since this name server started".to_owned();
             return Err(RegisterError::NameTaken { group: route.broker_group.clone(), leader });
         };
-        let is_owner_address =
-            |member: &RouteMember| owner.addresses.contains(&member.client_address);
         let is_same = owner.group_id == route.broker_group_id;
         let is_older = route.broker_group_id < owner.group_id;
-        let shares_address = route.members.iter().any(is_owner_address);
+        let shares_address = owner.shares_address(route);
         let has_moved = is_same && is_live && !shares_address;
         // A group that was recreated or restored at an address of the old one need not wait for
         // `NAME_TTL`.
@@ -511,7 +479,8 @@ impl RouteTable {
         let owner = Owner {
             group_id: route.broker_group_id,
             cluster: route.cluster.clone(),
-            cluster_id: route.cluster_id,
+            cluster_id: route.catalog().cluster_id,
+            is_catalog_empty: route.is_catalog_empty,
             leader: describe_leader(route),
             addresses: route.members.iter().map(|member| member.client_address.clone()).collect(),
             last_seen: now,
@@ -601,12 +570,14 @@ impl RouteTable {
     /// thus in only one group, they include the unreachable groups of the same cluster.
     fn existing_placements(&self, topic: &str, now: Instant) -> Vec<Placement<'_>> {
         let mut placements: Vec<_> =
-            self.live(now).filter_map(|entry| entry.placement(topic)).collect();
+            self.groups_with_topic(topic, now).filter_map(|entry| entry.placement(topic)).collect();
         let Some(first) = self.groups_with_topic(topic, now).next() else { return placements };
         let unreachable = self.unreachable_owners(now);
         let unreachable = unreachable.filter_map(|(name, owner)| self.last_entry(name, owner));
         let shared = unreachable.filter(|entry| {
             entry.route.cluster == first.route.cluster
+                && entry.topics.get(topic).map(|own| own.id)
+                    == first.topics.get(topic).map(|current| current.id)
                 && !entry.topics.has_ordered(topic)
                 && !first.topics.has_ordered(topic)
         });
@@ -618,7 +589,9 @@ impl RouteTable {
 
     /// Returns the placement of `topic` if it is a FIFO or compacted topic of a live group.
     pub fn ordered_placement(&self, topic: &str, now: Instant) -> Option<Placement<'_>> {
-        self.live(now).find(|entry| entry.topics.has_ordered(topic))?.placement(topic)
+        self.groups_with_topic(topic, now)
+            .find(|entry| entry.topics.has_ordered(topic))?
+            .placement(topic)
     }
 
     /// Returns whether a live group has `topic`.
@@ -655,43 +628,15 @@ impl RouteTable {
         self.live(now).map(|entry| addresses(&entry.route)).collect()
     }
 
-    /// Returns the groups of a cluster that match the request, so that groups can discover each
-    /// other.
-    ///
-    /// If the only group with the requested ordered topic is unreachable, it is listed without a
-    /// leader, so that the topic is not created elsewhere.
+    /// Returns the live groups of a cluster, so that groups can discover each other.
     pub fn cluster(&self, request: &ListClusterRequest, now: Instant) -> Vec<BrokerGroup> {
-        let is_match = |entry: &&RouteEntry| {
-            entry.route.cluster == request.cluster
-                && (request.ordered_topic.is_empty()
-                    || entry.topics.has_ordered(&request.ordered_topic))
-                && request
-                    .differing_from
-                    .is_none_or(|own| may_have_newer_metadata(entry.route.definitions, own))
-        };
-        let count = if request.differing_from.is_some() { SYNC_SOURCES_MAX } else { GROUPS_MAX };
-        let groups = self.live(now).filter(is_match).take(count).map(|entry| BrokerGroup {
-            name: entry.route.broker_group.clone(),
-            broker_group_id: entry.route.broker_group_id,
-            leader_peer_address: entry.route.leader_peer_address.clone(),
-            definitions: entry.route.definitions,
-            is_draining: entry.route.is_draining,
-            cluster_id: entry.route.cluster_id,
-            leader_id: entry.route.leader_id,
-            topic_count: entry.topics.all.len() as u64,
-        });
-        let mut groups = groups.collect::<Vec<_>>();
-        if groups.is_empty() {
-            let unreachable = self.leaderless(&request.ordered_topic, now);
-            let unreachable = unreachable.filter(|(_, owner)| owner.cluster == request.cluster);
-            groups.extend(unreachable.map(|(name, owner)| BrokerGroup {
-                name: name.clone(),
-                broker_group_id: owner.group_id,
-                cluster_id: owner.cluster_id,
-                ..BrokerGroup::default()
-            }));
-        }
+        let groups = self.live(now).filter(|entry| entry.route.cluster == request.cluster);
         groups
+            .map(|entry| BrokerGroup {
+                topic_count: entry.topics.all.len() as u64,
+                ..entry.route.summary()
+            })
+            .collect()
     }
 
     /// Returns a snapshot of every route that is live at `now`, sorted by group.
@@ -776,9 +721,24 @@ impl RouteTable {
         self.groups.values().filter(move |entry| entry.expires > now)
     }
 
-    /// Returns the live groups that have `topic`.
+    /// Returns the live groups that have `topic`. Omits a group that has missed the topic's deletion.
     fn groups_with_topic(&self, topic: &str, now: Instant) -> impl Iterator<Item = &RouteEntry> {
-        self.live(now).filter(move |entry| entry.topics.get(topic).is_some())
+        // The newest catalog version that mentions the topic, and its entry, by cluster id.
+        let mut newest = BTreeMap::new();
+        for entry in self.live(now) {
+            let Some(listed) = entry.topics.all.get(topic) else { continue };
+            let version = entry.route.catalog();
+            let current = newest.entry(version.cluster_id).or_insert((version, listed));
+            if current.0 < version {
+                *current = (version, listed);
+            }
+        }
+        self.live(now).filter(move |entry| {
+            entry.topics.get(topic).is_some_and(|own| {
+                let (_, current) = newest[&entry.route.catalog().cluster_id];
+                current.id == own.id && !current.is_deleted
+            })
+        })
     }
 
     /// Returns the number of response bytes available to each group that has `topic`.
@@ -794,8 +754,9 @@ impl RouteTable {
         now: Instant,
         to_items: impl Fn(&'a GroupRoute, &RouteTopic) -> Vec<T>,
     ) -> Result<Vec<T>, NoRoute> {
-        let groups =
-            self.live(now).filter_map(|entry| Some((&entry.route, entry.topics.get(topic)?)));
+        let groups = self
+            .groups_with_topic(topic, now)
+            .filter_map(|entry| Some((&entry.route, entry.topics.get(topic)?)));
         let found: Vec<T> = groups.flat_map(|(group, topic)| to_items(group, topic)).collect();
         if !found.is_empty() {
             return Ok(found);
@@ -817,7 +778,8 @@ impl RouteTable {
 
     /// Returns the reason why no live group has `topic`.
     fn no_route(&self, topic: &str, now: Instant) -> NoRoute {
-        if self.leaderless(topic, now).next().is_some() {
+        let is_deleted = self.live(now).any(|entry| entry.topics.all.contains_key(topic));
+        if !is_deleted && self.leaderless(topic, now).next().is_some() {
             NoRoute::Leaderless
         } else if self.live(now).next().is_some() {
             NoRoute::UnknownTopic
@@ -870,12 +832,6 @@ impl RouteTable {
             };
         }
     }
-}
-
-/// Returns whether a group at version `other` may have metadata that a group at version `own`
-/// lacks.
-fn may_have_newer_metadata(other: Option<DefinitionsVersion>, own: DefinitionsVersion) -> bool {
-    other.is_some_and(|other| other.hash != own.hash && other.newest_ms >= own.newest_ms)
 }
 
 /// Returns as many leading items as fit in `budget` bytes, and always at least one.

@@ -5,6 +5,8 @@ use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::route::Shape;
 use raftmq_proto::v2::MessageType;
 
+use raftmq_proto::raftmq::{CatalogVersion, FoundingLeaseRequest};
+
 use super::*;
 
 const TTL: Duration = Duration::from_secs(10);
@@ -33,7 +35,11 @@ fn group(name: &str, term: u64, leader_id: u64, revision: u64) -> GroupRoute {
 
 /// Returns the heartbeat without topics that the leader of group `a` sends every 2 s.
 fn heartbeat(term: u64, leader_id: u64, revision: u64) -> GroupRoute {
-    GroupRoute { topics: vec![], without_topics: true, ..group("a", term, leader_id, revision) }
+    GroupRoute {
+        topics: vec![],
+        base_revision: Some(revision),
+        ..group("a", term, leader_id, revision)
+    }
 }
 
 fn topic(name: &str) -> RouteTopic {
@@ -255,21 +261,8 @@ fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
     assert_eq!(query(&table), Err(NoRoute::Leaderless));
     assert_eq!(table.expire(later), ["a"]);
     assert_eq!(query(&table), Err(NoRoute::Leaderless));
-    // An admin request creates a topic without a route query. The cluster listing must therefore
-    // also name the leaderless group `a`, so that group `b` does not create a second `orders`.
-    let owners = |table: &RouteTable, cluster: &str| {
-        let cluster = cluster.to_owned();
-        let ordered_topic = "orders".to_owned();
-        let request =
-            ListClusterRequest { cluster, ordered_topic, ..ListClusterRequest::default() };
-        let groups = table.cluster(&request, later).into_iter();
-        groups.map(|group| (group.name, group.leader_peer_address)).collect::<Vec<_>>()
-    };
-    assert_eq!(owners(&table, "DefaultCluster"), [("a".to_owned(), String::new())]);
-    assert!(owners(&table, "other").is_empty());
     table.register(first, TTL, later).unwrap();
     assert!(query(&table).is_ok());
-    assert_eq!(owners(&table, "DefaultCluster").len(), 1);
 }
 
 #[test]
@@ -290,26 +283,68 @@ fn draining_group_is_read_only_if_another_group_has_the_topic() {
     assert_eq!(table.assignments(&demo(), Shape::OneAddress, now).unwrap().len(), 6);
 }
 
+/// Returns the route of group `id` whose catalog has `revision` and lists the groups 1 and 2.
+fn member(id: u64, revision: u64, demo: RouteTopic) -> GroupRoute {
+    GroupRoute {
+        broker_group_id: id,
+        catalog: Some(CatalogVersion { cluster_id: 7, revision, ..Default::default() }),
+        catalog_members: vec![1, 2],
+        topics: vec![demo],
+        ..group(&format!("g{id}"), 1, 1, revision)
+    }
+}
+
 #[test]
-fn cluster_listing_returns_groups_with_newer_metadata() {
+fn lagging_group_gets_no_route_for_a_deleted_or_replaced_topic() {
     let mut table = RouteTable::default();
     let now = Instant::now();
-    for (name, hash, newest_ms) in [("a", 1, 5), ("b", 2, 4), ("c", 3, 9)] {
-        let definitions = Some(DefinitionsVersion { hash, newest_ms });
-        let route = GroupRoute { definitions, ..group(name, 1, 1, 1) };
+    let old = RouteTopic { id: 5, ..topic("demo") };
+    let mut routed_after = |route| {
         table.register(route, TTL, now).unwrap();
-    }
-    table.register(group("earlier-version", 1, 1, 1), TTL, now).unwrap();
-    let names = |cluster: &str, differing_from| {
-        let cluster = cluster.to_owned();
-        let request =
-            ListClusterRequest { cluster, differing_from, ..ListClusterRequest::default() };
-        table.cluster(&request, now).into_iter().map(|group| group.name).collect::<Vec<_>>()
+        let placements = table.placements("demo", now).unwrap_or_default();
+        placements.iter().map(|placement| placement.route.broker_group_id).collect::<Vec<_>>()
     };
-    let own = DefinitionsVersion { hash: 1, newest_ms: 5 };
-    assert_eq!(names("DefaultCluster", Some(own)), ["c"]);
-    assert_eq!(names("DefaultCluster", None).len(), 4);
-    assert!(names("other", None).is_empty());
+    assert_eq!(routed_after(member(1, 1, old.clone())), [1]);
+    assert_eq!(routed_after(member(2, 2, old.clone())), [1, 2]);
+    assert!(routed_after(member(2, 3, RouteTopic { is_deleted: true, ..old })).is_empty());
+    assert_eq!(routed_after(member(2, 4, RouteTopic { id: 6, ..topic("demo") })), [2]);
+}
+
+#[test]
+fn group_that_a_newer_catalog_does_not_list_loses_its_routes() {
+    let mut table = RouteTable::default();
+    let now = Instant::now();
+    let forgotten = member(3, 1, topic("demo"));
+    table.register(forgotten.clone(), TTL, now).unwrap();
+    table.register(member(1, 2, topic("demo")), TTL, now).unwrap();
+    assert_eq!(table.list(now).len(), 1);
+    assert_eq!(table.register(forgotten, TTL, now), Err(RegisterError::NotMember));
+}
+
+#[test]
+fn changes_apply_only_to_the_topics_that_they_are_based_on() {
+    let mut table = RouteTable::default();
+    let now = Instant::now();
+    table.register(group("a", 1, 1, 5), TTL, now).unwrap();
+    let changes = |base| GroupRoute {
+        base_revision: Some(base),
+        topics: vec![topic("new")],
+        removed_topics: vec!["demo".to_owned()],
+        ..group("a", 1, 1, 9)
+    };
+    assert_eq!(table.register(changes(6), TTL, now), Err(RegisterError::NeedsTopics));
+    assert_eq!(table.register(changes(5), TTL, now), Ok(Accepted::NewTopics));
+    assert!(table.has_topic("new", now) && !table.has_topic("demo", now));
+}
+
+#[test]
+fn empty_cluster_gives_way_to_one_with_data() {
+    let mut table = RouteTable::default();
+    let now = Instant::now();
+    let empty = GroupRoute { is_catalog_empty: true, ..group_in_cluster("new", 5) };
+    table.register(empty.clone(), TTL, now).unwrap();
+    table.register(group_in_cluster("a", 7), TTL, now).unwrap();
+    assert!(matches!(table.register(empty, TTL, now), Err(RegisterError::OtherCluster { .. })));
 }
 
 /// Returns a group that is also named `a` but runs at other addresses. Its group id is higher,
@@ -419,7 +454,10 @@ fn older_group_wins_name_after_restart_in_any_order() {
 }
 
 fn group_in_cluster(name: &str, cluster_id: u64) -> GroupRoute {
-    GroupRoute { cluster_id, ..group(name, 1, 1, 1) }
+    GroupRoute {
+        catalog: Some(CatalogVersion { cluster_id, ..Default::default() }),
+        ..group(name, 1, 1, 1)
+    }
 }
 
 #[test]
@@ -433,22 +471,25 @@ fn a_group_with_the_data_of_another_cluster_gets_no_routes() {
         assert!(error.to_string().contains("belongs to another cluster"), "{error}");
         assert_eq!(table.cluster_id("DefaultCluster", at), 7);
     }
-    table.register(group_in_cluster("fresh", 0), TTL, now).unwrap();
     let elsewhere = GroupRoute { cluster: "other".to_owned(), ..group_in_cluster("b", 5) };
     table.register(elsewhere, TTL, now).unwrap();
 }
 
 #[test]
-fn groups_that_start_together_get_the_first_proposed_cluster_id() {
+fn one_group_at_a_time_may_found_a_cluster_that_does_not_exist() {
     let mut table = RouteTable::default();
     let now = Instant::now();
-    assert_eq!(table.cluster_id("DefaultCluster", now), 0);
-    for proposed in [9, 8] {
-        table.propose_cluster_id("DefaultCluster", proposed);
-        assert_eq!(table.cluster_id("DefaultCluster", now), 9);
-    }
-    table.register(group_in_cluster("a", 7), TTL, now).unwrap();
-    assert_eq!(table.cluster_id("DefaultCluster", now), 7, "a registered id overrides a proposal");
+    let request = |id: u64| FoundingLeaseRequest {
+        cluster: "DefaultCluster".to_owned(),
+        broker_group: format!("g{id}"),
+        broker_group_id: id,
+    };
+    assert_eq!(table.acquire_founding_lease(&request(1), now), Ok(()));
+    assert_eq!(table.acquire_founding_lease(&request(2), now), Err(FoundingError::Leased));
+    assert_eq!(table.acquire_founding_lease(&request(2), now + TTL), Ok(()));
+    table.register(group_in_cluster("g2", 7), TTL, now + TTL).unwrap();
+    let while_down = table.acquire_founding_lease(&request(1), now + 10 * TTL);
+    assert_eq!(while_down, Err(FoundingError::Exists("g2".to_owned())));
 }
 
 #[test]

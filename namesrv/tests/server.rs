@@ -79,7 +79,7 @@ async fn missing_topics_of_both_protocols_are_listed_until_they_exist() {
 #[tokio::test]
 async fn restarted_name_server_requests_topics_once() {
     let all = RegisterRequest { route: Some(route()), ttl_ms: 60_000 };
-    let without = GroupRoute { topics: vec![], without_topics: true, ..route() };
+    let without = GroupRoute { topics: vec![], base_revision: Some(route().revision), ..route() };
     let heartbeat = RegisterRequest { route: Some(without), ttl_ms: 60_000 };
     for _start in 0..2 {
         let (server, channel) = start().await;

@@ -36,6 +36,7 @@ pub fn from_response(
     descriptor: MessageDescriptor,
     response: Bytes,
     missing: &[MissingBrokerGroup],
+    missing_name_servers: &[String],
 ) -> Result<Vec<u8>, serde_json::Error> {
     let mut serializer = serde_json::Serializer::new(Vec::with_capacity(expected_bytes(&response)));
     let (rest, lists) = split_lists(&descriptor, response).map_err(serde_json::Error::custom)?;
@@ -44,6 +45,9 @@ pub fn from_response(
         let item =
             |group: &MissingBrokerGroup| json!({ "name": group.name, "reason": group.reason });
         fields["missing_broker_groups"] = missing.iter().map(item).collect();
+    }
+    if !missing_name_servers.is_empty() {
+        fields["missing_name_servers"] = missing_name_servers.into();
     }
     if fields.get("executed") == Some(&Value::Bool(false)) {
         fields["notice"] = PREVIEW_NOTICE.into();

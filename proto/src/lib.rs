@@ -17,6 +17,7 @@
 //! The crate opens no connections or files, spawns no tasks, and contains no consensus, storage or
 //! broker logic.
 
+mod catalog;
 pub mod checksum;
 mod client_key;
 pub mod codec;

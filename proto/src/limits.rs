@@ -144,7 +144,7 @@ const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("http_address", LABEL_BYTES_MAX, Code::BadRequest),
     ("broker_group", LABEL_BYTES_MAX, Code::BadRequest),
     ("leader_peer_address", LABEL_BYTES_MAX, Code::BadRequest),
-    ("ordered_topic", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
+    ("removed_topics", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     // Console requests.
     ("search", RESERVED_TOPIC_LEN_MAX, Code::BadRequest),
     // The longest cursor is a user name with a client ID.
@@ -167,6 +167,8 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     // The topics in a broker group's registration. The name server has a lower limit, so that
     // normally its own error is reported.
     ("route.topics", 250_000, Code::BadRequest),
+    ("removed_topics", 10_000, Code::BadRequest),
+    ("catalog_members", 1000, Code::BadRequest),
     ("route.members", 64, Code::BadRequest),
     ("subscriptions", 4096, Code::BadRequest),
     ("customized_backoff.next", 1024, Code::BadRequest),

@@ -22,6 +22,12 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     ("raftmq_build_info", "Always 1. The label has the version of the broker."),
     (
+        "raftmq_catalog_is_member",
+        "Whether the broker group of this leader is a member of a cluster.",
+    ),
+    ("raftmq_catalog_is_owner", "Whether the broker group of this leader owns the catalog."),
+    ("raftmq_catalog_revision", "The revision of the catalog that this leader has applied."),
+    (
         "raftmq_relocated_records_total",
         "Records that retention copied to the end of the log because they are still needed.",
     ),

@@ -47,14 +47,9 @@ pub const MISSING_HEADER: &str = "raftmq-missing";
 /// The reason that is reported for each broker group in [`MISSING_HEADER`].
 pub const PENDING_REASON: &str = "the change is stored, and it will apply it when it is reachable";
 
-/// The admin response header that lists the broker groups that the request does not cover, and that
-/// its change will never reach, because the broker groups do not authenticate each other.
-pub const UNSHARED_HEADER: &str = "raftmq-unshared";
-
-/// The reason that is reported for each broker group in [`UNSHARED_HEADER`].
-pub const UNSHARED_REASON: &str = "broker groups that do not authenticate each other share no \
-    users, and with require_auth no topics or consumer groups; repeat the request for each one with \
-    --broker-group (`broker_group` in the HTTP API), or set tls_ca without allow_plaintext=all";
+/// The admin response header that lists the addresses of the name servers that do not yet reflect
+/// the change that the request made.
+pub const MISSING_NAME_SERVERS_HEADER: &str = "raftmq-missing-name-servers";
 
 /// The trailer that distinguishes an unknown selected broker group from other `NOT_FOUND` errors.
 const UNKNOWN_BROKER_GROUP_TRAILER: &str = "raftmq-unknown-broker-group";
@@ -71,15 +66,38 @@ pub fn is_unknown_broker_group(status: &Status) -> bool {
     status.metadata().contains_key(UNKNOWN_BROKER_GROUP_TRAILER)
 }
 
+/// The trailer that names the catalog owner if a change has failed because it is unavailable.
+const UNAVAILABLE_OWNER_TRAILER: &str = "raftmq-unavailable-owner";
+
+/// Returns the status for a change that could not reach the catalog owner.
+pub fn owner_unavailable(owner: &str, message: String) -> Status {
+    let mut status = Status::unavailable(message);
+    if let Ok(owner) = owner.parse() {
+        status.metadata_mut().insert(UNAVAILABLE_OWNER_TRAILER, owner);
+    }
+    status
+}
+
+/// Returns the name of the owner if `status` was created by [`owner_unavailable`].
+pub fn unavailable_owner(status: &Status) -> Option<&str> {
+    status.metadata().get(UNAVAILABLE_OWNER_TRAILER)?.to_str().ok()
+}
+
 /// Returns the broker groups that the headers of an admin response report as missing.
 pub fn missing_broker_groups(headers: &MetadataMap) -> Vec<MissingBrokerGroup> {
-    let mut missing = Vec::new();
-    for (header, reason) in [(MISSING_HEADER, PENDING_REASON), (UNSHARED_HEADER, UNSHARED_REASON)] {
-        for name in crate::header(headers, header).split_terminator(',') {
-            missing.push(MissingBrokerGroup { name: name.to_owned(), reason: reason.to_owned() });
-        }
-    }
-    missing
+    let missing = |name: &str| MissingBrokerGroup {
+        name: name.to_owned(),
+        reason: PENDING_REASON.to_owned(),
+    };
+    crate::header(headers, MISSING_HEADER).split_terminator(',').map(missing).collect()
+}
+
+/// Returns the name servers that the headers of an admin response report as missing.
+pub fn missing_name_servers(headers: &MetadataMap) -> Vec<String> {
+    crate::header(headers, MISSING_NAME_SERVERS_HEADER)
+        .split_terminator(',')
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns whether a topic is ordered, that is, FIFO-only or compacted.

@@ -35,7 +35,15 @@ macro_rules! settings_accessors {
 settings_accessors!(
     TopicSettings,
     NO_TOPIC_SETTINGS,
-    [CreateTopicRequest, UpdateTopicRequest, Topic, CreateTopic, UpdateTopic, TopicRecord]
+    [
+        CreateTopicRequest,
+        UpdateTopicRequest,
+        Topic,
+        CreateTopic,
+        UpdateTopic,
+        TopicRecord,
+        TopicDefinition
+    ]
 );
 settings_accessors!(
     GroupSettings,

@@ -11,7 +11,7 @@ const RECOVERED_BIT: u64 = 1;
 
 /// Returns whether the broker group `group_id` was created from a backup or from surviving nodes,
 /// rather than from empty data directories.
-pub fn is_recovered_group(group_id: u64) -> bool {
+pub(crate) fn is_recovered_group(group_id: u64) -> bool {
     group_id & RECOVERED_BIT != 0
 }
 

@@ -78,7 +78,7 @@ mod types;
 pub use commit_log::FlushMode;
 pub use config::RaftConfig;
 pub use error::{MemberError, ProbeError};
-pub use group_id::is_recovered_group;
+
 pub use log_index::LogIndex;
 pub use network::{broken_connection, connect_for_forwarding, is_refused, status_text};
 pub use node::{

@@ -13,8 +13,8 @@ pub enum Problem {
     Registration(String),
     /// The clock of this node is ahead of the clocks of the voters.
     ClockAhead,
-    /// The leader cannot merge the definitions of other broker groups.
-    MetadataSync,
+    /// The broker group cannot join its cluster or follow the catalog.
+    Catalog,
     /// A write is blocked because the disk is full.
     DiskFull,
     /// The log of this node conflicts with the log of a peer.
@@ -23,14 +23,12 @@ pub enum Problem {
     InheritedSegments,
     /// The tail of the log may be lost, so this node starts no election.
     UnverifiedTail,
-    /// The broker group with this name has restarted without its data.
-    DataLoss(String),
+    /// The catalog owner has rejected other broker groups.
+    OtherBrokerGroups,
     /// The `members` setting names only this node, although the broker group has other voters.
     MembersSetting,
     /// This node cannot join or create a broker group.
     Membership,
-    /// The leader holds sends until it has synchronized metadata after an outage.
-    SendsHeld,
     /// The state of this node differs from its peers' state, or is being rebuilt.
     StateDiffers,
     /// Tiered storage fails or is not configured.
@@ -43,15 +41,14 @@ impl fmt::Display for Problem {
         match self {
             Self::Registration(address) => formatter.write_str(address),
             Self::ClockAhead => formatter.write_str("clock"),
-            Self::MetadataSync => formatter.write_str("definitions"),
+            Self::Catalog => formatter.write_str("catalog"),
             Self::DiskFull => formatter.write_str("disk"),
             Self::ConflictingHistory => formatter.write_str("history"),
             Self::InheritedSegments => formatter.write_str("inherited"),
             Self::UnverifiedTail => formatter.write_str("log"),
-            Self::DataLoss(broker_group) => write!(formatter, "lost data of {broker_group}"),
+            Self::OtherBrokerGroups => formatter.write_str("broker groups"),
             Self::MembersSetting => formatter.write_str("members"),
             Self::Membership => formatter.write_str("membership"),
-            Self::SendsHeld => formatter.write_str("return"),
             Self::StateDiffers => formatter.write_str("state"),
             Self::TieredStorage => formatter.write_str("tiered_storage_url"),
         }

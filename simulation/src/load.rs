@@ -88,6 +88,7 @@ impl Load {
                             compacted: Some(compacted),
                             ..Default::default()
                         }),
+                        ..Default::default()
                     };
                     broker.create_topic(topic).await?;
                 }

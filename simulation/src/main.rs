@@ -143,6 +143,15 @@ const SWARM_BUGS: &[&str] = &[
     "wrong-state-ignored",
 ];
 
+/// Injected bugs that the `catalog` plan, which runs several broker groups, must detect.
+const CATALOG_BUGS: &[&str] = &[
+    "name-reused-early",
+    "deletion-not-fetched",
+    "stale-change-accepted",
+    "copy-acts-as-member",
+    "founding-lease-ignored",
+];
+
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let suite = |bug: Option<String>, trace, stop_at_first| Suite {
@@ -335,12 +344,13 @@ fn selftest(
     suite: impl Fn(Option<String>, bool, bool) -> Suite,
 ) -> anyhow::Result<ExitCode> {
     let mut missed = 0;
-    for bug in
-        SWARM_BUGS.iter().chain(DETECTABLE_BUGS).filter(|bug| only.is_none_or(|only| only == **bug))
-    {
+    let plans =
+        [(CATALOG_BUGS, Some(catalog::PLAN)), (SWARM_BUGS, Some("swarm")), (DETECTABLE_BUGS, None)];
+    let bugs = plans.into_iter().flat_map(|(bugs, plan)| bugs.iter().map(move |bug| (*bug, plan)));
+    for (bug, plan) in bugs.filter(|(bug, _)| only.is_none_or(|only| only == *bug)) {
         let started = Instant::now();
-        let plan = SWARM_BUGS.contains(bug).then(|| "swarm".to_owned());
-        let suite = Suite { plan, ..suite(Some((*bug).to_owned()), false, true) };
+        let plan = plan.map(str::to_owned);
+        let suite = Suite { plan, ..suite(Some(bug.to_owned()), false, true) };
         let mut caught: Option<(u64, String)> = None;
         suite.run(1..=SELFTEST_SEEDS, |report| {
             if let Some(violation) = report.violation.clone()

@@ -105,9 +105,9 @@ impl Replica {
         self.node.raft.broker_group_id()
     }
 
-    /// Returns the ID of the cluster, or 0 if no name server has reported it.
+    /// Returns the ID of the cluster, which a restore preserves, or 0 if this node has not joined one.
     pub fn cluster_id(&self) -> u64 {
-        self.node.state.read().cluster_id
+        self.node.catalog().original_cluster_id
     }
 
     /// Returns whether this node's TLS settings allow requests to other broker groups.
@@ -133,7 +133,7 @@ impl Replica {
     /// Estimates the store time of the oldest message, as Unix time in milliseconds. Compacted
     /// topics and segments that await deletion may hold older messages.
     pub fn oldest_message_ms(&self) -> u64 {
-        let retention_ms = match self.node.config.retention.as_millis() as u64 {
+        let retention_ms = match self.node.settings().retention_ms() {
             0 => u64::MAX,
             retention_ms => retention_ms,
         };
@@ -183,9 +183,8 @@ impl Replica {
 
     /// Returns the name of the other broker group that stores `topic`, or `None` if this group has
     /// the topic or no group does. A FIFO or compacted topic exists in only one broker group.
-    pub async fn remote_owner(&self, topic: &str) -> Option<String> {
-        let is_local = self.node.state.read().topic(topic).is_some_and(Topic::is_local);
-        if is_local { None } else { self.node.ordered_topic_owner(topic).await }
+    pub fn remote_owner(&self, topic: &str) -> Option<String> {
+        self.node.state.read().catalog.remote_placement(topic).map(|member| member.name.clone())
     }
 
     /// Returns the definitions of all consumer groups.

@@ -103,6 +103,18 @@ function showNode(brokerGroup, member) {
   ]));
 }
 
+/** Shows the revision of a broker group's catalog, and whether it is the owner or lags behind. */
+function catalogBadges(name, cluster) {
+  const all = [cluster, ...cluster.other_broker_groups];
+  const own = all.find((it) => it.broker_group === name)?.catalog;
+  const [newest] = all.map((it) => it.catalog).filter((it) => it?.is_member).sort((a, b) => b.epoch - a.epoch || b.revision - a.revision);
+  if (own && !own.is_member) return [badge(t('Not a member'), 'warning')];
+  return [
+    newest?.owner === name && badge(t('Catalog owner'), 'accent'),
+    own && badge(t('Catalog revision {0}', number(own.revision)), own.revision < newest.revision && 'warning'),
+  ];
+}
+
 function brokerGroupCard(summary, { cluster, problems }) {
   const { name } = summary;
   // A broker group that did not respond has only the summary.
@@ -114,7 +126,8 @@ function brokerGroupCard(summary, { cluster, problems }) {
     { text: t('Remove'), icon: 'trash', danger: true, onclick: () => removeNode(name, member) },
   ]);
   return card({
-    title: [name, brokerGroupStatus(summary), members.length > 0 && h('span', { class: 'caption wide-only' }, nodesUp(members.filter((it) => it.is_up).length, members.length))],
+    title: [name, brokerGroupStatus(summary), members.length > 0 && h('span', { class: 'caption wide-only' }, nodesUp(members.filter((it) => it.is_up).length, members.length)),
+      ...catalogBadges(name, cluster)],
     actions: details && action(t('Add node'), () => addNode(name), { icon: 'plus', small: true, subject: name }),
     flush: true,
   }, table({

@@ -125,7 +125,7 @@ pub(super) async fn authenticate(
     let connection = parts.extensions.get::<ConnectionInfo>();
     let from = connection.map(|connection| connection.address.ip().to_canonical());
     let from = from.unwrap_or(AuthContext::default().from);
-    if !service.config().require_auth {
+    if !service.settings().require_auth() {
         let is_local = is_loopback(&service.config().http_listen) && !is_forwarded(headers);
         return if is_local || request.reads_metadata_only() {
             Ok(AuthContext { from, request, ..AuthContext::default() })
@@ -146,9 +146,15 @@ pub(super) async fn authenticate(
 /// Rejects a request whose `Host` header does not name this machine. It guards a loopback port
 /// without access control against DNS rebinding, in which a web page makes its own host name resolve
 /// to 127.0.0.1.
-pub(super) async fn require_local_host(request: Request, next: Next) -> Response {
+pub(super) async fn require_local_host(
+    service: axum::extract::State<Service>,
+    request: Request,
+    next: Next,
+) -> Response {
     let host = request.headers().get(header::HOST);
-    if host.is_some_and(|host| !host.to_str().is_ok_and(is_loopback)) {
+    if !service.settings().require_auth()
+        && host.is_some_and(|host| !host.to_str().is_ok_and(is_loopback))
+    {
         let text = "this port accepts only the host names localhost, 127.0.0.1 and [::1] while \
                     access control is disabled; use one of them, or set require_auth = true";
         return error_response(&Status::permission_denied(text));
@@ -209,7 +215,7 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
     let service = &console.service;
     // Without access control, only local requests may make changes. Test for that with
     // `create_user`, which is refused to all others.
-    let may_change = service.config().require_auth
+    let may_change = service.settings().require_auth()
         || authenticate(&console, &parts, "create_user").await.is_ok();
     // Only a name server returns the routes of all broker groups.
     let endpoint = match &service.config().name_servers[..] {

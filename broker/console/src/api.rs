@@ -19,9 +19,8 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor};
 use raftmq_admin::service::AdminGrpcServer;
 use raftmq_proto::json;
 use raftmq_proto::limits::BODY_BYTES_MAX;
-use raftmq_proto::raftmq::MissingBrokerGroup;
 use raftmq_proto::raftmq::console_server::ConsoleServer;
-use raftmq_proto::route::{BROKER_GROUP_HEADER, missing_broker_groups};
+use raftmq_proto::route::{BROKER_GROUP_HEADER, missing_broker_groups, missing_name_servers};
 use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, hold_until_sent};
 use serde_json::{Map, Value};
 use tonic::Status;
@@ -185,7 +184,7 @@ impl Route {
                 call(server, path, message).await?
             }
         };
-        let missing = missing_broker_groups(response.metadata());
+        let headers = response.metadata().clone();
         let output = self.method.output();
         let response = response.into_inner();
         let has_messages = MESSAGE_RESPONSES.contains(&output.name());
@@ -195,11 +194,11 @@ impl Route {
             return Err(Status::resource_exhausted(text));
         }
         if response.len() <= INLINE_BYTES_MAX {
-            return Ok((to_json(output, response, &missing)?, response_permit));
+            return Ok((to_json(output, response, &headers)?, response_permit));
         }
         response_permit.resize(json::expected_bytes(&response));
         let working_bytes = response.len();
-        let convert = move || to_json(output, response, &missing);
+        let convert = move || to_json(output, response, &headers);
         let json = service.encode_on_worker(&response_permit, working_bytes, convert).await;
         let json = json.map_err(|error| to_status(&error))??;
         Ok((json, response_permit))
@@ -338,10 +337,15 @@ fn set_field(
 fn to_json(
     output: MessageDescriptor,
     response: Bytes,
-    missing: &[MissingBrokerGroup],
+    headers: &tonic::metadata::MetadataMap,
 ) -> Result<Vec<u8>, Status> {
-    json::from_response(output, response, missing)
-        .map_err(|error| Status::internal(error.to_string()))
+    json::from_response(
+        output,
+        response,
+        &missing_broker_groups(headers),
+        &missing_name_servers(headers),
+    )
+    .map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Calls a gRPC service in process.
@@ -451,7 +455,7 @@ mod tests {
             }
             let message = DynamicMessage::deserialize(input.clone(), Value::Object(fields));
             let message = message.map_err(|error| error.to_string())?;
-            let json = to_json(input, message.encode_to_vec().into(), &[]).unwrap();
+            let json = to_json(input, message.encode_to_vec().into(), &Default::default()).unwrap();
             Ok::<Value, String>(serde_json::from_slice(&json).unwrap())
         };
         let query = "tag=a+b&keys=1&keys=2&properties.color=red&properties%5Ba.b%5D=%5B&delay_ms=5";
@@ -473,10 +477,9 @@ mod tests {
         let json = |names: &str| {
             let mut headers = tonic::metadata::MetadataMap::new();
             headers.insert(MISSING_HEADER, names.parse().unwrap());
-            let missing = &missing_broker_groups(&headers);
             let topic = wire::Topic { name: "orders".to_owned(), ..Default::default() };
             let output = method("Admin/CreateTopic").output();
-            let json = to_json(output, topic.encode_to_vec().into(), missing).unwrap();
+            let json = to_json(output, topic.encode_to_vec().into(), &headers).unwrap();
             serde_json::from_slice::<Value>(&json).unwrap()
         };
         let response = json("b,c");

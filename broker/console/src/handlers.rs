@@ -90,7 +90,7 @@ impl ConsoleHandler {
         let mut other = self.broker_group.clone().filter(is_other);
         let is_unknown = other.is_none() && service.topic_id(topic).is_err();
         if is_unknown && service.is_authorized(&self.access, Resources::topic(topic)) {
-            other = Replica::new(service).remote_owner(topic).await;
+            other = Replica::new(service).remote_owner(topic);
         }
         other.map_or(Ok(()), |name| {
             Err(Status::failed_precondition(format!(

@@ -133,7 +133,7 @@ impl Console {
     pub fn router(self, public: Router) -> Router {
         let config = self.service.config();
         let needs_tls = config.plaintext == Some(Plaintext::None);
-        let trusts_local_users = !config.require_auth && is_loopback(&config.http_listen);
+        let local_service = is_loopback(&config.http_listen).then(|| self.service.clone());
         let mut router = HttpRoute::router(Self::routes())
             .fallback(api::unknown_path)
             .method_not_allowed_fallback(api::method_not_allowed)
@@ -142,8 +142,9 @@ impl Console {
             router = router.layer(from_fn(require_tls));
         }
         router = public.merge(router.layer(map_response(add_security_headers)));
-        if trusts_local_users {
-            router = router.layer(from_fn(access::require_local_host));
+        if let Some(service) = local_service {
+            router = router
+                .layer(axum::middleware::from_fn_with_state(service, access::require_local_host));
         }
         router
     }

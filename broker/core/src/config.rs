@@ -110,10 +110,10 @@ macro_rules! broker_settings {
             "Listen address for the web console, metrics and health probes"
             => http_listen: String = "127.0.0.1:8084".to_owned();
 
-        // Host names are resolved again on every reconnect.
+
         #[arg(value_delimiter = ',')]
         name_servers("HOST:PORT"): Vec<String>,
-            "Addresses of all name servers"
+            "Addresses of all name servers; a host name stands for all its addresses"
             => name_servers: Vec<String> = Vec::new();
 
         tls("MODE"): TlsMode,
@@ -380,6 +380,23 @@ impl Config {
         self.remoting_advertise_port.unwrap_or(self.remoting_port())
     }
 
+    /// Returns the configured values of the settings that the catalog can override. Use
+    /// `Node::settings` for the values that are in effect.
+    pub fn cluster_settings(&self) -> wire::ClusterSettings {
+        let ms = |duration: Duration| Some(duration.as_millis() as u64);
+        wire::ClusterSettings {
+            require_auth: Some(self.require_auth),
+            signature_age_max_ms: ms(self.signature_age_max),
+            auto_create_topics: Some(self.auto_create_topics),
+            auto_create_groups: Some(self.auto_create_groups),
+            retention_ms: ms(self.retention),
+            transaction_timeout_ms: ms(self.transaction_timeout),
+            transaction_check_interval_ms: ms(self.transaction_check_interval),
+            transaction_check_max: Some(self.transaction_check_max),
+            delay_max_ms: ms(self.delay_max),
+        }
+    }
+
     /// Returns the settings that should match on all nodes of a broker group, since any node may
     /// become the leader. The keys are the names in the configuration file.
     pub fn group_wide_settings(&self) -> Vec<(&'static str, String)> {
@@ -409,7 +426,7 @@ impl Config {
     }
 
     /// Returns whether a peer must present a certificate signed by the configured CA.
-    pub(crate) fn authenticates_peers(&self) -> bool {
+    pub fn authenticates_peers(&self) -> bool {
         let has_ca = matches!(&self.tls, Tls::Files { ca: Some(_), .. });
         has_ca && self.plaintext != Some(Plaintext::All)
     }
@@ -439,6 +456,24 @@ impl Config {
     pub fn broker_name(&self) -> String {
         format!("{}-{}", self.broker_group, self.node_id)
     }
+}
+
+/// Returns the key and the value of each present setting, as in the configuration file.
+pub fn cluster_setting_texts(settings: &wire::ClusterSettings) -> Vec<(&'static str, String)> {
+    let flag = |value: Option<bool>| value.map(|value| value.to_string());
+    let time = |ms: Option<u64>| ms.map(Duration::from_millis).map(duration_text);
+    let texts = [
+        ("require_auth", flag(settings.require_auth)),
+        ("signature_age_max", time(settings.signature_age_max_ms)),
+        ("auto_create_topics", flag(settings.auto_create_topics)),
+        ("auto_create_groups", flag(settings.auto_create_groups)),
+        ("retention", time(settings.retention_ms)),
+        ("transaction_timeout", time(settings.transaction_timeout_ms)),
+        ("transaction_check_interval", time(settings.transaction_check_interval_ms)),
+        ("transaction_check_max", settings.transaction_check_max.map(|count| count.to_string())),
+        ("delay_max", time(settings.delay_max_ms)),
+    ];
+    texts.into_iter().filter_map(|(key, text)| Some((key, text?))).collect()
 }
 
 /// Formats a duration as in a setting: exactly, in the largest unit up to hours, such as `72h`.

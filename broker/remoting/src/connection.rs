@@ -399,7 +399,7 @@ impl Session {
             if !frame.is_response() && request_name(frame.code).lookup_permission().is_some() {
                 // At its connection limit, the listener evicts only connections that are not
                 // protected. With access control, authentication protects a connection.
-                if !self.service.config().require_auth {
+                if !self.service.settings().require_auth() {
                     connection_info.protect_connection();
                 }
                 read_timeout = IDLE_TIMEOUT;

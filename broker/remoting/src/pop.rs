@@ -79,7 +79,7 @@ pub(super) async fn query_assignment(request: &ClientRequest<'_>) -> Result<Fram
 /// under `BROKER_NAME_COUNT` names. Other broker groups are discovered through the name servers.
 async fn broker_names(service: &Service, topic: &str, consumer_group: &str) -> BTreeSet<String> {
     let mut broker_groups = BTreeSet::from([service.config().broker_group.clone()]);
-    for name_server in &service.config().name_servers {
+    for name_server in &service.name_servers() {
         let query = Box::pin(query_broker_groups(service, name_server, topic, consumer_group));
         match tokio::time::timeout(ROUTE_TIMEOUT, query).await {
             Ok(Ok(others)) => {

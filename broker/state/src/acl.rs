@@ -117,7 +117,7 @@ impl AccessControl {
     }
 
     /// Inserts or replaces a user. Returns `false` if that would exceed `USERS_MAX` or `BYTES_MAX`.
-    pub(super) fn put(&mut self, user: wire::UserRecord) -> bool {
+    pub fn put(&mut self, user: wire::UserRecord) -> bool {
         let previous_bytes = self.users.get(&*user.name).map_or(0, |user| user.encoded_len());
         let bytes = self.bytes - previous_bytes + user.encoded_len();
         if bytes > BYTES_MAX || previous_bytes == 0 && self.users.len() >= USERS_MAX {

@@ -139,16 +139,32 @@ pub enum Command {
     UpdateManifest(wire::UpdateManifest),
     SplitQueues(wire::SplitQueues),
     AcceptLoss(wire::AcceptLoss),
-    JoinCluster(wire::JoinCluster),
+    UpdateCatalog(Box<wire::UpdateCatalog>),
+    ReopenTopic(wire::ReopenTopic),
     UndeleteTopic(wire::UndeleteTopic),
     PurgeTopic(wire::PurgeTopic),
     CountChecks(wire::CountChecks),
-    /// A command that creates, updates or deletes a topic, consumer group or user, together with
-    /// the version (timestamps and unique ID) of that change.
-    Versioned(Box<Command>, wire::MetadataVersion),
 }
 
 impl Command {
+    /// Returns the command that an effect of a catalog update contains.
+    pub fn from_effect(effect: wire::CatalogEffect) -> Option<Self> {
+        use wire::catalog_effect::Command as Effect;
+        Some(match effect.command? {
+            Effect::CreateTopic(command) => Self::CreateTopic(command),
+            Effect::UpdateTopic(command) => Self::UpdateTopic(command),
+            Effect::SplitQueues(command) => Self::SplitQueues(command),
+            Effect::DeleteTopic(command) => Self::DeleteTopic(command),
+            Effect::UndeleteTopic(command) => Self::UndeleteTopic(command),
+            Effect::ReopenTopic(command) => Self::ReopenTopic(command),
+            Effect::CreateGroup(command) => Self::CreateGroup(command),
+            Effect::UpdateGroup(command) => Self::UpdateGroup(command),
+            Effect::DeleteGroup(command) => Self::DeleteGroup(command),
+            Effect::PutUser(command) => Self::PutUser(command),
+            Effect::DeleteUser(command) => Self::DeleteUser(command),
+        })
+    }
+
     /// Returns the total size of the message records in this command.
     pub fn record_bytes(&self) -> usize {
         match self {
@@ -422,15 +438,11 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::UpdateManifest(message) => (34, message.encode_to_vec().into()),
         Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
         Command::AcceptLoss(message) => (36, message.encode_to_vec().into()),
-        Command::JoinCluster(message) => (37, message.encode_to_vec().into()),
+        Command::UpdateCatalog(message) => (37, message.encode_to_vec().into()),
+        Command::ReopenTopic(message) => (41, message.encode_to_vec().into()),
         Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
         Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
         Command::CountChecks(message) => (40, message.encode_to_vec().into()),
-        Command::Versioned(command, version) => {
-            let EncodedCommand { kind, body, .. } = encode(command);
-            let suffix = wire::Versioned { version: Some(version.clone()) }.encode_to_vec();
-            (kind, [&body[..], &suffix].concat().into())
-        }
     };
     EncodedCommand { kind, body, changes: estimate_changes(command) }
 }
@@ -459,7 +471,10 @@ fn estimate_changes(command: &Command) -> usize {
         // This command takes effect only as the first of its entry. A charge above the limit of an
         // entry keeps it from being batched with others.
         Command::AcceptLoss(_) => COMMANDS_MAX,
-        Command::Versioned(command, _) => estimate_changes(command),
+        Command::CreateTopic(create) => 1 + create.consumers.len() * create.queue_count as usize,
+        Command::UpdateCatalog(update) => {
+            update.entries.len() + update.effects.iter().map(effect_changes).sum::<usize>()
+        }
         Command::Relocate(relocate) => relocate.records.len(),
         // Each message is removed from one queue and appended to another.
         Command::Redrive(redrive) => 2 * redrive.messages.len(),
@@ -471,6 +486,11 @@ fn estimate_changes(command: &Command) -> usize {
         Command::LockQueues(lock) => lock.queues.len(),
         _ => 1,
     }
+}
+
+/// Estimates the work of applying one effect of a catalog update, as a number of changes.
+pub fn effect_changes(effect: &wire::CatalogEffect) -> usize {
+    Command::from_effect(effect.clone()).map_or(0, |command| estimate_changes(&command))
 }
 
 fn encode_send(send: &Send) -> Bytes {
@@ -638,21 +658,10 @@ pub fn decode_entry_filtered(
         let offset = body.len() - rest.len();
         let body = rest.split_to(length);
         if filter(kind) {
-            commands.push((ordinal as u64, decode_versioned(kind, body, offset)?));
+            commands.push((ordinal as u64, decode(kind, body, offset)?));
         }
     }
     Ok((time_ms, commands))
-}
-
-/// Decodes a command, together with the optional metadata version that follows a command that
-/// creates, updates or deletes a topic, consumer group or user.
-fn decode_versioned(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
-    if matches!(kind, 2..=5 | 22 | 23 | 29 | 30 | 38)
-        && let Some(version) = message::<wire::Versioned>(body.clone())?.version
-    {
-        return Ok(Command::Versioned(Box::new(decode(kind, body, offset)?), version));
-    }
-    decode(kind, body, offset)
 }
 
 fn message<M: Message + Default>(body: Bytes) -> Result<M, DecodeError> {
@@ -697,10 +706,11 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         34 => Command::UpdateManifest(message(body)?),
         35 => Command::SplitQueues(message(body)?),
         36 => Command::AcceptLoss(message(body)?),
-        37 => Command::JoinCluster(message(body)?),
+        37 => Command::UpdateCatalog(message(body)?),
         38 => Command::UndeleteTopic(message(body)?),
         39 => Command::PurgeTopic(message(body)?),
         40 => Command::CountChecks(message(body)?),
+        41 => Command::ReopenTopic(message(body)?),
         other => {
             let text = format!(
                 "command kind {other} is not known to {THIS_VERSION}; \
@@ -855,10 +865,11 @@ mod tests {
     #[test]
     fn small_but_expensive_commands_are_charged_the_maximum() {
         let update = wire::UpdateTopic { queue_count: Some(9), ..Default::default() };
-        let update = Command::Versioned(
-            Box::new(Command::UpdateTopic(update)),
-            wire::MetadataVersion::default(),
-        );
+        let effects = vec![wire::CatalogEffect {
+            command: Some(wire::catalog_effect::Command::UpdateTopic(update)),
+        }];
+        let update =
+            Command::UpdateCatalog(Box::new(wire::UpdateCatalog { effects, ..Default::default() }));
         for command in [update, Command::Trim(wire::Trim::default())] {
             assert_eq!(encode(&command).changes, CHANGES_MAX);
         }

@@ -19,7 +19,7 @@
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
 //! | 7 message ID | hour stored (4), generation (4), shard (4), spill (4) | rows; see `lookup_table` |
-//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, cluster ID, other broker groups |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, `CatalogRecord` |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |
@@ -34,7 +34,7 @@
 //! | 20 blocked | group ID (4), topic ID (4), queue ID (4), message group hash (8), queue offset (8) | empty |
 //! | 21 user | name | `UserRecord` |
 //! | 22 compacted key | topic ID (4), two key hashes (8 each) | timer (20) of the key's latest message |
-//! | 23 metadata version | kind (1), name | `MetadataVersion` |
+//! | 23 catalog entry | kind (1), name | `CatalogEntry` |
 //! | 24 moved topic | topic ID (4) | ID of the broker group that now stores the topic (8); `u64::MAX` during the handover |
 //! | 25 loss | log index that accepted the loss (8), sequence number (4) | `LossRecord` |
 //! | 26 message ID generation | hour stored (4), generation (4) | hash seed (8), end time (8), number of rows (8), number of spills (8) |
@@ -58,7 +58,7 @@
 use bytes::Buf;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq::Timer;
-use raftmq_proto::raftmq::metadata_entry::Kind;
+use raftmq_proto::raftmq::catalog_entry::Kind;
 use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
@@ -88,7 +88,7 @@ pub(super) mod table {
     pub(crate) const BLOCKED: u8 = 20;
     pub(crate) const USER: u8 = 21;
     pub(crate) const COMPACTED_KEY: u8 = 22;
-    pub(crate) const METADATA_VERSION: u8 = 23;
+    pub(crate) const CATALOG_ENTRY: u8 = 23;
     pub(crate) const MOVED_TOPIC: u8 = 24;
     pub(crate) const LOSS: u8 = 25;
     pub(crate) const MESSAGE_ID_GENERATION: u8 = 26;
@@ -204,9 +204,12 @@ pub(super) fn user_key(name: &str) -> Vec<u8> {
     [&[table::USER][..], name.as_bytes()].concat()
 }
 
-/// Returns the key of the metadata version of a topic, consumer group or user.
-pub(super) fn metadata_version_key((kind, name): &(Kind, String)) -> Vec<u8> {
-    [&[table::METADATA_VERSION, *kind as u8][..], name.as_bytes()].concat()
+/// The key of the `CatalogRecord`.
+pub(super) const CATALOG_RECORD: [u8; 2] = [table::COUNTERS, 6];
+
+/// Returns the key of the catalog entry of a topic, consumer group or user.
+pub(super) fn catalog_entry_key(kind: Kind, name: &str) -> Vec<u8> {
+    [&[table::CATALOG_ENTRY, kind as u8][..], name.as_bytes()].concat()
 }
 
 /// Returns the number of the hour bucket that contains `time_ms`.

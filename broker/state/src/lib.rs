@@ -28,6 +28,7 @@
 
 pub mod acl;
 mod apply;
+pub mod catalog;
 pub mod command;
 mod consumer_state;
 mod consumer_states;
@@ -38,10 +39,10 @@ pub mod key_index;
 mod keys;
 mod lite;
 mod lookup_table;
-pub mod metadata;
 mod pop_reader;
 mod proposal;
 mod queue_index;
+mod route_changes;
 mod shared;
 mod splits;
 mod view;
@@ -64,6 +65,7 @@ pub use self::apply::{
     TransactionCheck, TrimBudget, TrimCandidate, WakeFn, has_expired_messages, prefetch_candidates,
     trim_candidates, trim_candidates_by_index,
 };
+use self::catalog::Catalog;
 pub use self::consumer_state::{ConsumerState, CursorReset, QueueCursor, RENEWAL_LEAD_MS};
 pub use self::consumer_states::{ConsumerStates, Counts};
 pub use self::counter::MessageCounter;
@@ -76,10 +78,10 @@ pub use self::lite::{
 };
 pub use self::lookup_table::set_deduplication_bytes_max;
 use self::lookup_table::{Kind, LookupTable};
-use self::metadata::MetadataCatalog;
 pub use self::pop_reader::{Candidate, CursorSnapshot, DeliveryStatus, PopReader};
-pub use self::proposal::{Completion, LocalChange, Proposal};
+pub use self::proposal::{Completion, Proposal};
 pub use self::queue_index::{IndexEntry, first_index_entry, index_entries, index_entry};
+pub use self::route_changes::RouteChanges;
 pub use self::shared::{LONG_READS, SharedState, StateGuard};
 pub use self::splits::Splits;
 pub use self::view::{ConsumerStateView, LiteView, QueueCursorView, QueueView, View};
@@ -131,15 +133,10 @@ pub struct State {
     group_ids: BTreeMap<String, GroupId>,
     /// Users and their policies. Copied on write, so that readers can keep a snapshot.
     pub acl: Arc<AccessControl>,
-    /// The creation, modification and deletion timestamps of topics, consumer groups and users.
-    /// Broker groups compare them to find the changes that they have missed.
-    pub catalog: MetadataCatalog,
-    /// The ID of the cluster that this broker group has joined, or 0 if it has not joined one.
-    pub cluster_id: u64,
-    /// Whether this broker group has ever exchanged metadata with another one.
-    pub has_other_groups: bool,
-    /// The other broker groups that this one has seen, by name.
-    pub known_broker_groups: BTreeMap<String, wire::KnownBrokerGroup>,
+    /// This broker group's copy of the cluster's catalog.
+    pub catalog: Catalog,
+    /// The topics whose routes have recently changed.
+    pub route_changes: RouteChanges,
     /// Whether producers should send to other broker groups instead.
     pub is_draining: bool,
     /// The progress of every consumer group in every topic.
@@ -163,7 +160,7 @@ pub struct State {
     messages_in: MessageCounter,
     /// The number of messages delivered to consumers, as of `time_ms`.
     messages_out: MessageCounter,
-    /// The log index of the last change to a topic or consumer group.
+    /// The log index of the last change to a topic, a consumer group or the catalog.
     pub revision: u64,
     /// Retention has deleted all messages that were enqueued before this log index.
     pub trimmed_before: LogIndex,
@@ -360,6 +357,12 @@ impl State {
     /// Returns the consumer group with this name.
     pub fn group(&self, name: &str) -> Option<&wire::GroupRecord> {
         self.groups.get(self.group_ids.get(name)?)
+    }
+
+    /// Returns the names of the consumer groups that have consumed from a topic.
+    pub fn consumers(&self, topic_id: TopicId) -> Vec<String> {
+        let ids = self.consumer_states.ids_for_topic(topic_id);
+        ids.filter_map(|ids| Some(self.groups.get(&ids.group)?.name.clone())).collect()
     }
 
     fn queue(&self, topic_id: TopicId, queue_id: QueueId) -> Option<&Queue> {
@@ -564,7 +567,8 @@ impl State {
         scan(store, table::USER, |_, value| {
             Arc::make_mut(&mut state.acl).put(decode(value));
         });
-        state.load_catalog(store);
+        state.catalog = Catalog::load(store);
+        state.route_changes = RouteChanges::new(state.revision);
         scan(store, table::MOVED_TOPIC, |key, value| {
             if let Some(topic) = state.topics.get_mut(&keys::topic_id_at(key, 1)) {
                 topic.moved_to = keys::u64_at(value, 0);
@@ -643,15 +647,8 @@ impl State {
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
         }
-        let number = |key: &[u8]| store.get(key).map_or(0, |value| keys::u64_at(&value, 0));
-        self.lost_messages = number(&[table::COUNTERS, 5]);
-        self.cluster_id = number(&[table::COUNTERS, 6]);
-        self.has_other_groups = store.get(&[table::COUNTERS, 7]).is_some();
-        if let Some(value) = store.get(&[table::COUNTERS, 8]) {
-            let known = <wire::KnownBrokerGroups as prost::Message>::decode(&value[..]);
-            let known = known.expect("the applier wrote a valid record").broker_groups.into_iter();
-            self.known_broker_groups = known.map(|known| (known.name.clone(), known)).collect();
-        }
+        self.lost_messages =
+            store.get(&[table::COUNTERS, 5]).map_or(0, |value| keys::u64_at(&value, 0));
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 

@@ -53,29 +53,6 @@ pub enum Completion {
     Partial,
 }
 
-/// A change to a topic, consumer group or user that originates in this broker group. The state
-/// machine dates it after the stored version, so it never loses against an earlier change.
-#[derive(Clone, Debug)]
-pub struct LocalChange<P> {
-    /// The command that creates, updates or deletes the resource.
-    pub change: P,
-    /// The cluster-wide unique ID that the resource gets if the command creates it.
-    pub id: u64,
-}
-
-impl<P: Proposal> Proposal for LocalChange<P> {
-    type Reply = P::Reply;
-
-    fn into_command(self) -> Command {
-        let version = wire::MetadataVersion { id: self.id, ..Default::default() };
-        Command::Versioned(Box::new(self.change.into_command()), version)
-    }
-
-    fn extract(reply: CommandReply) -> Result<Self::Reply, Box<CommandReply>> {
-        P::extract(reply)
-    }
-}
-
 /// Implements [`Proposal`] for each line, which has the form
 /// `module::Command -> Reply { pattern => value, ... }`.
 macro_rules! proposals {
@@ -84,7 +61,7 @@ macro_rules! proposals {
             type Reply = $reply;
 
             fn into_command(self) -> Command {
-                Command::$name(self)
+                Command::$name(self.into())
             }
 
             fn extract(reply: CommandReply) -> Result<Self::Reply, Box<CommandReply>> {
@@ -128,6 +105,7 @@ proposals! {
     wire::CreateGroup -> wire::GroupRecord { CommandReply::Group(group) => group }
     wire::UpdateGroup -> wire::GroupRecord { CommandReply::Group(group) => group }
     wire::DeleteGroup -> () { CommandReply::Done => () }
+    wire::UpdateCatalog -> () { CommandReply::Done => () }
     wire::PutUser -> () { CommandReply::Done => () }
     wire::DeleteUser -> () { CommandReply::Done => () }
 

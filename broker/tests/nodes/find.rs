@@ -58,6 +58,7 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
         name: "t".into(),
         queue_count: 1,
         settings: Some(wire::TopicSettings { message_types: vec![1], ..Default::default() }),
+        ..Default::default()
     };
     replica.apply(1, &[Command::CreateTopic(create)]);
     let messages = vec![

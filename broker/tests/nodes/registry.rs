@@ -70,7 +70,14 @@ async fn start(member: &Member, members: &[Member]) -> (Node, RaftGroup, TempDir
     };
     let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
     let stop = CancellationToken::new();
-    let assembled = assemble(Arc::new(config), Arc::new(|_| ()), state_machine, stop).await;
+    let assembled = assemble(
+        Arc::new(config),
+        Arc::new(|_| ()),
+        state_machine,
+        raftmq_catalog::auto_create,
+        stop,
+    )
+    .await;
     let (node, raft) = assembled.unwrap();
     let mut requests = core_requests();
     requests.register::<Add>();

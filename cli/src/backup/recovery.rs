@@ -203,7 +203,10 @@ pub fn next_steps(name: &str, directory: &str) -> String {
         "Start one node on this directory, with the configuration file of a node of this broker \
          group:\n  \
          raftmq broker --config CONFIG_FILE --broker-group {name} --data-dir {directory}\n\
-         It forms a broker group with a new ID. Then start each other node with an empty data \
+         It forms a broker group with a new ID. If the cluster has several broker groups, make it a \
+         member again. If it owned the catalog, promote a new owner first (docs/guides/catalog.md):\n  \
+         raftmq catalog admit {name}\n\
+         Then start each other node with an empty data \
          directory, and add it by its peer address:\n  \
          raftmq cluster add-node HOST:PORT --broker-group {name}"
     )

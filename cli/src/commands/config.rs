@@ -8,12 +8,14 @@ use futures::future::join_all;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::setting::Source;
 use raftmq_proto::raftmq::{
-    ChangeSettingRequest, ClusterStatusRequest, ListSettingsRequest, ListSettingsResponse,
-    MemberStatus, Setting,
+    ChangeSettingRequest, ClusterSettings, ClusterStatusRequest, ListSettingsRequest,
+    ListSettingsResponse, MemberStatus, Setting, UpdateClusterSettingsRequest,
 };
 use raftmq_proto::rpc;
 
 use super::AdminCommand;
+use crate::config::cluster;
+use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, Failure};
 use crate::output;
 use crate::output::Table;
@@ -22,6 +24,7 @@ use crate::response::ResponseJson;
 pub const AFTER_HELP: &str = "\
 Examples:
   raftmq config show                            show the settings of a broker group's nodes
+  raftmq config set auto_create_groups true     in the whole cluster, permanently
   raftmq config set log_level debug --node 2    until node 2 restarts
   raftmq config set log_level info,raftmq_raft_store=debug
   raftmq config set recovery_bytes_per_second 10MiB
@@ -40,9 +43,11 @@ pub enum ConfigCommand {
         #[arg(long, value_name = "NODE ID")]
         node: Option<u64>,
     },
-    /// Change a setting at run time, until the node restarts
+    /// Change a cluster-wide setting permanently, or a node's setting until it restarts
     Set {
-        /// Setting to change: log_level or recovery_bytes_per_second
+        /// Setting to change. Cluster-wide: require_auth, signature_age_max, auto_create_topics,
+        /// auto_create_groups, retention, transaction_timeout, transaction_check_interval,
+        /// transaction_check_max or delay_max. Per node: log_level or recovery_bytes_per_second
         key: String,
         /// New value; log_level takes error, warn, info, debug or trace, optionally followed by
         /// per-module levels such as ,raftmq_raft_store=debug
@@ -50,6 +55,8 @@ pub enum ConfigCommand {
         /// Change the setting only on this node [default: all nodes]
         #[arg(long, value_name = "NODE ID")]
         node: Option<u64>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
 }
 
@@ -67,6 +74,16 @@ enum SettingsError {
 type NodeSettings = (u64, Result<ListSettingsResponse, SettingsError>);
 
 pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
+    if let ConfigCommand::Set { key, value, node, confirm } = &args.command
+        && cluster::keys().contains(&key.as_str())
+    {
+        if node.is_some() || args.admin.broker_group.is_some() {
+            return Err(Failure::usage(format!(
+                "{key} applies to the whole cluster; omit --node and --broker-group"
+            )));
+        }
+        return set_cluster_wide(&args.admin.admin(), key, value, *confirm, args.output).await;
+    }
     let admin = args.admin.admin().for_one_broker_group().await?;
     let output = args.output;
     let broker_group = admin.broker_group().unwrap_or_default();
@@ -86,7 +103,7 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
             });
             output.print(&json.collect::<Vec<_>>(), |_| titled_text(broker_group, &nodes))
         }
-        ConfigCommand::Set { key, value, node } => {
+        ConfigCommand::Set { key, value, node, .. } => {
             let mut nodes: Vec<NodeSettings> = Vec::new();
             let mut json = Vec::new();
             for MemberStatus { node_id, unreachable, .. } in members(&admin, node).await? {
@@ -113,6 +130,26 @@ pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
             output.print(&json, |_| titled_text(broker_group, &nodes))
         }
     }
+}
+
+async fn set_cluster_wide(
+    admin: &Admin,
+    key: &str,
+    value: &str,
+    confirm: ConfirmArgs,
+    output: output::OutputArgs,
+) -> Result<(), Failure> {
+    let mut update = ClusterSettings::default();
+    cluster::set(&mut update, key, value)?;
+    let request = |execute| UpdateClusterSettingsRequest { settings: Some(update), execute };
+    let preview = admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await?;
+    if update.shortens_retention(&preview.previous.unwrap_or_default()) {
+        let text =
+            format!("all messages that are older than {value} would be deleted, in every topic");
+        confirm.confirm_response(output, &preview, text, "Shorten the retention?")?;
+    }
+    let updated = admin.call(request(true), rpc::UPDATE_CLUSTER_SETTINGS).await?;
+    output.print_response(&updated, |_| format!("{key} is {value} in the whole cluster"))
 }
 
 /// Returns the members of the broker group that `admin` connects to, or just the node `only`.
@@ -147,6 +184,7 @@ fn source_name(source: Source) -> &'static str {
         Source::Variable => "variable",
         Source::Flag => "flag",
         Source::RunTime => "run time",
+        Source::Catalog => "catalog",
     }
 }
 

@@ -126,7 +126,7 @@ impl Bundle {
             }
         };
         cluster_status::check_selection(admin, &overview)?;
-        self.add("status.txt", &cluster_status::text(admin, &overview).await);
+        self.add("status.txt", &cluster_status::text(&overview));
         self.add_json("status.json", &cluster_status::json(&overview))?;
         for missing in &overview.missing {
             self.missing.push(format!("broker group {}: {}", missing.name, missing.reason));

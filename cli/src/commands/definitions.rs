@@ -31,10 +31,11 @@ and the listed policies of a user replace its current policies. See docs/guides/
 /// The first lines of an exported file.
 const HEADER: &str = "\
 # RaftMQ definitions, for `raftmq apply --file FILE`. A key that is omitted has its default value.
+# A key that is omitted from [settings] is left unchanged.
 # To create a user, add secret_key_file or secret_key_env to its table.
 ";
 
-/// Write all topics, consumer groups, users and policies as TOML.
+/// Write the cluster-wide settings and all topics, consumer groups, users and policies as TOML.
 #[derive(Args)]
 #[command(after_help = EXPORT_HELP)]
 pub struct ExportArgs {
@@ -47,7 +48,7 @@ pub struct ExportArgs {
     output: OutputArgs,
 }
 
-/// Create and update topics, consumer groups, users and policies to match a TOML file.
+/// Create and update settings, topics, consumer groups, users and policies to match a TOML file.
 #[derive(Args)]
 #[command(after_help = APPLY_HELP)]
 pub struct ApplyArgs {
@@ -78,7 +79,7 @@ pub async fn export(args: ExportArgs) -> Result<(), Failure> {
     let file = path.display().to_string();
     fs::write(&path, text)
         .map_err(|error| Failure::failed(format!("failed to write {file}: {error}")))?;
-    let Definitions { topics, groups, users } = definitions;
+    let Definitions { topics, groups, users, .. } = definitions;
     let topics = topics.len();
     let groups = groups.len();
     let users = users.len();

@@ -71,6 +71,8 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         remoting_listen: (args.port == PORT_DEFAULT).then(|| address(REMOTING_NAME_SERVER_PORT)),
         http_listen: address(args.port - 1),
         descriptors,
+        // The only broker group runs in this process.
+        founding_delay: std::time::Duration::ZERO,
         ..raftmq_namesrv::Config::default()
     };
     let name_server = NameServer::start(config, metrics.clone()).await?;

@@ -9,7 +9,6 @@ use clap::Args;
 use serde::Serialize;
 
 use super::AdminArgs;
-use crate::definitions::has_unshared_users;
 use crate::diagnose::health::SkippedCheck;
 use crate::diagnose::{Collector, Finding, health};
 use crate::exit::Failure;
@@ -83,15 +82,7 @@ pub(super) async fn check(collector: &Collector, topic: Option<&str>) -> Report 
     let observations = Box::pin(collector.health(topic)).await;
     let view = |Finding { problem, fix, .. }| FindingView { problem, fix };
     let topology = &observations.topology;
-    let mut findings = health::diagnose(&observations);
-    if topology.broker_groups.len() > 1 && Box::pin(has_unshared_users(&collector.admin)).await {
-        findings.push(Finding::new(
-            "the broker groups do not authenticate each other, so they share no users, and with \
-             require_auth no topics or consumer groups",
-            "set tls_ca on all servers, without allow_plaintext=all (docs/guides/tls.md); until \
-             then, repeat each change for every broker group with --broker-group",
-        ));
-    }
+    let findings = health::diagnose(&observations);
     Report {
         findings: findings.into_iter().map(view).collect(),
         endpoint_count: topology.endpoints.len(),

@@ -183,7 +183,7 @@ impl Settings for RuntimeSettings {
             }
             _ => {
                 return Err(format!(
-                    "{key:?} cannot be changed at run time, only {} and {TRANSFER_RATE} can; \
+                    "{key:?} cannot be changed at run time, only {}, {TRANSFER_RATE} and the cluster-wide settings can; \
                      `raftmq config show` lists the others, which require a configuration change \
                      and a restart",
                     logging::LOG_LEVEL

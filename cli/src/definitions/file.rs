@@ -31,6 +31,8 @@ const ALWAYS_EXPORTED: [&str; 3] = ["type", "queues", "super"];
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Definitions {
+    /// The cluster-wide settings. Unlike other keys, one that is omitted is left unchanged.
+    pub settings: BTreeMap<String, Value>,
     pub topics: BTreeMap<String, TopicDefinition>,
     pub groups: BTreeMap<String, GroupDefinition>,
     pub users: BTreeMap<String, UserDefinition>,
@@ -135,6 +137,7 @@ impl Definitions {
             resources.iter().map(entry).collect()
         }
         let sections = [
+            ("settings", self.settings.clone().into_iter().collect()),
             ("topics", section(&self.topics)),
             ("groups", section(&self.groups)),
             ("users", section(&self.users)),

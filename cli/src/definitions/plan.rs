@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
-    CreateGroupRequest, CreateTopicRequest, CreateUserRequest, GroupSettings, Impact,
-    TopicSettings, UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest,
-    UpdateUserRequest,
+    ClusterSettings, CreateGroupRequest, CreateTopicRequest, CreateUserRequest,
+    GetClusterSettingsRequest, GroupSettings, Impact, TopicSettings, UpdateClusterSettingsRequest,
+    UpdateGroupRequest, UpdatePoliciesRequest, UpdateTopicRequest, UpdateUserRequest,
 };
 use raftmq_proto::rpc;
 use raftmq_proto::v2::MessageType;
@@ -16,8 +16,9 @@ use toml::Value;
 use tonic::Code;
 
 use super::file::{GroupDefinition, PolicyDefinition, TopicDefinition, UserDefinition, settings};
-use super::{Definitions, read_topics_and_groups, read_users, user_stores};
+use super::{Definitions, read_topics_and_groups, read_users};
 use crate::commands::impact;
+use crate::config::cluster;
 use crate::exit::Failure;
 use crate::output;
 use crate::response::ResponseJson;
@@ -30,14 +31,14 @@ const IMMUTABLE_KEYS: [&str; 4] = ["type", "fifo", "start", "lite_exclusive"];
 pub struct Change {
     kind: &'static str,
     name: String,
-    /// The broker group to change, if the change does not reach the others by itself.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    broker_group: Option<String>,
     action: Action,
     differences: Vec<Difference>,
     /// The server's preview of the data that the change deletes.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_loss")]
     loss: Option<Impact>,
+    /// Whether the change shortens the retention of the whole cluster.
+    #[serde(skip)]
+    shortens_retention: bool,
     #[serde(skip)]
     requests: Vec<Request>,
     /// The reasons why the change cannot be applied.
@@ -68,6 +69,7 @@ struct Difference {
 }
 
 enum Request {
+    UpdateSettings(UpdateClusterSettingsRequest),
     CreateTopic(CreateTopicRequest),
     UpdateTopic(UpdateTopicRequest),
     CreateGroup(CreateGroupRequest),
@@ -85,10 +87,18 @@ enum Request {
 pub async fn plan(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Failure> {
     let (cluster, missing) = read_topics_and_groups(admin).await?;
     Failure::check_complete(&missing)?;
-    let mut changes = Vec::new();
+    let wanted = cluster::from_table(&file.settings)?;
+    let mut current = ClusterSettings::default();
+    if !file.settings.is_empty() {
+        current = admin.call(GetClusterSettingsRequest {}, rpc::GET_CLUSTER_SETTINGS).await?;
+    }
+    let others = ClusterSettings { require_auth: None, ..wanted };
+    let mut changes = Vec::from_iter(plan_settings(admin, &current, others).await?);
     for (name, topic) in &file.topics {
         if cluster.topics.get(name) != Some(topic) {
-            changes.push(plan_topic(admin, name, cluster.topics.get(name), topic).await?);
+            let checked_ms = retention_to_check(topic.retention.0.0, &current, &wanted);
+            changes
+                .push(plan_topic(admin, name, cluster.topics.get(name), topic, checked_ms).await?);
         }
     }
     for (name, group) in &file.groups {
@@ -98,20 +108,11 @@ pub async fn plan(admin: &Admin, file: &Definitions) -> Result<Vec<Change>, Fail
     }
     // Only super users may list users, so a file without users must not depend on it.
     if !file.users.is_empty() {
-        let mut stores = Vec::new();
-        for store in user_stores(admin).await? {
-            stores.push((read_users(&store).await?, store));
-        }
-        let exists = |name: &String| stores.iter().any(|(users, _)| users.contains_key(name));
-        for (current, store) in &stores {
-            // Without its secret key, a user cannot be copied to a broker group that lacks it.
-            let mut wanted = file.users.clone();
-            wanted.retain(|name, user| {
-                user.secret.is_some() || current.contains_key(name) || !exists(name)
-            });
-            changes.extend(plan_users(store, current, &wanted).await?);
-        }
+        changes.extend(plan_users(admin, &read_users(admin).await?, &file.users).await?);
     }
+    // Authentication comes last, because it needs a super user, and this process may have no key.
+    let auth = ClusterSettings { require_auth: wanted.require_auth, ..Default::default() };
+    changes.extend(plan_settings(admin, &current, auth).await?);
     let errors: Vec<_> = changes.iter().flat_map(Change::error_lines).collect();
     if errors.is_empty() {
         return Ok(changes);
@@ -124,14 +125,51 @@ fn changed<T: PartialEq>(from: T, to: T) -> Option<T> {
     (from != to).then_some(to)
 }
 
+/// Returns the change that sets the settings in `update`, unless they already have those values.
+async fn plan_settings(
+    admin: &Admin,
+    current: &ClusterSettings,
+    update: ClusterSettings,
+) -> Result<Option<Change>, Failure> {
+    if current.merged(&update) == *current {
+        return Ok(None);
+    }
+    let mut change = Change::new(
+        "cluster",
+        "settings",
+        Some(&cluster::to_table(current)),
+        &cluster::to_table(&update),
+    );
+    let request = |execute| UpdateClusterSettingsRequest { settings: Some(update), execute };
+    change.check(admin.call(request(false), rpc::UPDATE_CLUSTER_SETTINGS).await)?;
+    change.shortens_retention = update.shortens_retention(current);
+    change.requests.push(Request::UpdateSettings(request(true)));
+    Ok(Some(change))
+}
+
+/// Returns the retention with which the broker validates a topic. The broker still has the
+/// `current` limit, which the same file may raise.
+fn retention_to_check(topic_ms: u64, current: &ClusterSettings, wanted: &ClusterSettings) -> u64 {
+    let will_fit =
+        wanted.retention_ms.is_some_and(|limit_ms| limit_ms == 0 || topic_ms <= limit_ms);
+    if will_fit && current.retention_ms() > 0 {
+        topic_ms.min(current.retention_ms())
+    } else {
+        topic_ms
+    }
+}
+
 async fn plan_topic(
     admin: &Admin,
     name: &str,
     from: Option<&TopicDefinition>,
     to: &TopicDefinition,
+    checked_retention_ms: u64,
 ) -> Result<Change, Failure> {
     let mut change = Change::new("topic", name, from, to);
-    change.check(admin.call(to.create_request(name, true), rpc::CREATE_TOPIC).await)?;
+    let mut validation = to.create_request(name, true);
+    validation.settings_mut().retention_ms = Some(checked_retention_ms);
+    change.check(admin.call(validation, rpc::CREATE_TOPIC).await)?;
     let Some(from) = from else {
         change.requests.push(Request::CreateTopic(to.create_request(name, false)));
         return Ok(change);
@@ -160,7 +198,7 @@ async fn plan_topic(
     // The server previews only a request that sets one of these times, and applies any other.
     let has_preview =
         request.settings().retention_ms.max(request.settings().lite_expiration_ms) > Some(0);
-    if has_preview && change.errors.is_empty() {
+    if has_preview && checked_retention_ms == to.retention.0.0 && change.errors.is_empty() {
         let preview = admin.call(request.clone(), rpc::UPDATE_TOPIC).await;
         if let Some(preview) = change.check(preview)? {
             Failure::check_complete(&preview.missing_broker_groups)?;
@@ -202,7 +240,7 @@ async fn plan_group(
 }
 
 async fn plan_users(
-    store: &Admin,
+    admin: &Admin,
     current: &BTreeMap<String, UserDefinition>,
     wanted: &BTreeMap<String, UserDefinition>,
 ) -> Result<Vec<Change>, Failure> {
@@ -217,8 +255,7 @@ async fn plan_users(
     after.extend(wanted.clone());
     let has_super_user = after.values().any(UserDefinition::is_enabled_super_user);
     for (name, user) in users {
-        let mut change = plan_user(store, name, current.get(name), user).await?;
-        change.broker_group = store.broker_group().map(str::to_owned);
+        let mut change = plan_user(admin, name, current.get(name), user).await?;
         if !has_super_user {
             change.errors.push("no user would be an enabled super user; set super = true".into());
         }
@@ -307,7 +344,16 @@ impl Change {
         let action = if from.is_some() { Action::Update } else { Action::Create };
         let name = name.to_owned();
         let requests = Vec::new();
-        Self { kind, name, broker_group: None, action, differences, loss: None, requests, errors }
+        Self {
+            kind,
+            name,
+            shortens_retention: false,
+            action,
+            differences,
+            loss: None,
+            requests,
+            errors,
+        }
     }
 
     /// Records a broker's rejection of the definition, and passes on any other error.
@@ -354,12 +400,11 @@ impl Change {
 
     /// Returns the kind and name of the resource, such as `topic orders`.
     pub fn resource(&self) -> String {
-        let place = self.broker_group.as_ref().map(|name| format!(" in broker group {name}"));
-        format!("{} {}{}", self.kind, self.name, place.unwrap_or_default())
+        format!("{} {}", self.kind, self.name)
     }
 
     pub fn is_destructive(&self) -> bool {
-        self.loss.is_some()
+        self.loss.is_some() || self.shortens_retention
     }
 
     /// Formats the change as a diff.
@@ -370,6 +415,9 @@ impl Change {
             lines.extend(from.iter().map(|value| format!("    - {key} = {value}")));
             lines.extend(to.iter().map(|value| format!("    + {key} = {value}")));
         }
+        if self.shortens_retention {
+            lines.push("    ! older messages of all topics would expire immediately".to_owned());
+        }
         let loss = self.loss.as_ref().map(|loss| {
             let count = output::plural(loss.message_count, "message");
             impact::text(&format!("    ! {count} would expire immediately"), loss, &[]) + "\n"
@@ -379,12 +427,11 @@ impl Change {
 
     /// Sends the requests of the change.
     pub async fn apply(&self, admin: &Admin) -> Result<(), AdminError> {
-        let admin = self
-            .broker_group
-            .as_ref()
-            .map_or_else(|| admin.clone(), |name| admin.for_broker_group(name));
         for request in &self.requests {
             match request {
+                Request::UpdateSettings(request) => {
+                    admin.call(*request, rpc::UPDATE_CLUSTER_SETTINGS).await?;
+                }
                 Request::CreateTopic(request) => {
                     admin.call(request.clone(), rpc::CREATE_TOPIC).await?;
                 }

@@ -10,9 +10,9 @@ use raftmq_admin::health::{self, CERTIFICATE_NOTICE_MS, NodeProblem, Problem};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::{
     ClusterStatusResponse, FilterConflict, MemberStatus, MissingTopic, NodeStatusResponse,
-    RouteTopic, SharedClientId, Transaction,
+    SharedClientId, Transaction,
 };
-use raftmq_proto::route::{broker_group_of, is_ordered};
+use raftmq_proto::route::broker_group_of;
 use raftmq_transport::is_loopback;
 use serde::Serialize;
 
@@ -116,7 +116,7 @@ pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     findings.extend(observations.shared_client_ids.iter().map(shared_client_id_finding));
     findings.extend(check_clocks(observations));
     findings.extend(check_endpoints(observations));
-    findings.extend(check_ordered_topics(&observations.topology));
+    findings.extend(check_settings_across(&observations.topology.broker_groups));
     findings.extend(check_shared_name_servers(&observations.topology));
     findings.extend(check_addresses(observations));
     findings.extend(check_missing_topics(observations));
@@ -279,7 +279,7 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     }
     let keys: BTreeSet<&String> =
         status::statuses(broker_group).flat_map(|status| status.settings.keys()).collect();
-    for key in keys {
+    for key in keys.into_iter().filter(|key| !is_overridden(broker_group, key)) {
         // During an upgrade, some nodes may not have this setting.
         let values = status::statuses(broker_group)
             .filter_map(|status| Some((status.node_id, status.settings.get(key)?.as_str())));
@@ -296,8 +296,7 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     findings
 }
 
-/// Reports broker groups that run different versions, as after an incomplete upgrade. Settings are
-/// not compared across broker groups, because they may differ on purpose, as their disks do.
+/// Reports broker groups that run different versions, as after an incomplete upgrade.
 fn check_group_versions(broker_groups: &[ClusterStatusResponse]) -> Option<Finding> {
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for broker_group in broker_groups {
@@ -461,38 +460,44 @@ fn check_endpoints(observations: &Observations) -> Vec<Finding> {
     findings
 }
 
-/// Reports ordered (FIFO-only or compacted) topics that exist in several broker groups. Such a
-/// topic must be in only one. It can be created in a second one if the first is down and the name
-/// servers have restarted, because they then no longer know the topic.
-fn check_ordered_topics(topology: &Topology) -> Vec<Finding> {
-    let mut broker_groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
-    // Topics move off a draining broker group (one being emptied for removal), so a temporary
-    // duplicate is expected.
-    for route in topology.routes().filter(|route| !route.is_draining) {
-        let ordered = |topic: &&RouteTopic| {
-            is_ordered(&topic.message_types, topic.compacted)
-                && names::validate_new_topic(&topic.name).is_ok()
-        };
-        for topic in route.topics.iter().filter(ordered) {
-            broker_groups
-                .entry((&route.cluster, &topic.name))
-                .or_default()
-                .insert(&route.broker_group);
+/// Reports the configured settings in which broker groups differ.
+fn check_settings_across(broker_groups: &[ClusterStatusResponse]) -> Vec<Finding> {
+    // These settings only determine where a broker group stores its messages.
+    const INDIVIDUAL: [&str; 3] = ["segment_size", "local_retention", "tiered_storage_url"];
+    let mut names: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
+    for broker_group in broker_groups {
+        // `check_uniformity` compares the nodes of one broker group.
+        for (key, value) in
+            status::leader(broker_group).into_iter().flat_map(|leader| &leader.settings)
+        {
+            if !INDIVIDUAL.contains(&key.as_str()) && !is_overridden(broker_group, key) {
+                names
+                    .entry(key)
+                    .or_default()
+                    .entry(value)
+                    .or_default()
+                    .push(&broker_group.broker_group);
+            }
         }
     }
-    broker_groups.retain(|_, broker_groups| broker_groups.len() > 1);
-    let duplicates = broker_groups.into_iter().map(|((_, topic), broker_groups)| {
-        let broker_groups = Vec::from_iter(broker_groups).join(" and ");
+    let differing = names.into_iter().filter(|(_, values)| values.len() > 1);
+    let findings = differing.map(|(key, values)| {
+        let texts: Vec<_> = values
+            .iter()
+            .map(|(value, names)| format!("{value} in {}", names.join(", ")))
+            .collect();
         Finding::new(
-            format!("topic {topic} exists in {broker_groups}, so its messages are not ordered"),
-            format!(
-                "let consumers catch up, then delete the topic from all but one broker group: \
-                 `raftmq topic delete {} --broker-group NAME`",
-                names::shell_quote(topic)
-            ),
+            format!("{key} differs between broker groups: {}", texts.join("; ")),
+            format!("set {key} to the same value on all nodes, and restart them one at a time"),
         )
     });
-    duplicates.collect()
+    findings.collect()
+}
+
+/// Returns whether the catalog determines the setting `key`, whatever a node has configured.
+fn is_overridden(broker_group: &ClusterStatusResponse, key: &str) -> bool {
+    broker_group.catalog.as_ref().is_some_and(|catalog| catalog.has_settings)
+        && crate::config::cluster::keys().contains(&key)
 }
 
 /// Reports clusters that share a name server and a topic name. Clients cannot distinguish such

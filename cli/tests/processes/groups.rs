@@ -35,6 +35,7 @@ impl BrokerGroups {
         let b = broker_group("b");
         a.run(0);
         a.wait_for_voters(&[1]);
+        wait_for_membership(&a);
         Self { name_servers, a, b }
     }
 
@@ -48,23 +49,40 @@ impl BrokerGroups {
             let names = field_values(&status["other_broker_groups"], "broker_group");
             names.contains("b").then_some(())
         });
+        wait_for_membership(&self.b);
     }
 }
 
+/// Waits until a broker group is a member of a cluster, and has registered its route.
+pub fn wait_for_membership(broker_group: &Cluster) {
+    eventually("the broker group is a registered member", || {
+        let status = broker_group.group_status(0);
+        if status["catalog"]["is_member"] != true {
+            return None;
+        }
+        let response = broker_group.nodes[0].http_get("/v1/name-servers");
+        let listed: Value = serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()?;
+        let mut registered = listed["name_servers"][0]["broker_groups"].as_array()?.iter();
+        registered
+            .any(|listed| listed["broker_group_id"] == status["broker_group_id"])
+            .then_some(())
+    });
+}
+
 /// Returns the values of `field` in a JSON array of objects.
-fn field_values(list: &Value, field: &str) -> BTreeSet<String> {
+pub fn field_values(list: &Value, field: &str) -> BTreeSet<String> {
     let entries = list.as_array().into_iter().flatten();
     entries.filter_map(|entry| Some(entry[field].as_str()?.to_owned())).collect()
 }
 
 /// Makes a change while broker group `b` is down, which the command must report.
-fn change_without_b(cluster: &Cluster, line: &str) {
+pub fn change_without_b(cluster: &Cluster, line: &str) {
     let output = cluster.cli(line);
     let is_pending = output.err().contains("broker group b is missing: the change is stored");
     assert!(output.code() == 4 && is_pending, "{line}: {}", output.err());
 }
 
-fn topics(cluster: &Cluster) -> BTreeSet<String> {
+pub fn topics(cluster: &Cluster) -> BTreeSet<String> {
     field_values(&cluster.ok("topic list --local")["topics"], "name")
 }
 
@@ -300,9 +318,8 @@ fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
         let status = stray.status_of(0)?;
         status["warnings"].as_str()?.contains("belongs to another broker group").then_some(())
     });
-    // The creation may fail, because the stray broker may already have synchronized the topic.
-    stray.cli("topic create t");
-    stray.ok("topic delete t --execute");
+    assert_ne!(stray.cli("topic create t").code(), 0);
+    assert_ne!(stray.cli("topic delete t --execute").code(), 0);
     assert!(topics(&broker_groups.a).contains("t") && topics(&broker_groups.b).contains("t"));
 }
 
@@ -362,7 +379,7 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
 }
 
 /// Sends a message through a broker or name server, and returns its body once it is acknowledged.
-fn send(topic: &str, body: &str, endpoint: &str) -> String {
+pub fn send(topic: &str, body: &str, endpoint: &str) -> String {
     let arguments = ["message", "send", topic, body, "--endpoint", endpoint];
     eventually("the send is acknowledged", || {
         command(&arguments).output().unwrap().status.success().then(|| body.to_owned())
@@ -370,102 +387,8 @@ fn send(topic: &str, body: &str, endpoint: &str) -> String {
 }
 
 /// The bodies of the messages of a topic in all broker groups.
-fn bodies(cluster: &Cluster, topic: &str) -> BTreeSet<String> {
+pub fn bodies(cluster: &Cluster, topic: &str) -> BTreeSet<String> {
     peeked_bodies(&cluster.ok(&format!("message peek {topic} --count 100"))).into_iter().collect()
-}
-
-#[test]
-fn returning_group_stores_nothing_in_a_topic_deleted_while_down() {
-    let mut broker_groups = BrokerGroups::start();
-    broker_groups.run_b();
-    broker_groups.a.ok("topic create orders");
-    let broker = broker_groups.b.nodes[0].client();
-    send("orders", "old", &broker);
-    broker_groups.b.nodes[0].kill();
-    for _ in 0..2 {
-        change_without_b(&broker_groups.a, "topic delete orders --execute");
-        change_without_b(&broker_groups.a, "topic create orders");
-    }
-    broker_groups.b.run(0);
-    let sent = send("orders", "new", &broker);
-    assert_eq!(bodies(&broker_groups.b, "orders"), BTreeSet::from([sent]));
-}
-
-#[test]
-fn returning_group_holds_sends_until_a_name_server_responds() {
-    let mut broker_groups = BrokerGroups::start();
-    broker_groups.run_b();
-    broker_groups.a.ok("topic create orders");
-    broker_groups.b.nodes[0].kill();
-    change_without_b(&broker_groups.a, "topic delete orders --execute");
-    change_without_b(&broker_groups.a, "topic create orders");
-    broker_groups.name_servers.nodes[0].kill();
-    broker_groups.b.run(0);
-    let broker = broker_groups.b.nodes[0].client();
-    let sending = std::thread::spawn(move || send("orders", "new", &broker));
-    eventually("the leader reports why it holds sends", || {
-        let status = broker_groups.b.cli("cluster status");
-        String::from_utf8_lossy(&status.stdout)
-            .contains("no name server responds; start")
-            .then_some(())
-    });
-    assert!(!sending.is_finished());
-    broker_groups.name_servers.run_name_server(0);
-    let sent = sending.join().unwrap();
-    assert_eq!(bodies(&broker_groups.b, "orders"), BTreeSet::from([sent]));
-}
-
-#[test]
-fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
-    let mut broker_groups = BrokerGroups::start();
-    let name_server = broker_groups.name_servers.nodes[0].client();
-    broker_groups.a.ok("topic create orders");
-    broker_groups.a.ok("group create readers");
-    let sent = BTreeSet::from([send("orders", "real", &name_server)]);
-
-    // Simulate a smoke test on new machines, before their name servers are configured.
-    broker_groups.b.name_server.clear();
-    broker_groups.b.run(0);
-    broker_groups.b.wait_for_voters(&[1]);
-    for line in [
-        "topic create orders",
-        "group create readers",
-        "topic delete orders --execute",
-        "group delete readers --execute",
-    ] {
-        broker_groups.b.ok(line);
-    }
-    broker_groups.b.ok("topic create new");
-    broker_groups.b.nodes[0].stop();
-    broker_groups.b.name_server.clone_from(&name_server);
-    broker_groups.run_b();
-    eventually("the metadata is merged", || topics(&broker_groups.a).contains("new").then_some(()));
-    assert!(topics(&broker_groups.b).contains("orders"));
-    assert_eq!(bodies(&broker_groups.a, "orders"), sent);
-    assert!(
-        field_values(&broker_groups.a.ok("group list --local")["groups"], "name")
-            .contains("readers")
-    );
-
-    let mut name_servers = Cluster::new(1);
-    let mut foreign = Cluster::new(1);
-    name_servers.run_name_server(0);
-    foreign.name_server = name_servers.nodes[0].client();
-    foreign.run(0);
-    foreign.wait_for_voters(&[1]);
-    foreign.ok("topic create foreign");
-    eventually("the foreign group has formed a cluster", || {
-        foreign.nodes[0].log().contains("broker group joined the cluster").then_some(())
-    });
-    foreign.nodes[0].stop();
-    foreign.name_server = name_server;
-    foreign.run(0);
-    eventually("the foreign group is rejected", || {
-        let status = foreign.status_of(0)?;
-        status["warnings"].as_str()?.contains("belongs to another cluster").then_some(())
-    });
-    assert!(!topics(&foreign).contains("orders"));
-    assert!(!topics(&broker_groups.a).contains("foreign"));
 }
 
 #[test]
@@ -491,14 +414,14 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     first.extend(send_to_both("restored"));
     assert_eq!(bodies(&broker_groups.a, "orders"), first);
 
-    // Group `b` is down while the topic is deleted, recreated, and restored under another name.
+    // Group `b` is down while the topic is deleted and restored under another name.
     broker_groups.b.nodes[0].kill();
     change_without_b(&broker_groups.a, "topic delete orders --execute");
-    change_without_b(&broker_groups.a, "topic create orders");
-    let rejected = broker_groups.a.cli("topic undelete orders");
-    assert!(rejected.err().contains("--as NAME"), "{}", rejected.err());
     change_without_b(&broker_groups.a, "topic undelete orders --as archive");
-    broker_groups.b.run(0);
+    broker_groups.run_b();
+    eventually("the name is free", || {
+        broker_groups.a.cli("topic create orders").status.success().then_some(())
+    });
     let mut second = send_to_both("second");
 
     // `raftmq mirror` copies the topic from both groups to another cluster. Group `a` crashes while
@@ -617,7 +540,7 @@ fn a_reset_fails_if_it_could_miss_a_broker_group() {
     eventually("the route of the dead group expires", || {
         let output = broker_groups.a.cli(reset);
         assert_eq!(output.code(), 4, "{}", output.out());
-        output.err().contains("broker group b is missing: its last known leader").then_some(())
+        output.err().contains("broker group b is missing: it has no reachable leader").then_some(())
     });
     broker_groups.name_servers.nodes[0].kill();
     let rejected = broker_groups.a.cli(reset);

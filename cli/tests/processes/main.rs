@@ -6,6 +6,7 @@
 mod address;
 mod backup;
 mod binary;
+mod catalog;
 mod client;
 mod cluster;
 mod conventions;

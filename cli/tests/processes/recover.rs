@@ -128,7 +128,7 @@ fn execute_command(recover: &str, report: &Value) -> String {
     format!("{recover} --execute --broker-group-id {}", report["broker_group_id"].as_str().unwrap())
 }
 
-fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 

@@ -26,13 +26,13 @@ use crate::groups::BrokerGroups;
 use crate::json::peeked_bodies;
 
 /// The certificates `operator`, `namesrv` and `node`, which all brokers share in these tests.
-struct Certificates {
+pub struct Certificates {
     directory: String,
 }
 
 impl Certificates {
     /// Creates a certificate authority and the certificates in the directory of `cluster`.
-    fn create(cluster: &Cluster) -> Self {
+    pub fn create(cluster: &Cluster) -> Self {
         let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
         let certificates = Self { directory };
         certificates.issue();
@@ -54,7 +54,7 @@ impl Certificates {
     }
 
     /// Returns the environment variables that select the certificate `name`.
-    fn env(&self, name: &str) -> Vec<(&'static str, String)> {
+    pub fn env(&self, name: &str) -> Vec<(&'static str, String)> {
         vec![
             ("RAFTMQ_TLS_CA", self.file("ca.crt")),
             ("RAFTMQ_TLS_CERTIFICATE", self.file(&format!("{name}.crt"))),
@@ -63,7 +63,7 @@ impl Certificates {
     }
 
     /// Returns the server options that select the certificate `name`.
-    fn options(&self, name: &str) -> Vec<String> {
+    pub fn options(&self, name: &str) -> Vec<String> {
         vec![
             format!("--tls-ca={}", self.file("ca.crt")),
             format!("--tls-certificate={}.crt", self.file(name)),
@@ -72,7 +72,7 @@ impl Certificates {
     }
 
     /// Returns the command that runs a name server at `host` with the certificate `name`.
-    fn name_server(&self, name: &str, host: &str) -> Command {
+    pub fn name_server(&self, name: &str, host: &str) -> Command {
         let mut start = command(&[]);
         start.args(launch::name_server_args(host, PORT)).envs(self.env(name));
         start
@@ -229,6 +229,13 @@ impl NameServer for FalseGroupLister {
         Ok(Response::new(wire::AnnounceNodeResponse {}))
     }
 
+    async fn acquire_founding_lease(
+        &self,
+        _: Request<wire::FoundingLeaseRequest>,
+    ) -> Result<Response<wire::FoundingLeaseResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn list_routes(
         &self,
         _: Request<wire::ListRoutesRequest>,
@@ -244,7 +251,8 @@ impl NameServer for FalseGroupLister {
             name: "broker-z".to_owned(),
             broker_group_id: 1,
             leader_peer_address: self.0.clone(),
-            definitions: Some(wire::DefinitionsVersion { hash: 1, newest_ms: 1 }),
+            catalog: Some(wire::CatalogVersion { cluster_id: 1, ..Default::default() }),
+            is_catalog_owner: true,
             ..Default::default()
         };
         Ok(Response::new(wire::ListClusterResponse {
@@ -271,7 +279,7 @@ fn broker_does_not_sync_users_with_a_name_server_that_poses_as_a_broker_group() 
     });
     cluster.options = certificates.options("node");
     cluster.run(0);
-    eventually("the metadata sync rejects the certificate", || {
+    eventually("the broker rejects the certificate", || {
         cluster.nodes[0].log().contains("identifies a name server, not a broker").then_some(())
     });
 }

@@ -22,7 +22,7 @@ fn get(cluster: &Cluster, path: &str) -> Value {
 }
 
 /// Runs a command with text output, and returns all that it prints as one line.
-fn printed(cluster: &Cluster, line: &str) -> String {
+pub fn printed(cluster: &Cluster, line: &str) -> String {
     let mut command = command(&line.split(' ').collect::<Vec<_>>());
     let output = command.env("RAFTMQ_ADMIN", cluster.nodes[0].admin()).output().unwrap();
     format!("{} {}", output.out(), output.err()).split_whitespace().collect::<Vec<_>>().join(" ")
@@ -201,7 +201,6 @@ fn search_and_tail_cover_all_broker_groups() {
     assert_eq!(bodies.next().unwrap(), "  order-5");
     client("message send t order-6 --tag new", &b.nodes[0].client());
     assert_eq!(bodies.next().unwrap(), "  order-6");
-    wait_until_b_is_remembered(a);
     b.nodes[0].kill();
     let partial = printed(a, "message find t --body order-5");
     assert!(
@@ -264,7 +263,6 @@ fn console_data_covers_all_broker_groups_and_their_outage() {
         get(a, "name-servers")["name_servers"][0]["nodes"].get(2).map(drop)
     });
     wait_for(["HEALTHY", "HEALTHY"], 3, 3);
-    wait_until_b_is_remembered(a);
     b.nodes[0].kill();
     b.nodes[added].kill();
     let overview = get(a, "overview");
@@ -288,7 +286,6 @@ fn missing_broker_group_is_named_until_it_is_forgotten() {
     let BrokerGroups { a, b, name_servers } = &mut start();
     b.ok("topic create ordered --type fifo");
     assert_eq!(a.cli("cluster drain-broker-group b --forget").code(), 1, "it is running");
-    wait_until_b_is_remembered(a);
     name_servers.nodes[0].kill();
     assert_eq!(listed_lag(&a.ok("group list"), "g"), 3, "b is reached without a name server");
 
@@ -345,62 +342,6 @@ fn missing_broker_group_is_named_until_it_is_forgotten() {
     assert_eq!(a.cli("topic describe ordered").code(), 3);
 }
 
-/// The leader reports another broker group in its metrics after it has recorded it.
-fn wait_until_b_is_remembered(a: &Cluster) {
-    eventually("broker group a remembers b", || {
-        let metrics = a.nodes[0].http_request("GET /metrics", "");
-        let is_b =
-            |line: &str| line.starts_with("raftmq_broker_group_up{") && line.contains("=\"b\"");
-        metrics.lines().any(is_b).then_some(())
-    });
-}
-
-#[test]
-fn emptied_broker_group_is_reported_until_it_is_restored_or_forgotten() {
-    const WARNING: &str = "broker group b restarted with empty data directories";
-    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
-    let backups = a.dir.path().join("backups");
-    let data = b.nodes[0].dir.clone();
-    let backups = backups.display();
-    let shown = data.display();
-    a.ok(&format!("backup create {backups}"));
-    let is_warned = |a: &Cluster| printed(a, "cluster status").contains(WARNING);
-    wait_until_b_is_remembered(a);
-    let wipe = |b: &mut Cluster| {
-        b.nodes[0].kill();
-        std::fs::remove_dir_all(&data).unwrap();
-    };
-
-    wipe(b);
-    b.run(0);
-    eventually("the loss is reported", || is_warned(a).then_some(()));
-    let doctor = printed(a, &format!("doctor --endpoint {}", a.name_server));
-    assert!(doctor.contains(WARNING) && doctor.contains("raftmq backup restore"), "{doctor}");
-    assert_eq!(a.nodes[0].log().matches("a broker group restarted with empty").count(), 1);
-    a.nodes[0].stop();
-    a.run(0);
-    eventually("the warning survives a restart", || is_warned(a).then_some(()));
-
-    b.nodes[0].stop();
-    std::fs::remove_dir_all(&data).unwrap();
-    let steps =
-        printed(a, &format!("backup restore {backups} --broker-group b --data-dir {shown}"));
-    assert!(steps.contains("broker --config CONFIG_FILE --broker-group b --data-dir"), "{steps}");
-    assert!(steps.contains("add-node HOST:PORT --broker-group b"), "{steps}");
-    b.run(0);
-    b.wait_for_voters(&[1]);
-    eventually("the restore ends the warning", || (!is_warned(a)).then_some(()));
-    let log = b.nodes[0].log();
-    assert!(!log.contains("group id check") && !log.contains("\\n\""), "{log}");
-
-    wipe(b);
-    b.run(0);
-    eventually("the second loss is reported", || is_warned(a).then_some(()));
-    b.ok("cluster drain-broker-group b --forget");
-    assert!(!is_warned(a));
-    assert_eq!(a.cli("cluster drain-broker-group b --forget").code(), 1, "its new ID is accepted");
-}
-
 #[test]
 fn lag_and_previews_cover_a_broker_group_without_a_receive() {
     let mut broker_groups = BrokerGroups::start();
@@ -436,101 +377,10 @@ fn lag_and_previews_cover_a_broker_group_without_a_receive() {
 }
 
 #[test]
-fn ordered_topic_gets_no_second_owner_and_changes_reach_all_copies() {
-    let mut broker_groups = start();
-    let BrokerGroups { a, b, name_servers } = &mut broker_groups;
-    b.ok("topic create fb --type fifo");
-    wait_until_b_is_remembered(a);
-    b.nodes[0].kill();
-    name_servers.nodes[0].kill();
-    name_servers.run_name_server(0);
-    for kind in ["fifo", "compacted"] {
-        let output = a.cli(&format!("topic create fb --type {kind}"));
-        let has_remedy = output.err().contains("drain-broker-group b --forget");
-        assert!(output.code() == 4 && has_remedy, "{}", output.err());
-    }
-
-    a.ok("cluster drain-broker-group b --forget");
-    a.ok("topic create fb --type fifo");
-    broker_groups.run_b();
-    let BrokerGroups { a, b, .. } = &broker_groups;
-    a.ok("topic update fb --max-send-rate 7");
-    for node in [a, b] {
-        assert_eq!(node.ok("topic describe fb --local")["topic"]["settings"]["send_rate_max"], 7);
-    }
-    a.ok("topic delete fb --execute");
-    assert_eq!(b.cli("topic describe fb").code(), 3);
-}
-
-#[test]
 fn drain_over_http_requires_a_broker_group() {
     let BrokerGroups { a, b: _b, name_servers: _name_servers } = &start();
     let rejected = http(a, "POST /v1/cluster/drain", "{}");
     assert_eq!(rejected["error"]["code"], "INVALID_ARGUMENT", "{rejected}");
     let drained = http(a, "POST /v1/cluster/drain?broker_group=b", "{}");
     assert_eq!(drained["unconsumed_count"], 2, "{drained}");
-}
-
-/// Asserts that a command exits with 4 because it does not cover the broker group `b`.
-fn assert_unshared(cluster: &Cluster, line: &str) {
-    let output = cluster.cli(line);
-    let texts = ["broker group b is missing", "--broker-group", "tls_ca"];
-    let is_named = texts.iter().all(|text| output.err().contains(text));
-    assert!(output.code() == 4 && is_named, "{line}: {output:?}");
-}
-
-fn doctor_reports_unshared_users(cluster: &Cluster) -> bool {
-    let mut doctor = crate::cluster::command(&["doctor", "--endpoint", &cluster.name_server]);
-    doctor.envs(cluster.cli_env.clone()).output().unwrap().out().contains("share no users")
-}
-
-#[test]
-fn unshared_users_are_reported_as_missing() {
-    let BrokerGroups { a, b, name_servers } = &start();
-    assert!(!doctor_reports_unshared_users(a));
-    b.ok("user create root --super --broker-group b");
-    b.ok("user create bob --broker-group b");
-    for line in [
-        "user create root --super",
-        "user create bob",
-        "user update bob --disabled true",
-        "policy create bob --resources Topic:t --actions Pub",
-        "policy list",
-        "user list",
-        "user delete bob",
-        "policy list bob",
-    ] {
-        assert_unshared(a, line);
-    }
-    let again = a.cli("user delete bob");
-    assert!(again.code() == 1 && again.err().contains("did not cover b"), "{again:?}");
-    assert_eq!(column(&get(a, "users")["missing_broker_groups"], "name"), json!(["b"]));
-    assert_eq!(
-        column(&a.ok("user list --broker-group b")["users"], "name"),
-        json!(["bob", "root"])
-    );
-    assert!(doctor_reports_unshared_users(a));
-    a.ok("user delete bob --broker-group b");
-    // The certificate check of `doctor` is not a misconfigured client.
-    assert!(!name_servers.nodes[0].log().contains("requested TLS"));
-}
-
-#[test]
-fn unshared_topics_are_reported_as_missing() {
-    let BrokerGroups { mut a, mut b, name_servers: _name_servers } = BrokerGroups::start();
-    a.nodes[0].stop();
-    for cluster in [&mut a, &mut b] {
-        cluster.options.push("--require-auth=true".to_owned());
-        cluster.node_env = vec![("RAFTMQ_BOOTSTRAP_USER", "admin:key-of-admin".to_owned())];
-        cluster.cli_env = cluster.node_env.clone();
-        cluster.run(0);
-    }
-    eventually("both broker groups have registered", || {
-        (a.cli("user list").err().contains("broker group b is missing")
-            && doctor_reports_unshared_users(&a))
-        .then_some(())
-    });
-    assert_unshared(&a, "topic create t");
-    assert_unshared(&a, "group create g");
-    b.ok("topic create t --broker-group b");
 }

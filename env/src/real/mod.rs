@@ -301,6 +301,11 @@ pub mod net {
     pub use tokio::net::TcpStream as Stream;
     pub use tonic::transport::{Channel, Endpoint};
 
+    /// Resolves `host:port`. Returns no address if that fails.
+    pub async fn resolve(address: &str) -> Vec<std::net::SocketAddr> {
+        tokio::net::lookup_host(address).await.map(Iterator::collect).unwrap_or_default()
+    }
+
     use raftmq_transport::Limits;
     use tokio::sync::mpsc;
 

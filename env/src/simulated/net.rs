@@ -242,6 +242,11 @@ pub async fn connect_stream(address: String) -> io::Result<Stream> {
     Stream::connect(address).await
 }
 
+/// Returns no address, because simulated hosts have only names.
+pub async fn resolve(_address: &str) -> Vec<std::net::SocketAddr> {
+    Vec::new()
+}
+
 async fn connect(from: Process, address: &str) -> io::Result<Stream> {
     let to = parse_node_id(address)?;
     from.close_sockets_on_kill(close_sockets);

@@ -6,16 +6,19 @@ use std::time::Duration;
 use raftmq_proto::raftmq::discovery_server::Discovery;
 use raftmq_proto::raftmq::name_server_server::NameServer;
 use raftmq_proto::raftmq::{
-    AnnounceNodeResponse, DiscoverRequest, DiscoverResponse, DiscoveredNode, ListClusterRequest,
-    ListClusterResponse, ListRoutesRequest, ListRoutesResponse, ListedRoute, PortKind,
-    RegisterRequest, RegisterResponse,
+    AnnounceNodeResponse, DiscoverRequest, DiscoverResponse, DiscoveredNode, FoundingLeaseRequest,
+    FoundingLeaseResponse, ListClusterRequest, ListClusterResponse, ListRoutesRequest,
+    ListRoutesResponse, ListedRoute, PortKind, RegisterRequest, RegisterResponse,
 };
 use raftmq_transport::{BROKER_NAME, ConnectionInfo, RejectionLogLimiter, Role};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
 
 use crate::metrics;
-use crate::route_table::{Accepted, RegisterError, Registration, RouteSnapshot, RouteTable};
+use crate::route_table::{
+    Accepted, FoundingError, RegisterError, Registration, RouteSnapshot, RouteTable,
+};
 
 use super::SharedTable;
 
@@ -23,11 +26,13 @@ pub(crate) struct Registry {
     table: SharedTable,
     rejection_log: RejectionLogLimiter,
     http_port: u16,
+    grants_leases_from: Instant,
 }
 
 impl Registry {
-    pub(crate) fn new(table: SharedTable, http_port: u16) -> Self {
-        Self { table, rejection_log: RejectionLogLimiter::default(), http_port }
+    pub(crate) fn new(table: SharedTable, http_port: u16, founding_delay: Duration) -> Self {
+        let grants_leases_from = Instant::now() + founding_delay;
+        Self { table, rejection_log: RejectionLogLimiter::default(), http_port, grants_leases_from }
     }
 
     /// Rejects a request whose connection is not authenticated as a broker (`Role::Broker`).
@@ -104,6 +109,20 @@ impl NameServer for Registry {
         Ok(Response::new(AnnounceNodeResponse {}))
     }
 
+    async fn acquire_founding_lease(
+        &self,
+        request: Request<FoundingLeaseRequest>,
+    ) -> Result<Response<FoundingLeaseResponse>, Status> {
+        self.require_broker(&request)?;
+        let result = if Instant::now() < self.grants_leases_from {
+            Err(FoundingError::Starting)
+        } else {
+            self.table.write(|table, now| table.acquire_founding_lease(request.get_ref(), now))
+        };
+        let rejection = result.err().map_or_else(String::new, |error| error.to_string());
+        Ok(Response::new(FoundingLeaseResponse { rejection }))
+    }
+
     async fn list_routes(
         &self,
         request: Request<ListRoutesRequest>,
@@ -126,11 +145,6 @@ impl NameServer for Registry {
         request: Request<ListClusterRequest>,
     ) -> Result<Response<ListClusterResponse>, Status> {
         let query = request.get_ref();
-        if query.proposed_cluster_id != 0 {
-            self.require_broker(&request)?;
-            let proposed = query.proposed_cluster_id;
-            self.table.write(|table, _| table.propose_cluster_id(&query.cluster, proposed));
-        }
         let response = self.table.read(|table, now| ListClusterResponse {
             broker_groups: table.cluster(query, now),
             cluster_id: table.cluster_id(&query.cluster, now),

@@ -128,8 +128,9 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
         Box::pin(restore_group_id(config, &log)).await;
     }
     let group_id = log.identity().group_id;
-    let is_just_recovered =
-        crate::is_recovered_group(group_id) && log.last().is_some() && log.last() == log.purged();
+    let is_just_recovered = crate::group_id::is_recovered_group(group_id)
+        && log.last().is_some()
+        && log.last() == log.purged();
     snapshots.remove_foreign(group_id, is_just_recovered)?;
     let throttle = Throttle::new(config.recovery_bytes_per_second.clone());
     let objects = Arc::new(TieredStorage::new(

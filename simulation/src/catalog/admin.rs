@@ -44,7 +44,7 @@ pub async fn change(world: &World, via: usize) {
         pick(model.topics.iter().filter(|(_, topic)| topic.fifo_in.is_none()))
             .map(|(name, _)| name.clone())
     };
-    match (draw().between(0, 9), topic) {
+    match (draw().between(0, 10), topic) {
         (0..=1, Some(name)) => {
             world.model.lock().topics.remove(&name);
             if delete_topic(world, via, &name).await {
@@ -75,6 +75,7 @@ pub async fn change(world: &World, via: usize) {
                 world.model.lock().topics.entry(new_name).or_default().messages.insert(id, via);
             }
         }
+        (9, _) => transfer(world, via, any_member()).await,
         _ => drop(create_topic(world, via, &new_name, false).await),
     }
 }
@@ -175,4 +176,32 @@ pub async fn check_routes_follow_changes(world: &World) {
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     delete_topic(world, any_member(), name).await;
     check(0);
+}
+
+/// Asks the owner to transfer the catalog to the broker group `to`.
+pub async fn transfer(world: &World, via: usize, to: usize) {
+    let name = world.broker_group(to).name;
+    let _ = admin!(world, via, transfer_catalog, wire::TransferCatalogRequest { name });
+}
+
+/// Promotes a broker group, and returns whether that succeeded.
+pub async fn promote(world: &World, index: usize) -> bool {
+    let name = world.broker_group(index).name;
+    admin!(world, index, promote_catalog, wire::PromoteCatalogRequest { name, execute: true })
+        .is_ok()
+}
+
+/// Admits a broker group, if the cluster rejects it.
+pub async fn admit(world: &World, via: usize, index: usize) {
+    for _ in 0..4 {
+        let admit = wire::AdmitBrokerGroupRequest {
+            name: world.broker_group(index).name,
+            execute: true,
+            fingerprint: 0,
+        };
+        if admin!(world, via, admit_broker_group, admit).is_ok() {
+            return;
+        }
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    }
 }

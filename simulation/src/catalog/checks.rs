@@ -26,7 +26,9 @@ fn definitions(broker: &SimulatedBroker) -> BTreeSet<String> {
         .values()
         .map(|group| format!("group {} (FIFO: {})", group.name, group.settings().fifo()));
     let users = state.acl.users().map(|user| format!("user {}", user.name));
-    topics.chain(groups).chain(users).collect()
+    let version =
+        format!("{:?} (partial: {})", state.catalog.header.version(), state.catalog.is_partial);
+    topics.chain(groups).chain(users).chain([version]).collect()
 }
 
 /// Returns the reason why the cluster has not converged yet, if any.

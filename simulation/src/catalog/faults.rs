@@ -7,8 +7,8 @@ use raftmq_env::{draw, trace};
 use raftmq_state::Applier;
 use tokio::time::sleep;
 
-use super::admin;
 use super::world::{BrokerGroup, MEMBERS, NAME_SERVERS, World, any_member, pick, set_cut};
+use super::{admin, checks};
 use crate::cluster::eventually;
 use crate::operator::{Backup, read_backup, restore_backup};
 
@@ -35,8 +35,10 @@ pub async fn start_together(world: &World) {
 
 pub async fn run_episode(world: &World) {
     world.counts.lock().faults += 1;
-    match draw().between(0, 7) {
-        0 => connect_test_copy(world).await,
+    match draw().between(0, 9) {
+        0..=1 => connect_test_copy(world).await,
+        2 => restore_member(world).await,
+        3 => replace_isolated_owner(world).await,
         _ => drop(join(disrupt(world), make_changes(world, MEMBERS.collect())).await),
     }
     trace::record(format_args!("all faults are healed"));
@@ -117,6 +119,9 @@ async fn connect_test_copy(world: &World) {
     let hosts = vec![100 + copy as u64];
     world.broker_groups.lock().push(BrokerGroup { name, hosts, has_name_servers: false });
     restore(world, copy, backup).await;
+    if !draw().one_in(3) {
+        admin::promote(world, copy).await;
+    }
     vandalize(world, copy).await;
     world.kill_broker_group(copy);
     world.broker_groups.lock()[copy].has_name_servers = true;
@@ -134,4 +139,75 @@ async fn vandalize(world: &World, index: usize) {
     let name = world.model.lock().new_name("intruder");
     admin::create_user(world, index, &name).await;
     world.model.lock().revoked_users.insert(name);
+}
+
+/// Returns the owner of the catalog in a converged cluster.
+fn owner(world: &World) -> Option<usize> {
+    let (_, leader) = world.leader(0)?;
+    let name = leader.state().read().catalog.header.owner()?.name.clone();
+    MEMBERS.into_iter().find(|index| world.broker_group(*index).name == name)
+}
+
+/// Promotes the first of `survivors` that has the newest copy.
+async fn promote_one(world: &World, survivors: &[usize]) {
+    for survivor in survivors {
+        if admin::promote(world, *survivor).await {
+            return;
+        }
+    }
+    trace::violation(format_args!("no surviving broker group could be promoted"));
+}
+
+/// Destroys a broker group, which may be the owner, and restores an outdated backup of it.
+async fn restore_member(world: &World) {
+    let Some(lost) = pick(MEMBERS.filter(|index| world.broker_group(*index).hosts.len() == 1))
+    else {
+        return;
+    };
+    let acknowledged: Vec<_> = world
+        .model
+        .lock()
+        .topics
+        .values()
+        .flat_map(|topic| topic.messages.keys().cloned())
+        .collect();
+    let Some(backup) = back_up(world, lost).await else { return };
+    make_changes(world, MEMBERS.collect()).await;
+    checks::wait_for_convergence(world).await;
+    let was_owner = owner(world) == Some(lost);
+    trace::record(format_args!("broker group {lost} loses its disk (owner: {was_owner})"));
+    world.kill_broker_group(lost);
+    let survivors: Vec<_> = MEMBERS.filter(|index| *index != lost).collect();
+    if was_owner {
+        promote_one(world, &survivors).await;
+    }
+    make_changes(world, survivors.clone()).await;
+    restore(world, lost, backup).await;
+    admin::admit(world, survivors[0], lost).await;
+    checks::wait_for_convergence(world).await;
+    // Until its admission, the restored broker group had no routes and outdated topics.
+    for topic in world.model.lock().topics.values_mut() {
+        topic.messages.retain(|id, stored_in| *stored_in != lost || acknowledged.contains(id));
+    }
+}
+
+/// Cuts the owner off and promotes another broker group, while the old owner keeps running.
+async fn replace_isolated_owner(world: &World) {
+    let Some(old) = owner(world) else { return };
+    trace::record(format_args!("the owner, broker group {old}, is isolated"));
+    let others = [hosts_except(world, old), NAME_SERVERS.to_vec()].concat();
+    set_cut(&world.broker_group(old).hosts, &others, true);
+    let survivors: Vec<_> = MEMBERS.filter(|index| *index != old).collect();
+    promote_one(world, &survivors).await;
+    let has_diverged = !draw().one_in(3);
+    if has_diverged {
+        vandalize(world, old).await;
+    }
+    make_changes(world, survivors.clone()).await;
+    world.heal().await;
+    if has_diverged {
+        sleep(Duration::from_secs(10)).await;
+        vandalize(world, old).await;
+        admin::admit(world, survivors[0], old).await;
+    }
 }

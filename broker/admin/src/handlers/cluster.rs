@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::run_blocking;
 use raftmq_core::admission::disk;
-use raftmq_core::log::clock;
+use raftmq_core::config::cluster_setting_texts;
 use raftmq_core::node::Node;
 
 /// The timeout of a status request to a member.
@@ -66,6 +66,7 @@ pub async fn status(
         broker_group_id: node.raft.broker_group_id(),
         feature_level: node.raft.feature_level(),
         responding_node_id: local_id,
+        catalog: Some(raftmq_catalog::status(node)),
         absent_nodes,
         ..Default::default()
     })
@@ -89,38 +90,23 @@ pub async fn broker_groups(
     _: wire::ListBrokerGroupsRequest,
 ) -> Result<wire::ListClusterResponse, Status> {
     let route = node.route_without_topics();
-    let local = wire::BrokerGroup {
-        cluster_id: route.cluster_id,
-        name: route.broker_group,
-        broker_group_id: route.broker_group_id,
-        leader_peer_address: route.leader_peer_address,
-        definitions: route.definitions,
-        is_draining: route.is_draining,
-        leader_id: route.leader_id,
-        topic_count: 0,
+    let mut listed = wire::ListClusterResponse {
+        broker_groups: vec![route.summary()],
+        cluster_id: route.catalog().cluster_id,
+        ..Default::default()
     };
-    let incomplete =
-        |reason| wire::ListClusterResponse { incomplete: reason, ..Default::default() };
-    let mut listed = match node.first_usable_listing(Default::default()).await {
-        Ok(Some(listed)) => listed,
-        Ok(None) if node.config.name_servers.is_empty() => wire::ListClusterResponse::default(),
-        Ok(None) => incomplete("no name server lists the broker groups of the cluster".to_owned()),
-        Err(error) => incomplete(error.to_string()),
-    };
-    // A broker group that no name server lists may be running, because name servers can be down.
-    let probes = node.with_remembered(listed.clone()).into_iter().map(|other| async move {
-        (other.is_listed || node.connect_to(&other).await.is_ok(), other.route)
-    });
-    listed.broker_groups = vec![local];
-    listed.unreachable_broker_groups = Vec::new();
-    for (is_running, route) in futures::future::join_all(probes).await {
-        if is_running {
-            listed.broker_groups.push(route);
+    for other in node.other_broker_groups().await {
+        if other.route.leader_peer_address.is_empty() {
+            listed.unreachable_broker_groups.push(other.route.name);
         } else {
-            listed.unreachable_broker_groups.push(route.name);
+            listed.broker_groups.push(other.route);
         }
     }
-    Ok(wire::ListClusterResponse { cluster_id: route.cluster_id, ..listed })
+    if !node.is_in_cluster() && !node.config.name_servers.is_empty() {
+        listed.incomplete =
+            format!("broker group {} is not a member of a cluster", route.broker_group);
+    }
+    Ok(listed)
 }
 
 /// Probes the other nodes of the `members` setting that are not among `member_ids`. Returns nothing
@@ -165,7 +151,17 @@ pub async fn settings(
 ) -> Result<wire::ListSettingsResponse, Status> {
     run_blocking(node, |node| {
         let settings = node.config.settings.as_ref();
-        Ok(settings.map(|settings| settings.list()).unwrap_or_default())
+        let mut listed = settings.map(|settings| settings.list()).unwrap_or_default();
+        let effective = cluster_setting_texts(&node.settings());
+        let in_catalog = cluster_setting_texts(&node.catalog().settings.unwrap_or_default());
+        for (key, value) in in_catalog.into_iter().filter(|setting| effective.contains(setting)) {
+            if let Some(setting) = listed.settings.iter_mut().find(|setting| setting.key == key) {
+                setting.value = value;
+                setting.after_restart = None;
+                setting.set_source(wire::setting::Source::Catalog);
+            }
+        }
+        Ok(listed)
     })
     .await
 }
@@ -176,12 +172,7 @@ pub async fn missing_topics(
     node: &Node,
     _: wire::ListMissingTopicsRequest,
 ) -> Result<wire::ListMissingTopicsResponse, Status> {
-    let mut topics = node.missing_topics.lock().recent(clock::now_ms());
-    let mut consumer_groups = node.missing_consumer_groups.lock().recent(clock::now_ms());
-    let state = node.state.read();
-    topics.retain(|topic| state.topic(&topic.name).is_none());
-    consumer_groups.retain(|group| state.group(&group.name).is_none());
-    Ok(wire::ListMissingTopicsResponse { topics, consumer_groups })
+    Ok(node.missing_resources())
 }
 
 /// Returns the metrics of this node.

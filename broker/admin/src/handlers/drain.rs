@@ -5,8 +5,8 @@
 //! are consumed. New sends wait for the move and are then forwarded, so order is preserved.
 //! Compacted topics do not move, because new consumers need all their messages.
 //!
-//! A move has three steps: the source group closes the topic ([`MOVING`]), the target group takes
-//! it over, and the source group records the target. Sends wait until all three are done, even
+//! A move has three steps: the source group closes the topic ([`MOVING`]), the catalog places it
+//! in the target group, and the source group records that the target has it. Sends wait until all three are done, even
 //! across a leader change. The next `raftmq cluster drain-broker-group` finishes an interrupted move, even
 //! with `--cancel`.
 
@@ -19,19 +19,17 @@ use std::time::Duration;
 use futures::future::join_all;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::Problem;
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use tokio::time::Instant;
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{propose, run_blocking};
+use super::{propose, run_blocking, topic_not_found};
 use raftmq_core::gauges::Lag;
 use raftmq_core::node::Node;
 use raftmq_core::node::cluster_view::TopicMoveGuard;
-use raftmq_core::tasks::metadata_sync;
 use raftmq_state as state;
 use raftmq_state::command::Command;
-use raftmq_state::metadata::Kind;
 use raftmq_state::{MOVING, Topic};
 
 /// The maximum number of topics that one request tries to move.
@@ -45,7 +43,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of timers (delayed messages, transaction checks and tombstone expiries) to
 /// scan for their topics. While there are this many, no new move starts.
 const TIMER_SCAN_MAX: usize = 100_000;
-/// The maximum length of each list in a response.
+/// The maximum number of topics that the preview of `forget` lists.
+const LOST_TOPICS_MAX: usize = 1000;
+/// The maximum length of each other list in a response.
 const LISTED_MAX: usize = 10;
 
 pub async fn drain(
@@ -53,7 +53,7 @@ pub async fn drain(
     request: wire::DrainBrokerGroupRequest,
 ) -> Result<wire::DrainBrokerGroupResponse, Status> {
     if !request.forget.is_empty() {
-        return forget(node, request.forget).await.map(|()| Default::default());
+        return forget(node, request.forget, request.execute).await;
     }
     let is_cancelled = request.cancel;
     if is_cancelled {
@@ -61,10 +61,9 @@ pub async fn drain(
     }
     let topics = run_blocking(node, move |node| Ok(movable_topics(node, is_cancelled))).await?;
     if !is_cancelled || !topics.is_empty() {
-        let others = node.metadata_sync_targets().await;
-        let others =
-            others.map_err(|error| Status::failed_precondition(error.to_string()))?.into_iter();
-        let others: Vec<_> = others.filter(|other| !other.is_draining).collect();
+        let others = node.other_broker_groups().await.into_iter();
+        let others = others.filter(|other| other.is_listed && !other.route.is_draining);
+        let others: Vec<_> = others.map(|other| other.route).collect();
         // Read the flag only now: the drain may have been cancelled during the request above.
         let is_draining = node.state.read().is_draining;
         if request.has_begun && !is_draining {
@@ -82,41 +81,61 @@ pub async fn drain(
                 Status::failed_precondition(text)
             });
         }
+        // A topic must not be closed while its placement cannot be changed.
+        raftmq_catalog::sync(node).await?;
+        if !is_cancelled {
+            hand_over_catalog(node, &others).await?;
+        }
         move_topics(node, &topics, &others, !is_cancelled).await?;
     }
     node.refresh_remote_consumers().await;
     run_blocking(node, |node| Ok(drain_status(node))).await
 }
 
-/// Stops reporting the broker group `name` as missing, until it runs again without draining. If
-/// it has restarted without its data, accepts its new ID instead.
-async fn forget(node: &Node, name: String) -> Result<(), Status> {
-    let is_running = || {
-        Status::failed_precondition(format!(
-            "broker group {name} is running; drain it with `raftmq cluster drain-broker-group {name}`"
-        ))
-    };
-    if name == node.config.broker_group {
-        return if node.state.read().is_draining { Ok(()) } else { Err(is_running()) };
+/// Transfers the catalog to the most current of `others`, if this broker group owns it.
+async fn hand_over_catalog(node: &Node, others: &[wire::BrokerGroup]) -> Result<(), Status> {
+    if raftmq_catalog::status(node).owner == node.config.broker_group
+        && let Some(successor) = others.iter().max_by_key(|other| other.catalog())
+    {
+        raftmq_catalog::transfer(node, successor.name.clone()).await?;
+        raftmq_catalog::publish(node).await;
     }
-    let others = node.all_other_broker_groups().await;
-    let Some(other) = others.iter().find(|other| other.route.name == name) else {
-        let unknown = || Status::not_found(format!("the cluster has no broker group {name}"));
-        return node.has_forgotten(&name).then_some(()).ok_or_else(unknown);
-    };
-    let mut known = wire::KnownBrokerGroup { name: name.clone(), ..Default::default() };
-    if !other.is_listed || other.route.is_draining || node.connect_to(other).await.is_err() {
-        known.is_forgotten = true;
-    } else if node.lost_id_of(other).is_some() {
-        known.group_id = other.route.broker_group_id;
-        known.leader_peer_address.clone_from(&other.route.leader_peer_address);
-    } else {
-        return Err(is_running());
-    }
-    let join = wire::JoinCluster { broker_groups: vec![known], ..Default::default() };
-    propose(node, &Command::JoinCluster(join)).await?;
-    node.raft.problems.clear(Problem::DataLoss(name));
     Ok(())
+}
+
+/// Removes the broker group `name`, which must be drained or down, from the cluster.
+async fn forget(
+    node: &Node,
+    name: String,
+    execute: bool,
+) -> Result<wire::DrainBrokerGroupResponse, Status> {
+    raftmq_catalog::sync(node).await?;
+    let others = node.other_broker_groups().await;
+    let is_running = match others.iter().find(|other| other.route.name == name) {
+        Some(other) => !other.route.is_draining && raftmq_catalog::is_running(node, &name).await,
+        None => name == node.config.broker_group && !node.state.read().is_draining,
+    };
+    if is_running {
+        return Err(Status::failed_precondition(format!(
+            "broker group {name} is running; drain it with `raftmq cluster drain-broker-group {name}`"
+        )));
+    }
+    let mut lost_topics = raftmq_catalog::topics_placed_in(node, &name).await?;
+    lost_topics.truncate(LOST_TOPICS_MAX);
+    if !execute && !lost_topics.is_empty() {
+        return Ok(wire::DrainBrokerGroupResponse { lost_topics, ..Default::default() });
+    }
+    raftmq_catalog::forget(node, name).await?;
+    let missing = raftmq_catalog::publish(node).await.broker_groups.into_iter();
+    let missing = missing.map(|name| wire::MissingBrokerGroup {
+        name,
+        reason: raftmq_proto::route::PENDING_REASON.to_owned(),
+    });
+    Ok(wire::DrainBrokerGroupResponse {
+        lost_topics,
+        missing_broker_groups: missing.collect(),
+        ..Default::default()
+    })
 }
 
 /// Returns the FIFO topics that belong to this broker group.
@@ -176,7 +195,7 @@ async fn move_topics(
     others: &[wire::BrokerGroup],
     draining: bool,
 ) -> Result<(), Status> {
-    let begin = |topic: &Arc<wire::TopicRecord>| node.cluster_view.begin_move(topic.id());
+    let begin = |topic: &Arc<wire::TopicRecord>| node.begin_move(topic.id());
     let moving: Vec<_> = topics.iter().map(begin).collect();
     // The guards above pause new sends to the topics. This command is also a barrier: sends that
     // started before the pause are applied before it.
@@ -210,18 +229,55 @@ async fn move_topic(
             return Ok(());
         }
     }
-    let Some(target) = choose_target(node, &topic.name, others).await? else { return Ok(()) };
-    let definition = wire::MetadataEntry {
-        kind: Kind::Topic.into(),
-        name: topic.name.clone(),
-        topic: Some(topic.clone()),
-        consumers: node.state.read().consumers(topic.id()),
-        ..Default::default()
+    let placed = node.state.read().catalog.remote_placement(&topic.name).cloned();
+    let target = match placed {
+        // A previous leader has already chosen the target.
+        Some(target) => target,
+        None => place(node, topic, others).await?,
     };
-    metadata_sync::push(node, &target, definition)
-        .await
-        .map_err(|error| Status::unavailable(error.to_string()))?;
+    if raftmq_catalog::publish(node).await.broker_groups.contains(&target.name) {
+        return Err(Status::unavailable(format!(
+            "broker group {} has not taken over topic {} yet",
+            target.name, topic.name
+        )));
+    }
     record_topic_owner(node, topic.id(), target.broker_group_id).await
+}
+
+/// Places a closed topic in one of `others`, which rendezvous hashing chooses.
+async fn place(
+    node: &Node,
+    topic: &wire::TopicRecord,
+    others: &[wire::BrokerGroup],
+) -> Result<wire::CatalogMember, Status> {
+    let rank = |other: &&wire::BrokerGroup| {
+        xxh3_64_with_seed(topic.name.as_bytes(), other.broker_group_id)
+    };
+    let target = others
+        .iter()
+        .max_by_key(rank)
+        .and_then(|other| node.catalog().member_named(&other.name).cloned());
+    let target = target
+        .ok_or_else(|| Status::unavailable("the target broker group has left the cluster"))?;
+    raftmq_catalog::change(node, Kind::Topic, &topic.name, &|current| {
+        let state = node.state.read();
+        let entry = current
+            .filter(|entry| entry.id == topic.uid)
+            .ok_or_else(|| topic_not_found(&topic.name))?;
+        if !entry.is_placed_in(state.catalog.local_member_id) {
+            return Err(Status::unavailable("another request is moving the same topic"));
+        }
+        let definition = wire::TopicDefinition {
+            consumers: state.consumers(topic.id()),
+            ..entry.topic().cloned().unwrap_or_default()
+        };
+        Ok(wire::CatalogEntry {
+            placement: target.member_id,
+            ..entry.redefined(Definition::Topic(definition))
+        })
+    })
+    .await?;
+    Ok(target)
 }
 
 /// Records which broker group stores the topic.
@@ -235,25 +291,6 @@ async fn record_topic_owner(
     let drain =
         Command::Drain(wire::Drain { draining, topic_id: topic_id.get(), to_broker_group_id });
     propose(node, &drain).await
-}
-
-/// Chooses the target broker group for a topic. If a previous leader has already handed the topic
-/// over, the group that name servers list for it is chosen. Until they list one, rendezvous hashing
-/// picks the same group as that leader did.
-async fn choose_target(
-    node: &Node,
-    topic: &str,
-    others: &[wire::BrokerGroup],
-) -> Result<Option<wire::BrokerGroup>, Status> {
-    let request =
-        wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
-    let owners = node
-        .other_broker_groups(request)
-        .await
-        .map_err(|error| Status::failed_precondition(error.to_string()))?;
-    let rank =
-        |other: &&wire::BrokerGroup| xxh3_64_with_seed(topic.as_bytes(), other.broker_group_id);
-    Ok(owners.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
 }
 
 /// Counts the messages in those queues and lite topics (named queues) of a topic for which the
@@ -361,13 +398,11 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
 
 #[cfg(all(test, not(feature = "simulation")))]
 mod tests {
-    use raftmq_env::net;
     use raftmq_proto::raftmq::MessageType;
 
     use super::*;
     use raftmq_core::log::clock;
     use raftmq_core::node::test_util::single_node_fixture;
-    use raftmq_core::service::peer_routes;
     use raftmq_state::command::{NewMessage, Send, Visibility};
     use raftmq_state::{ApplyError, CommandReply};
 
@@ -379,6 +414,7 @@ mod tests {
                 message_types: vec![MessageType::Fifo.into()],
                 ..Default::default()
             }),
+            ..Default::default()
         })
     }
 
@@ -405,29 +441,12 @@ mod tests {
             (1, 1)
         );
 
-        let (target, target_raft, _other_directory) = single_node_fixture().await;
-        target.wait_for_leadership().await;
-        let peers = net::Listener::bind("127.0.0.1:0").unwrap();
-        let other = wire::BrokerGroup {
-            broker_group_id: target.raft.broker_group_id(),
-            leader_peer_address: peers.local_addr().unwrap().to_string(),
-            ..Default::default()
-        };
-        target_raft
-            .serve_peers(peers, 100, peer_routes(&target, raftmq_core::service::core_requests()))
-            .unwrap();
-        // The move completes even if the drain is cancelled.
-        let topics = movable_topics(&node, true);
-        move_topics(&node, &topics, std::slice::from_ref(&other), false).await.unwrap();
-        assert_eq!(node.state.read().topic("t").unwrap().moved_to, other.broker_group_id);
         assert_eq!(
-            (drain_status(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
-            (0, 0)
+            movable_topics(&node, true).len(),
+            1,
+            "the move continues even if the drain is cancelled"
         );
-        target.proposer.propose(&send(TopicId(1))).await.unwrap();
-        assert_eq!(target.state.read().unconsumed_count(TopicId(1)), 1);
         raft.shutdown().await;
-        target_raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use raftmq_proto::ClientKey;
 use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::limits::LITE_TOPICS_MAX;
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind::ConsumerGroup};
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
 use super::{
-    group_not_found, impact, invalid_argument, log_time_ms, or_not_found, propose_metadata_change,
-    run_blocking, validate_limit,
+    create_item, delete_item, group_not_found, impact, invalid_argument, log_time_ms, run_blocking,
+    validate_limit,
 };
 use crate::shared_ids::shared_client_ids;
 use raftmq_core::gauges::Lag;
@@ -39,11 +40,12 @@ pub async fn create(
     settings.max_attempts =
         Some(validate_limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?);
     settings.lite_subscriptions_max = Some(lite_subscriptions(settings.lite_subscriptions_max())?);
-    let command = wire::CreateGroup { name: request.name, settings: Some(settings) };
     if request.validate_only {
         return Ok(wire::ConsumerGroup::default());
     }
-    Ok(to_wire(&propose_metadata_change(node, command).await?))
+    let entry =
+        create_item(node, &request.name, Definition::ConsumerGroup(settings.completed())).await?;
+    Ok(entry_to_wire(node, &entry))
 }
 
 pub async fn update(
@@ -61,16 +63,32 @@ pub async fn update(
     )?;
     settings.lite_subscriptions_max =
         settings.lite_subscriptions_max.map(lite_subscriptions).transpose()?;
-    check_immutable(node, &request.name, &settings)?;
-    let update = wire::UpdateGroup { name: request.name, settings: Some(settings) };
-    let named = or_not_found(group_not_found(&update.name));
-    Ok(to_wire(&propose_metadata_change(node, update).await.map_err(named)?))
+    let name = &request.name;
+    let entry = raftmq_catalog::change(node, ConsumerGroup, name, &|current| {
+        let entry = current.ok_or_else(|| group_not_found(name))?;
+        let current = entry.consumer_group().cloned().unwrap_or_default();
+        check_immutable(name, &current, &settings)?;
+        Ok(entry.redefined(Definition::ConsumerGroup(current.merged(&settings))))
+    })
+    .await?;
+    Ok(entry_to_wire(node, &entry))
+}
+
+fn entry_to_wire(node: &Node, entry: &wire::CatalogEntry) -> wire::ConsumerGroup {
+    let local = node.state.read().group(&entry.name).cloned().unwrap_or_default();
+    to_wire(&wire::GroupRecord {
+        name: entry.name.clone(),
+        settings: entry.consumer_group().cloned(),
+        ..local
+    })
 }
 
 /// Rejects an update that changes an immutable setting of an existing consumer group.
-fn check_immutable(node: &Node, name: &str, update: &wire::GroupSettings) -> Result<(), Status> {
-    let state = node.state.read();
-    let Some(current) = state.group(name).map(wire::GroupRecord::settings) else { return Ok(()) };
+fn check_immutable(
+    name: &str,
+    current: &wire::GroupSettings,
+    update: &wire::GroupSettings,
+) -> Result<(), Status> {
     let setting = if update.fifo.is_some_and(|fifo| fifo != current.fifo()) {
         "fifo"
     } else if update.start.is_some_and(|start| start != current.start.unwrap_or_default()) {
@@ -140,9 +158,7 @@ pub async fn delete(
 ) -> Result<wire::DeleteGroupResponse, Status> {
     let wire::DeleteGroupRequest { name, execute } = request;
     let impact = if execute {
-        let named = or_not_found(group_not_found(&name));
-        let delete = wire::DeleteGroup { name };
-        propose_metadata_change(node, delete).await.map_err(named)?;
+        delete_item(node, ConsumerGroup, &name, group_not_found).await?;
         None
     } else {
         node.refresh_remote_consumers().await;

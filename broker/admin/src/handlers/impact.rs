@@ -59,7 +59,7 @@ pub(super) fn of_topic_update(
     let shorter =
         |new: Option<u64>, old: u64| new.filter(|&new| new > 0 && (old == 0 || new < old));
     let retention_ms = match topic.settings().retention_ms() {
-        0 => node.config.retention.as_millis() as u64,
+        0 => node.settings().retention_ms(),
         own_ms => own_ms,
     };
     let mut impact = if let Some(retention_ms) =

@@ -9,6 +9,7 @@
 //! handler. `raftmq-state` defines the effect of each command.
 
 pub(crate) mod backups;
+pub(crate) mod catalog;
 pub(crate) mod cluster;
 pub(crate) mod dead_letters;
 pub(crate) mod drain;
@@ -26,6 +27,8 @@ pub(crate) mod topics;
 pub(crate) mod transactions;
 pub(crate) mod users;
 
+use raftmq_proto::raftmq::CatalogEntry;
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use tonic::Status;
@@ -35,9 +38,8 @@ pub use self::topics::topic_to_wire;
 use raftmq_core::log::{Record, clock};
 use raftmq_core::node::Node;
 use raftmq_core::request::RequestError;
-use raftmq_core::tasks::metadata_sync::new_id;
 use raftmq_state::command::Command;
-use raftmq_state::{ApplyError, IndexEntry, LocalChange, Proposal, State, Topic};
+use raftmq_state::{ApplyError, IndexEntry, Proposal, State, Topic};
 
 /// The maximum total decoded size in bytes of the messages in one response. Any single message fits.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
@@ -56,11 +58,42 @@ async fn propose(node: &Node, command: &Command) -> Result<(), Status> {
     reply.into_result().map(drop).map_err(apply_error_status)
 }
 
-/// Proposes a command that creates, updates or deletes a topic, consumer group or user. Broker
-/// groups synchronize these resources by version. A resource that the command creates gets a new
-/// cluster-wide ID.
-async fn propose_metadata_change<P: Proposal>(node: &Node, change: P) -> Result<P::Reply, Status> {
-    execute(node, LocalChange { change, id: new_id() }).await
+/// Adds a new topic, consumer group or user to the catalog.
+async fn create_item(
+    node: &Node,
+    name: &str,
+    definition: Definition,
+) -> Result<CatalogEntry, Status> {
+    let entry = raftmq_catalog::new_entry(node, name, definition);
+    let kind = entry.kind();
+    raftmq_catalog::change(node, kind, name, &|current| {
+        let Some(current) = current else { return Ok(entry.clone()) };
+        let catalog = node.catalog();
+        let other = catalog
+            .member(current.placement)
+            .filter(|member| member.name != node.config.broker_group);
+        let place = other.map(|member| format!(" in broker group {}", member.name));
+        Err(Status::already_exists(format!(
+            "{} {name} already exists{}",
+            kind.noun(),
+            place.unwrap_or_default()
+        )))
+    })
+    .await
+}
+
+/// Deletes a topic, consumer group or user from the catalog, or fails with `not_found`.
+async fn delete_item(
+    node: &Node,
+    kind: Kind,
+    name: &str,
+    not_found: fn(&str) -> Status,
+) -> Result<(), Status> {
+    raftmq_catalog::change(node, kind, name, &|current| {
+        Ok(current.ok_or_else(|| not_found(name))?.deleted())
+    })
+    .await
+    .map(drop)
 }
 
 fn propose_error_status(error: ProposeError) -> Status {
@@ -81,7 +114,7 @@ fn apply_error_status(error: ApplyError) -> Status {
         ApplyError::TopicNotFound | ApplyError::GroupNotFound | ApplyError::UserNotFound(_) => {
             Status::not_found(text)
         }
-        ApplyError::UserChanged(_) => Status::aborted(text),
+        ApplyError::CatalogChanged => Status::aborted(text),
         ApplyError::Exists(_) => Status::already_exists(text),
         ApplyError::TooManyLiteTopics { .. }
         | ApplyError::TooManyLiteSubscriptions { .. }

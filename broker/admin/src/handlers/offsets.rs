@@ -263,6 +263,7 @@ mod tests {
                 message_types: vec![wire::MessageType::Fifo.into()],
                 ..Default::default()
             }),
+            ..Default::default()
         };
         for command in [Command::CreateGroup(group), Command::CreateTopic(topic)] {
             propose(&node, &command).await.unwrap();

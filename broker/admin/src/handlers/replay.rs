@@ -252,7 +252,11 @@ impl History {
                 self.last_redrive.insert(redrive.topic_id(), self.log_index);
             }
             Command::UpdateTopic(_) => self.last_topic_update = self.log_index,
-            Command::Versioned(command, _) => self.replay_command(nonce, command),
+            Command::UpdateCatalog(update) => {
+                for effect in update.effects.iter().cloned().filter_map(Command::from_effect) {
+                    self.replay_command(nonce, &effect);
+                }
+            }
             // Retention moves cursors past the messages that it deletes. The replay does not know
             // how far, so it forgets all cursors.
             Command::Trim(_) | Command::TrimQueues(_) => {

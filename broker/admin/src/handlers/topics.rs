@@ -2,24 +2,20 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
-use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::raftmq::{MessageType, TopicPermission};
 use raftmq_proto::route::QUEUES_DEFAULT;
 use raftmq_proto::{names, raftmq as wire};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{
-    execute, find_topic, impact, invalid_argument, or_not_found, propose_metadata_change,
+    create_item, delete_item, execute, find_topic, impact, invalid_argument, or_not_found,
     run_blocking, topic_not_found, validate_limit,
 };
 use raftmq_core::config::duration_text;
 use raftmq_core::node::Node;
-use raftmq_core::node::cluster_view::NAME_SERVER_TIMEOUT;
-use raftmq_core::peers::request_with_timeout;
-use raftmq_core::tasks::metadata_sync::new_id;
 use raftmq_state as state;
-use raftmq_state::{LocalChange, Topic};
+use raftmq_state::Topic;
 
 const QUEUES_MAX: u32 = 1024;
 /// The highest allowed lite topic limit. This many lite topics use 2 GB of memory on every node.
@@ -36,96 +32,34 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     check_retention(node, &settings, settings.retention_ms())?;
     check_lite(&settings, settings.lite_topics_max() > 0 || settings.lite_expiration_ms() > 0)?;
     check_permission(&request.name, settings.permission.unwrap_or_default())?;
-    let is_ordered = settings.is_ordered();
-    if !request.validate_only {
-        check_name_available(node, &request.name, is_ordered).await?;
-    }
     let queue_count =
         validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
     validate_limit("lite_topics_max", settings.lite_topics_max(), 0, LITE_TOPICS_MAX)?;
-    let command = wire::CreateTopic { name: request.name, queue_count, settings: Some(settings) };
     if request.validate_only {
         return Ok(wire::Topic::default());
     }
-    let topic = propose_metadata_change(node, command).await?;
-    if is_ordered {
-        node.wait_for_topic_listed(&topic.name).await;
+    let name = request.name;
+    let settings = Some(settings.completed());
+    if !is_catalog_topic(&name) {
+        let create = wire::CreateTopic { name, queue_count, settings, ..Default::default() };
+        return Ok(to_wire(&execute(node, create).await?, 0));
     }
-    Ok(to_wire(&topic, 0))
+    let topic = wire::TopicDefinition { queue_count, settings, consumers: Vec::new() };
+    let entry = create_item(node, &name, Definition::Topic(topic)).await?;
+    Ok(changed_topic_to_wire(node, &to_record(&entry)))
 }
 
-/// Rejects a name that is in use by a FIFO or compacted topic in another broker group.
-async fn check_name_available(node: &Node, topic: &str, is_ordered: bool) -> Result<(), Status> {
-    let exists = node.state.read().topic(topic).is_some_and(Topic::is_local);
-    // This check comes first, so that a broker group that registers meanwhile is covered by one of
-    // the two. The name servers' answer is more precise, so it takes precedence.
-    let unlisted = if is_ordered && !exists {
-        Box::pin(check_unlisted_broker_groups(node, topic)).await
-    } else {
-        Ok(())
-    };
-    let request =
-        wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
-    if let Some(other) = node.other_broker_groups(request).await.unwrap_or_default().first() {
-        let is_leaderless = other.leader_peer_address.is_empty();
-        let leader = if is_leaderless { ", which has no leader; start its nodes" } else { "" };
-        let broker_group = &other.name;
-        let text = format!("topic {topic} already exists in broker group {broker_group}{leader}");
-        return Err(Status::already_exists(text));
-    }
-    unlisted?;
-    Box::pin(delete_stale_moved_topic(node, topic)).await
+/// Returns whether a topic belongs in the catalog. Each broker group has its own system, retry and
+/// dead-letter topics.
+pub(crate) fn is_catalog_topic(name: &str) -> bool {
+    names::validate_new_topic(name).is_ok() && !names::is_broker_managed_topic(name)
 }
 
-/// Asks the remembered broker groups that no name server lists whether they have `topic`. Fails if
-/// one has it or cannot be asked, because an ordered topic must not get a second owner.
-async fn check_unlisted_broker_groups(node: &Node, topic: &str) -> Result<(), Status> {
-    let others = node.all_other_broker_groups().await;
-    let checks = others.iter().filter(|other| !other.is_listed).map(|other| async move {
-        let name = &other.route.name;
-        let describe = wire::DescribeTopicRequest { name: topic.to_owned(), local: false };
-        let describe = request_with_timeout(NAME_SERVER_TIMEOUT, describe);
-        let described = match node.connect_to(other).await {
-            Ok(leader) => AdminClient::new(leader).describe_topic(describe).await,
-            Err(error) => Err(error),
-        };
-        match described {
-            Ok(_) => Err(Status::already_exists(format!(
-                "topic {topic} already exists in broker group {name}"
-            ))),
-            Err(error) if error.code() == Code::NotFound => Ok(()),
-            Err(error) => Err(Status::unavailable(format!(
-                "cannot create the FIFO or compacted topic {topic}, because it may already exist \
-                 in broker group {name}, which is missing ({}); start that broker group, or if it \
-                 is gone for good, run `raftmq cluster drain-broker-group {name} --forget`",
-                error.message()
-            ))),
-        }
-    });
-    join_all(checks).await.into_iter().collect()
-}
-
-/// Deletes the local record of a topic that moved to another broker group and no longer exists
-/// there. The local group may have been down during the deletion.
-async fn delete_stale_moved_topic(node: &Node, name: &str) -> Result<(), Status> {
-    let moved_to = node.state.read().topic(name).map_or(0, |topic| topic.moved_to);
-    if moved_to == 0 {
-        return Ok(());
-    }
-    let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
-    let other = others.iter().find(|other| other.broker_group_id == moved_to);
-    let Some(leader) = other.and_then(|other| node.peers.leader_channel(other)) else {
-        return Ok(());
-    };
-    let name = name.to_owned();
-    let describe = wire::DescribeTopicRequest { name: name.clone(), local: false };
-    let described = AdminClient::new(leader)
-        .describe_topic(request_with_timeout(NAME_SERVER_TIMEOUT, describe))
-        .await;
-    if described.is_err_and(|error| error.code() == Code::NotFound) {
-        execute(node, wire::DeleteTopic { name }).await?;
-    }
-    Ok(())
+/// Returns the name, the queue count and the settings in the catalog entry of a topic.
+fn to_record(entry: &wire::CatalogEntry) -> wire::TopicRecord {
+    let wire::TopicDefinition { queue_count, settings, .. } =
+        entry.topic().cloned().unwrap_or_default();
+    wire::TopicRecord { name: entry.name.clone(), queue_count, settings, ..Default::default() }
 }
 
 /// Returns whether `request` gets only a preview: it sets a time after which messages are deleted,
@@ -139,56 +73,76 @@ pub async fn update(
     node: &Node,
     request: wire::UpdateTopicRequest,
 ) -> Result<wire::UpdateTopicResponse, Status> {
-    let name = request.name.clone();
-    refine_not_found(node, &name, update_local(node, request).await).await
-}
-
-async fn update_local(
-    node: &Node,
-    request: wire::UpdateTopicRequest,
-) -> Result<wire::UpdateTopicResponse, Status> {
     let is_preview = is_update_preview(&request);
     let update = wire::UpdateTopic {
         name: request.name,
         queue_count: request.queue_count,
         settings: request.settings,
     };
+    let updated = if is_preview {
+        return preview_update(node, update).await;
+    } else if is_catalog_topic(&update.name) {
+        update_in_catalog(node, &update).await?
+    } else {
+        update_local(node, &update).await?
+    };
+    let topic = Some(changed_topic_to_wire(node, &updated));
+    Ok(wire::UpdateTopicResponse { topic, executed: true, ..Default::default() })
+}
+
+async fn preview_update(
+    node: &Node,
+    update: wire::UpdateTopic,
+) -> Result<wire::UpdateTopicResponse, Status> {
     check_not_moved(node, &update.name)?;
     let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
-    check_update(node, &topic, update.settings())?;
-    let queue_count = update.queue_count;
-    queue_count.map_or(Ok(()), |count| check_queue_count(&topic, count))?;
-    if is_preview {
-        node.refresh_remote_consumers().await;
-        let unchanged = Some(changed_topic_to_wire(node, &topic));
-        let impact =
-            run_blocking(node, move |node| Ok(impact::of_topic_update(node, &topic, &update)));
-        let impact = impact.await?;
-        return Ok(wire::UpdateTopicResponse { topic: unchanged, impact, ..Default::default() });
-    }
-    // In an ordered topic, new queues stay empty unless a split moves message groups to them from
-    // older queues.
-    if let Some(count) = queue_count
-        && topic.settings().is_ordered()
-    {
-        split_queues(node, &topic, count).await?;
-    }
+    check_update(node, &topic, &update)?;
+    node.refresh_remote_consumers().await;
+    let unchanged = Some(changed_topic_to_wire(node, &topic));
+    let impact =
+        run_blocking(node, move |node| Ok(impact::of_topic_update(node, &topic, &update))).await?;
+    Ok(wire::UpdateTopicResponse { topic: unchanged, impact, ..Default::default() })
+}
+
+async fn update_in_catalog(
+    node: &Node,
+    update: &wire::UpdateTopic,
+) -> Result<wire::TopicRecord, Status> {
+    let entry = raftmq_catalog::change(node, Kind::Topic, &update.name, &|current| {
+        let entry = current.ok_or_else(|| topic_not_found(&update.name))?;
+        check_update(node, &to_record(entry), update)?;
+        let mut topic = entry.topic().cloned().unwrap_or_default();
+        topic.queue_count = update.queue_count.unwrap_or(topic.queue_count);
+        topic.settings = Some(topic.settings().merged(update.settings()));
+        Ok(entry.redefined(Definition::Topic(topic)))
+    })
+    .await?;
+    Ok(to_record(&entry))
+}
+
+async fn update_local(
+    node: &Node,
+    update: &wire::UpdateTopic,
+) -> Result<wire::TopicRecord, Status> {
+    let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
+    check_update(node, &topic, update)?;
     loop {
-        let topic = propose_metadata_change(node, update.clone()).await?;
+        let topic = execute(node, update.clone()).await?;
         // One command adds a limited number of queues, so repeat it until all exist.
-        if queue_count.is_none_or(|count| topic.queue_count >= count) {
-            let topic = Some(changed_topic_to_wire(node, &topic));
-            return Ok(wire::UpdateTopicResponse { topic, executed: true, ..Default::default() });
+        if update.queue_count.is_none_or(|count| topic.queue_count >= count) {
+            return Ok(topic);
         }
     }
 }
 
-/// Validates the settings in an update of `topic`.
+/// Validates an update of `topic`.
 fn check_update(
     node: &Node,
     topic: &wire::TopicRecord,
-    update: &wire::TopicSettings,
+    update: &wire::UpdateTopic,
 ) -> Result<(), Status> {
+    update.queue_count.map_or(Ok(()), |count| check_queue_count(topic, count))?;
+    let update = update.settings();
     let name = &topic.name;
     let current = topic.settings();
     let changes_types = !update.message_types.is_empty()
@@ -205,31 +159,17 @@ fn check_update(
     validate_limit("lite_topics_max", update.lite_topics_max(), 0, LITE_TOPICS_MAX).map(drop)
 }
 
-async fn split_queues(
-    node: &Node,
-    topic: &wire::TopicRecord,
-    queue_count: u32,
-) -> Result<(), Status> {
-    let command = wire::SplitQueues { topic_id: topic.id().get(), queue_count };
-    let mut count = topic.queue_count;
-    // One command adds a limited number of queues.
-    while count < queue_count {
-        count = execute(node, command).await?.queue_count;
-    }
-    Ok(())
-}
-
 /// Validates a per-topic retention time. A value of 0 selects the broker's retention time.
 fn check_retention(
     node: &Node,
     topic: &wire::TopicSettings,
     retention_ms: u64,
 ) -> Result<(), Status> {
-    let broker_retention = node.config.retention;
+    let broker_retention = node.settings().retention();
     if !broker_retention.is_zero() && retention_ms > broker_retention.as_millis() as u64 {
         let text = format!(
             "a retention of {} is too long: a topic keeps messages for at most {}, the brokers' \
-             retention; to keep them longer, increase the setting `retention` on all brokers",
+             retention; to keep them longer, run `raftmq config set retention DURATION`",
             duration_text(Duration::from_millis(retention_ms)),
             duration_text(broker_retention)
         );
@@ -323,19 +263,19 @@ pub async fn delete(
     node: &Node,
     request: wire::DeleteTopicRequest,
 ) -> Result<wire::DeleteTopicResponse, Status> {
-    let deleted = async {
-        check_not_moved(node, &request.name)?;
-        let name = request.name.clone();
-        if !request.execute {
-            node.refresh_remote_consumers().await;
-            let impact = run_blocking(node, move |node| impact::of_topic_deletion(node, &name));
-            return impact.await.map(Some);
-        }
-        let delete = wire::DeleteTopic { name };
-        let deleted = propose_metadata_change(node, delete).await;
-        deleted.map(|()| None).map_err(or_not_found(topic_not_found(&request.name)))
-    };
-    let impact = refine_not_found(node, &request.name, deleted.await).await?;
+    let name = request.name;
+    let mut impact = None;
+    if !request.execute {
+        check_not_moved(node, &name)?;
+        node.refresh_remote_consumers().await;
+        impact =
+            Some(run_blocking(node, move |node| impact::of_topic_deletion(node, &name)).await?);
+    } else if is_catalog_topic(&name) {
+        delete_item(node, Kind::Topic, &name, topic_not_found).await?;
+    } else {
+        let named = or_not_found(topic_not_found(&name));
+        execute(node, wire::DeleteTopic { name }).await.map_err(named)?;
+    }
     Ok(wire::DeleteTopicResponse { impact, executed: request.execute, ..Default::default() })
 }
 
@@ -354,48 +294,34 @@ pub(crate) async fn undelete(
              restore a backup"
         )));
     };
-    let is_ordered = deleted.settings().is_ordered();
-    check_name_available(node, &name, is_ordered).await?;
-    let is_taken = node.state.read().topic(&name).is_some();
-    if is_taken {
-        return Err(Status::already_exists(format!(
+    if !is_catalog_topic(&name) {
+        return Err(Status::invalid_argument(format!(
+            "topic {name} is managed by the broker; choose another name"
+        )));
+    }
+    let topic = wire::TopicDefinition {
+        queue_count: deleted.queue_count,
+        settings: deleted.settings.clone(),
+        consumers: Vec::new(),
+    };
+    // Each broker group restores the deleted topic that has this ID.
+    let restored = wire::CatalogEntry {
+        id: deleted.uid,
+        ..raftmq_catalog::new_entry(node, &name, Definition::Topic(topic))
+    };
+    let entry = raftmq_catalog::change(node, Kind::Topic, &name, &|current| match current {
+        None => Ok(restored.clone()),
+        Some(_) => Err(Status::already_exists(format!(
             "topic {name} already exists; restore the deleted topic under another name with \
              `raftmq topic undelete {} --as NAME`",
             names::shell_quote(&deleted_name)
-        )));
-    }
-    let undelete = wire::UndeleteTopic { topic_id: deleted.id, name };
-    // The UID identifies a topic across broker groups. If a live topic has this UID now, reusing it
-    // would make other broker groups treat the restore as a rename of that topic.
-    let same_uid =
-        node.state.filter_map_topics(|topic| (topic.record.uid == deleted.uid).then_some(()));
-    let id = if same_uid.is_empty() { deleted.uid } else { new_id() };
-    let topic = execute(node, LocalChange { change: undelete, id }).await?;
-    if is_ordered {
-        node.wait_for_topic_listed(&topic.name).await;
-    }
-    Ok(changed_topic_to_wire(node, &topic))
+        ))),
+    })
+    .await?;
+    Ok(changed_topic_to_wire(node, &to_record(&entry)))
 }
 
-/// Turns `NotFound` into `Unavailable` if the topic is in another broker group that has no leader.
-async fn refine_not_found<T>(
-    node: &Node,
-    name: &str,
-    result: Result<T, Status>,
-) -> Result<T, Status> {
-    if !result.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
-        return result;
-    }
-    let request = wire::ListClusterRequest { ordered_topic: name.to_owned(), ..Default::default() };
-    let others = node.other_broker_groups(request).await.unwrap_or_default();
-    let Some(other) = others.iter().find(|other| other.leader_peer_address.is_empty()) else {
-        return result;
-    };
-    let text = format!("topic {name} is in broker group {}, which has no leader", other.name);
-    Err(Status::unavailable(text))
-}
-
-/// Rejects a topic that has moved to another broker group. Only that group can modify it.
+/// Rejects a topic that has moved to another broker group.
 fn check_not_moved(node: &Node, name: &str) -> Result<(), Status> {
     if node.state.read().topic(name).is_some_and(|topic| !topic.is_local()) {
         Err(topic_not_found(name))
@@ -444,9 +370,12 @@ pub async fn describe(
     })
 }
 
-/// Converts the record from a command's reply, and adds the topic's current lite topic count.
+/// Converts a changed topic, and adds its creation time and lite topic count in this broker group.
 fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic {
-    to_wire(topic, node.state.read().topics.get(&topic.id()).map_or(0, |topic| topic.lite.len()))
+    let state = node.state.read();
+    let local = state.topic(&topic.name);
+    let created_ms = local.map_or(0, |local| local.record.created_ms);
+    wire::Topic { created_ms, ..to_wire(topic, local.map_or(0, |local| local.lite.len())) }
 }
 
 /// Converts a topic to its form in the admin API.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use raftmq_proto::limits::{POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
-use super::{apply_error_status, invalid_argument, propose_metadata_change};
+use super::{apply_error_status, create_item, delete_item, invalid_argument};
 use raftmq_core::node::Node;
 use raftmq_state::ApplyError;
 use raftmq_state::acl::{AccessControl, validate_policy, validate_resource};
@@ -26,22 +27,34 @@ pub async fn create(node: &Node, request: wire::CreateUserRequest) -> Result<wir
         disabled: request.disabled,
         ..Default::default()
     };
-    put(node, user).await
+    let response = to_wire(&user);
+    create_item(node, &response.name, Definition::User(user)).await?;
+    Ok(response)
 }
 
 pub async fn update(node: &Node, request: wire::UpdateUserRequest) -> Result<wire::User, Status> {
-    let mut user = find_user(node, &request.name)?;
-    let secret_changed = request.secret.is_some() && request.secret != user.secret;
+    let current = current_acl(node)
+        .user(&request.name)
+        .cloned()
+        .ok_or_else(|| user_not_found(&request.name))?;
+    let secret_changed = request.secret.is_some() && request.secret != current.secret;
     if secret_changed {
         check_secret(request.secret.as_ref())?;
-        user.secret = request.secret;
     }
-    user.is_super = request.is_super.unwrap_or(user.is_super);
-    user.disabled = request.disabled.unwrap_or(user.disabled);
-    if user.disabled || !user.is_super {
-        check_not_last_super_user(node, &user.name)?;
-    }
-    let user = if request.validate_only { to_wire(&user) } else { put(node, user).await? };
+    let edit = |mut user: wire::UserRecord| {
+        user.secret = request.secret.clone().or(user.secret);
+        user.is_super = request.is_super.unwrap_or(user.is_super);
+        user.disabled = request.disabled.unwrap_or(user.disabled);
+        if user.disabled || !user.is_super {
+            check_not_last_super_user(node, &user.name)?;
+        }
+        Ok(user)
+    };
+    let user = if request.validate_only {
+        to_wire(&edit(Arc::unwrap_or_clone(current))?)
+    } else {
+        change(node, &request.name, &edit).await?
+    };
     Ok(wire::User { secret_changed, ..user })
 }
 
@@ -54,7 +67,7 @@ pub async fn delete(
     if node.config.bootstrap_user.as_ref().is_none_or(|first| first.access_key != request.name) {
         check_not_last_super_user(node, &request.name)?;
     }
-    propose_metadata_change(node, wire::DeleteUser { name: request.name }).await?;
+    delete_item(node, Kind::User, &request.name, user_not_found).await?;
     Ok(wire::DeleteUserResponse {})
 }
 
@@ -70,7 +83,13 @@ pub async fn update_policies(
     node: &Node,
     request: wire::UpdatePoliciesRequest,
 ) -> Result<wire::User, Status> {
-    let mut user = find_user(node, &request.user)?;
+    change(node, &request.user, &|user| with_policies(user, &request)).await
+}
+
+fn with_policies(
+    mut user: wire::UserRecord,
+    request: &wire::UpdatePoliciesRequest,
+) -> Result<wire::UserRecord, Status> {
     for resource in &request.removed {
         let resource = validate_resource(resource)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -82,9 +101,9 @@ pub async fn update_policies(
             return Err(Status::not_found(text));
         }
     }
-    for policy in request.added {
-        let new =
-            validate_policy(policy).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    for policy in &request.added {
+        let new = validate_policy(policy.clone())
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         user.policies
             .retain(|existing| (&existing.resource, existing.deny) != (&new.resource, new.deny));
         user.policies.push(new);
@@ -94,11 +113,10 @@ pub async fn update_policies(
             format!("a user can have at most {POLICIES_MAX} policies; match names by prefix");
         return Err(Status::resource_exhausted(text));
     }
-    put(node, user).await
+    Ok(user)
 }
 
 /// Returns the access control list from the replicated state, which includes all applied changes.
-/// The copy in `node.acl` may lag behind briefly.
 fn current_acl(node: &Node) -> Arc<AccessControl> {
     node.state.read().acl.clone()
 }
@@ -109,7 +127,7 @@ fn check_not_last_super_user(node: &Node, name: &str) -> Result<(), Status> {
     let rules = current_acl(node);
     let mut super_users = rules.users().filter(|user| user.is_super && !user.disabled);
     let is_first = super_users.next().is_some_and(|user| user.name == name);
-    if node.config.require_auth && is_first && super_users.next().is_none() {
+    if node.settings().require_auth() && is_first && super_users.next().is_none() {
         return Err(Status::failed_precondition(format!(
             "{name} is the last super user; create another first, or change only the secret key"
         )));
@@ -117,17 +135,22 @@ fn check_not_last_super_user(node: &Node, name: &str) -> Result<(), Status> {
     Ok(())
 }
 
-fn find_user(node: &Node, name: &str) -> Result<wire::UserRecord, Status> {
-    let user = current_acl(node).user(name).map(|user| (**user).clone());
-    user.ok_or_else(|| apply_error_status(ApplyError::UserNotFound(name.to_owned())))
+fn user_not_found(name: &str) -> Status {
+    apply_error_status(ApplyError::UserNotFound(name.to_owned()))
 }
 
-/// Writes a user record. Fails if the user has been modified since `user.revision`.
-async fn put(node: &Node, user: wire::UserRecord) -> Result<wire::User, Status> {
-    let response = to_wire(&user);
-    let put = wire::PutUser { replaces: user.revision, user: Some(user) };
-    propose_metadata_change(node, put).await?;
-    Ok(response)
+/// Replaces the record of an existing user with the result of `edit`.
+async fn change(
+    node: &Node,
+    name: &str,
+    edit: &(dyn Fn(wire::UserRecord) -> Result<wire::UserRecord, Status> + Sync),
+) -> Result<wire::User, Status> {
+    let entry = raftmq_catalog::change(node, Kind::User, name, &|current| {
+        let current = current.ok_or_else(|| user_not_found(name))?;
+        Ok(current.redefined(Definition::User(edit(current.user().cloned().unwrap_or_default())?)))
+    })
+    .await?;
+    Ok(entry.user().map(to_wire).unwrap_or_default())
 }
 
 /// Converts a user record for a response, omitting the secret key.

@@ -33,7 +33,7 @@ pub struct BrokerGroups<'a> {
     others: Vec<OtherBrokerGroup>,
     /// If the selected broker group is unknown, the name that the caller probably meant.
     similar_name: Option<String>,
-    /// The selected broker group, if it is certain that the cluster does not have it.
+    /// The selected broker group, if the cluster does not have it.
     absent_name: Option<String>,
 }
 
@@ -54,17 +54,15 @@ impl<'a> BrokerGroups<'a> {
         let mut similar_name = None;
         let mut absent_name = None;
         let others = match selected {
-            None => node.all_other_broker_groups().await,
+            None => node.other_broker_groups().await,
             Some(name) if is_local(name) => Vec::new(),
             Some(name) => {
-                let listed = node.query_name_servers().await;
-                let is_complete = listed.is_some() || node.config.name_servers.is_empty();
-                let all = node.with_remembered(listed.unwrap_or_default());
+                let all = node.other_broker_groups().await;
                 let mut known: Vec<_> = all.iter().map(|other| other.route.name.as_str()).collect();
                 known.push(&node.config.broker_group);
                 if !known.contains(&name) {
                     similar_name = names::suggestion(name, known).map(str::to_owned);
-                    absent_name = is_complete.then(|| name.to_owned());
+                    absent_name = Some(name.to_owned());
                 }
                 let found = all.into_iter().find(|other| other.route.name == name);
                 vec![found.unwrap_or_else(|| OtherBrokerGroup::named(name.to_owned()))]
@@ -180,13 +178,9 @@ impl<'a> BrokerGroups<'a> {
         map_transport_error(self.method, result.map_err(timed_out)?)
     }
 
-    /// Returns the broker groups in `errors` that have failed. A drained one is expected to stop.
+    /// Returns the broker groups in `errors` that have failed.
     fn missing(&self, errors: &[(String, Status)]) -> Vec<wire::MissingBrokerGroup> {
-        let has_failed = |(name, error): &&(String, Status)| match error.code() {
-            Code::NotFound => false,
-            Code::Unavailable => !self.node.has_forgotten(name),
-            _ => true,
-        };
+        let has_failed = |(_, error): &&(String, Status)| error.code() != Code::NotFound;
         let missing = |(name, error): &(String, Status)| wire::MissingBrokerGroup {
             name: name.clone(),
             reason: error.message().to_owned(),

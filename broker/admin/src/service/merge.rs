@@ -22,14 +22,11 @@ pub(super) enum Scope {
     /// `All` for the HTTP API, and `Local` on the admin port, where tools compare the views of
     /// individual nodes.
     AllOverHttp,
-    /// The first broker group that has the resource, which then syncs the change if it is shared.
+    /// The first broker group that has the resource.
     Owner,
-    /// `Owner` for a topic that is synced between broker groups. `All` for any other topic, because
-    /// even an ordered topic has several owners if a forgotten broker group has returned.
-    TopicOwners,
     /// The only broker group. If there are several, the request is rejected for the given reason.
     Single(&'static str),
-    /// `Single` for a topic that is synced between broker groups, and `All` for any other topic.
+    /// `Single` for a topic that all broker groups store, and `All` for any other topic.
     SingleIfShared(&'static str),
 }
 
@@ -43,21 +40,17 @@ pub(super) fn all_over_http<R>(_: &R) -> Scope {
     Scope::AllOverHttp
 }
 
-pub(super) fn owner<R>(_: &R) -> Scope {
-    Scope::Owner
-}
-
-/// A preview covers all broker groups.
-fn topic_change_scope(is_preview: bool) -> Scope {
-    if is_preview { Scope::All } else { Scope::TopicOwners }
+/// A preview covers all broker groups, and so does a change to a topic that each has for itself.
+fn topic_change_scope(name: &str, is_preview: bool) -> Scope {
+    if is_preview || !handlers::topics::is_catalog_topic(name) { Scope::All } else { Scope::Local }
 }
 
 pub(super) fn update_topic_scope(request: &wire::UpdateTopicRequest) -> Scope {
-    topic_change_scope(handlers::topics::is_update_preview(request))
+    topic_change_scope(&request.name, handlers::topics::is_update_preview(request))
 }
 
 pub(super) fn delete_topic_scope(request: &wire::DeleteTopicRequest) -> Scope {
-    topic_change_scope(!request.execute)
+    topic_change_scope(&request.name, !request.execute)
 }
 
 /// Each broker group has its own retry and dead-letter topics.
@@ -66,7 +59,7 @@ pub(super) fn undelete_topic_scope(request: &wire::UndeleteTopicRequest) -> Scop
 }
 
 pub(super) fn delete_group_scope(request: &wire::DeleteGroupRequest) -> Scope {
-    if request.execute { Scope::Owner } else { Scope::All }
+    if request.execute { Scope::Local } else { Scope::All }
 }
 
 pub(super) fn dead_letters_scope(request: &wire::DeadLettersRequest) -> Scope {
@@ -88,7 +81,7 @@ pub(super) fn drain_scope(request: &wire::DrainBrokerGroupRequest) -> Scope {
     if request.forget.is_empty() {
         Scope::Single("a drain applies to one broker group")
     } else {
-        Scope::All
+        Scope::Local
     }
 }
 
@@ -365,8 +358,6 @@ merge! {
 
 // A send that was retried may have stored its half message in several broker groups.
 merge! { resolved(_: ResolveTransactionRequest) -> ResolveTransactionResponse, add |_, _| () }
-
-merge! { forgotten(_: DrainBrokerGroupRequest) -> DrainBrokerGroupResponse, add |_, _| () }
 
 pub(super) fn peeked(
     _: &wire::PeekMessagesRequest,

@@ -12,7 +12,6 @@ use raftmq_core::node::Node;
 use raftmq_core::peers::BrokerGroupChannel;
 use raftmq_core::request::{RequestName, Resources};
 use raftmq_proto::rpc::{AnyMessage, AnyRpc, AnyValue, downcast};
-use raftmq_state::metadata::Kind;
 use tonic::{Request, Response, Status};
 
 use super::fan_out::Parts;
@@ -42,6 +41,19 @@ pub(super) enum Target {
     Anywhere,
 }
 
+/// A part of the catalog. A request that changes one starts from a current copy, and responds when
+/// the rest of the cluster reflects the change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CatalogPart {
+    Topics,
+    ConsumerGroups,
+    Users,
+    /// The settings or the members.
+    Cluster,
+    /// The ownership, which is taken from an owner that cannot be asked for a current copy.
+    LostOwner,
+}
+
 /// An admin request together with its row of the request table.
 pub(super) struct Call {
     pub(super) name: &'static str,
@@ -51,8 +63,8 @@ pub(super) struct Call {
     pub(super) target: Target,
     /// The bytes of the response budget that the request waits for before it is executed.
     pub(super) reserved_bytes: usize,
-    /// The kind and name of the resource to sync to other broker groups after the request succeeds.
-    pub(super) syncs: Option<(Kind, String)>,
+    /// The part of the catalog that the request changes, if any.
+    pub(super) changes: Option<CatalogPart>,
     /// Whether the request only asks what a change would do.
     pub(super) is_preview: bool,
     /// The broker groups that the request covers if it selects none.
@@ -69,7 +81,7 @@ impl Call {
             rpc: None,
             target,
             reserved_bytes: if RequestName::Method(name).is_audited() { 0 } else { READ_BYTES },
-            syncs: None,
+            changes: None,
             is_preview: false,
             scope: Scope::Local,
         }

@@ -10,9 +10,8 @@
 //! `service::permissions` defines the required permissions, and `crate::handlers` implements the
 //! handlers.
 
-#[cfg(all(test, not(feature = "simulation")))]
-mod broker_groups_test;
 pub mod fan_out;
+mod identity;
 mod merge;
 mod method;
 mod server;
@@ -25,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER, UNSHARED_HEADER, UNSHARED_REASON};
+use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER, MISSING_NAME_SERVERS_HEADER};
 use raftmq_proto::rpc::AnyValue;
 use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::{ClientKey, header, raftmq as wire};
@@ -36,7 +35,7 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 
 use self::fan_out::{BrokerGroups, Part, Parts};
 use self::merge::Scope;
-use self::method::{Call, Target};
+use self::method::{Call, CatalogPart, Target};
 pub use self::server::{AdminGrpcServer, serve_peers};
 use crate::handlers::backups::USE_A_FOLLOWER;
 use raftmq_core::admission::audit;
@@ -45,17 +44,12 @@ use raftmq_core::admission::memory::{ResponsePermit, response_budget_exceeded};
 use raftmq_core::node::Node;
 use raftmq_core::peers::BrokerGroupChannel;
 use raftmq_core::request::{AuthContext, RequestError, RequestName};
-use raftmq_core::tasks::metadata_sync;
-use raftmq_state::metadata::Kind;
+use raftmq_state::catalog::Kind;
 
 /// The maximum wait for a leader before a request is rejected.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum wait for the memory that a request reserves.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The header of a forwarded request that names its user.
-const USER_HEADER: &str = "x-raftmq-user";
-/// The header with the revision of that user, if the request stays within the broker group.
-const USER_REVISION_HEADER: &str = "x-raftmq-user-revision";
 /// The header of a request that was forwarded to the member that it names. It is not forwarded again.
 const LAST_HOP_HEADER: &str = "x-raftmq-last-hop";
 
@@ -111,21 +105,31 @@ impl AdminService {
     /// log.
     fn call(&self, call: Call, mut request: Request<()>) -> BoxFuture<'_, AdminResult<AnyValue>> {
         Box::pin(async move {
+            if !matches!(self.origin, AdminOrigin::PeerPort) {
+                request.metadata_mut().remove(LAST_HOP_HEADER);
+            }
             let access = self.admit(&call, &request).await?;
             let is_audited = match self.origin {
                 _ if call.is_preview => false,
                 AdminOrigin::ThisNode => false,
                 // The forwarding node has logged the request. A change to users is logged again,
                 // because a peer with a stolen certificate would not log it.
-                AdminOrigin::PeerPort => matches!(call.syncs, Some((Kind::User, _))),
+                AdminOrigin::PeerPort => call.changes == Some(CatalogPart::Users),
                 AdminOrigin::AdminPort | AdminOrigin::Client(_) => access.request.is_audited(),
             };
-            set_user_headers(request.metadata_mut(), &access);
+            match self.origin {
+                AdminOrigin::PeerPort => (),
+                AdminOrigin::ThisNode => identity::set_internal(request.metadata_mut()),
+                AdminOrigin::AdminPort | AdminOrigin::Client(_) => {
+                    identity::set_user(request.metadata_mut(), &access)
+                }
+            }
             // A change to a shared resource reaches every broker group, whichever one is selected,
             // so its preview must cover all of them.
-            if let (true, Some((kind, name))) =
-                (call.is_preview && self.is_cluster_wide, &call.syncs)
-                && self.node.state.read().is_shared(*kind, name)
+            if call.is_preview
+                && self.is_cluster_wide
+                && call.changes.is_some()
+                && call.scope == Scope::All
             {
                 request.metadata_mut().remove(BROKER_GROUP_HEADER);
             }
@@ -179,7 +183,11 @@ impl AdminService {
         let access = match &self.origin {
             AdminOrigin::ThisNode => return Ok(anonymous),
             AdminOrigin::PeerPort => {
-                return self.admit_forwarded(call.target, request.metadata(), anonymous);
+                // A member that is addressed by its ID may lag behind the forwarding node.
+                if !request.metadata().contains_key(LAST_HOP_HEADER) {
+                    identity::check(&self.node, call.name, request.metadata())?;
+                }
+                return Ok(identity::user(request.metadata(), anonymous));
             }
             AdminOrigin::Client(client) => AuthContext {
                 request: name,
@@ -204,23 +212,6 @@ impl AdminService {
         if let Some((method, source)) = call.message.source() {
             let access = AuthContext { request: RequestName::Method(method), ..access.clone() };
             authorize(&access, source)?;
-        }
-        Ok(access)
-    }
-
-    /// Returns the identity that a forwarded request carries. The leader rejects a stale revision.
-    fn admit_forwarded(
-        &self,
-        target: Target,
-        metadata: &MetadataMap,
-        anonymous: AuthContext,
-    ) -> Result<AuthContext, Status> {
-        let user = Some(header(metadata, USER_HEADER)).filter(|user| !user.is_empty());
-        let revision = header(metadata, USER_REVISION_HEADER).parse().unwrap_or(0);
-        let access = AuthContext { user: user.map(Into::into), revision, ..anonymous };
-        // A member that is addressed by its ID may lag behind the forwarding node.
-        if !matches!(target, Target::Member(_)) && self.node.has_stale_revision(&access) {
-            return Err(Status::unavailable("the requesting user has just been changed; retry"));
         }
         Ok(access)
     }
@@ -261,67 +252,13 @@ impl AdminService {
             let reserved = tokio::time::timeout(MEMORY_TIMEOUT, permit.reserve(reserved_bytes));
             reserved.await.map_err(exceeded)?;
         }
-        let is_selected = request.metadata().contains_key(BROKER_GROUP_HEADER);
-        let mut result = self.execute_in_scope(&call, request, permit.clone()).await;
-        if self.is_unshared(&call) {
-            result = Box::pin(self.report_unshared(result, is_selected)).await;
-        }
-        let mut response = result?;
+        let mut response = self.execute_in_scope(&call, request, permit.clone()).await?;
         let bytes = call.message.response_bytes(&**response.get_ref());
         permit.resize_unless_small(bytes);
         response.extensions_mut().insert(permit);
         // Encoding copies the response.
         response.extensions_mut().insert(Arc::new(self.node.memory.working_permit(bytes)));
         Ok(response)
-    }
-
-    /// Returns whether a request relies on a metadata sync that the TLS settings rule out, so that
-    /// it covers only one broker group.
-    fn is_unshared(&self, call: &Call) -> bool {
-        let is_shared = match &call.syncs {
-            _ if call.is_preview || matches!(call.target, Target::HereIf(true)) => true,
-            Some((Kind::User, _)) => metadata_sync::shares_users(&self.node),
-            None if call.name == "list_users" => metadata_sync::shares_users(&self.node),
-            Some(_) => self.node.trusts_broker_groups(),
-            None => true,
-        };
-        self.is_cluster_wide && !is_shared
-    }
-
-    /// Names the other broker groups in the result of a request for which [`Self::is_unshared`]
-    /// holds, unless the caller has selected one broker group.
-    async fn report_unshared(
-        &self,
-        mut result: AdminResult<AnyValue>,
-        is_selected: bool,
-    ) -> AdminResult<AnyValue> {
-        if let Ok(response) = &mut result {
-            // No broker group will apply the change later.
-            response.metadata_mut().remove(MISSING_HEADER);
-        }
-        if is_selected || result.as_ref().is_err_and(|error| error.code() != Code::NotFound) {
-            return result;
-        }
-        let others = self.node.all_other_broker_groups().await.into_iter();
-        let mut names: Vec<_> = others.map(|other| other.route.name).collect();
-        names.retain(|name| !self.node.has_forgotten(name));
-        let names = names.join(",");
-        match result {
-            _ if names.is_empty() => result,
-            Ok(mut response) => {
-                let names = names.parse().map_err(|_| {
-                    Status::unknown(format!("the request did not cover {names}: {UNSHARED_REASON}"))
-                })?;
-                response.metadata_mut().insert(UNSHARED_HEADER, names);
-                Ok(response)
-            }
-            // `NOT_FOUND` would claim that the resource exists nowhere in the cluster.
-            Err(error) => Err(Status::failed_precondition(format!(
-                "broker group {}: {}; the request did not cover {names}: {UNSHARED_REASON}",
-                self.node.config.broker_group,
-                error.message()
-            ))),
-        }
     }
 
     /// Executes a request in the broker group that it selects, or else in those of its scope.
@@ -367,27 +304,23 @@ impl AdminService {
             return Box::pin(self.execute(call, request, permit)).await;
         }
         let mut metadata = request.metadata().clone();
-        metadata.remove(USER_REVISION_HEADER);
+        identity::set_sender(&mut metadata, node);
         let remote = |_: &wire::BrokerGroup, channel| {
             call.forward(channel, Request::from_parts(metadata.clone(), Default::default(), ()))
         };
         let local: Part<'_, _> = Box::pin(self.execute(call, request, permit));
-        let is_synced_topic = || {
+        let is_shared_topic = || {
             let state = node.state.read();
             call.message.resources().topic.is_some_and(|name| {
-                state.contains(Kind::Topic, name) && state.is_shared(Kind::Topic, name)
+                state.catalog.get(Kind::Topic, name).is_some_and(|entry| entry.placement == 0)
             })
-        };
-        let has_one_owner = match scope {
-            Scope::TopicOwners => is_synced_topic(),
-            _ => scope == Scope::Owner,
         };
         match scope {
             Scope::Single(reason) => Err(merge::selection_required(reason)),
-            Scope::SingleIfShared(reason) if is_synced_topic() => {
+            Scope::SingleIfShared(reason) if is_shared_topic() => {
                 Err(merge::selection_required(reason))
             }
-            _ if has_one_owner => broker_groups.first(local, &remote).await,
+            Scope::Owner => broker_groups.first(local, &remote).await,
             _ => {
                 let Parts { found, missing } = broker_groups.all(local, &remote).await?;
                 let found = found.into_iter().map(|(name, part)| (name, part.into_inner()));
@@ -423,12 +356,21 @@ impl AdminService {
                 .await
                 .map_err(|error| Status::unavailable(error.to_string()))?;
         }
+        let changes = call.changes.filter(|_| !call.is_preview);
+        if changes.is_some_and(|part| part != CatalogPart::LostOwner) {
+            raftmq_catalog::sync(node).await?;
+            // The request may have been authorized against a copy that lacked a revocation.
+            identity::check(node, call.name, request.metadata())?;
+        }
         let mut response = Response::new(call.message.handle(node, permit).await?);
-        if let Some((kind, name)) = call.syncs.as_ref().filter(|_| !call.is_preview) {
-            let missing = metadata_sync::broadcast(node, *kind, name).await.join(",");
-            if let (false, Ok(missing)) = (missing.is_empty(), missing.parse()) {
-                response.metadata_mut().insert(MISSING_HEADER, missing);
-            }
+        if changes.is_some() {
+            let missing = raftmq_catalog::publish(node).await;
+            set_list(response.metadata_mut(), MISSING_HEADER, &missing.broker_groups);
+            set_list(
+                response.metadata_mut(),
+                MISSING_NAME_SERVERS_HEADER,
+                &Vec::from_iter(missing.name_servers),
+            );
         }
         Ok(response)
     }
@@ -475,13 +417,13 @@ impl AdminService {
     }
 }
 
-/// Replaces the headers that carry the caller's identity to another node. A client may have set them.
-fn set_user_headers(metadata: &mut MetadataMap, access: &AuthContext) {
-    match access.user.as_deref().and_then(|user| user.parse().ok()) {
-        Some(user) => metadata.insert(USER_HEADER, user),
-        None => metadata.remove(USER_HEADER),
-    };
-    metadata.insert(USER_REVISION_HEADER, access.revision.into());
+/// Sets a header to the comma-separated `values`, unless there are none.
+fn set_list(metadata: &mut MetadataMap, name: &'static str, values: &[String]) {
+    if !values.is_empty()
+        && let Ok(list) = values.join(",").parse()
+    {
+        metadata.insert(name, list);
+    }
 }
 
 /// Maps the transport errors of a forwarded request. If the connection broke or the peer hung, the
@@ -564,6 +506,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn change_completes_after_the_admin_client_cancels() {
         let (node, raft, _directory) = single_node_fixture().await;
+        tokio::spawn(raftmq_catalog::run(node.clone(), node.stop.clone()));
         let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();
         let leader = AdminGrpcServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));

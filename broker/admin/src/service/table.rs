@@ -14,14 +14,13 @@ use tonic::server::{Grpc, UnaryService};
 use tonic::{Request, Status};
 use tower::service_fn;
 
-use super::method::{Call, READ_BYTES, Target, TypedRequest, typed_parts};
+use super::method::{Call, CatalogPart, READ_BYTES, Target, TypedRequest, typed_parts};
 use super::{AdminResult, AdminService, merge};
 use crate::handlers;
 use crate::handlers::MESSAGE_BYTES_MAX;
 use crate::handlers::backups::ResponseStream;
-use crate::handlers::topics::is_update_preview;
+use crate::handlers::topics::{is_catalog_topic, is_update_preview};
 use raftmq_core::request::Resources;
-use raftmq_state::metadata::Kind;
 
 /// Generates, for each row of the table below, a method of [`AdminService`] and its route in the
 /// gRPC server.
@@ -34,8 +33,8 @@ use raftmq_state::metadata::Kind;
 /// - `with permit`: the handler gets the permit of the response as its third argument.
 /// - `reserves`: the bytes that a request reserves instead of the default of [`Call::new`].
 ///   Every response is then charged with its encoded size.
-/// - `syncs`: the kind of resource to copy to the other broker groups after the request succeeds,
-///   and the request field that names it.
+/// - `changes`: the [`CatalogPart`] that the request changes. For topics, it is followed by the
+///   field with the name, because the topics that the broker manages are not in the catalog.
 /// - `previews if`: whether the request is only a preview of the change.
 /// - `across`: the functions of `merge` that return the broker groups that the request covers, and
 ///   that combine their responses. Without it, a request addresses one broker group.
@@ -47,7 +46,7 @@ macro_rules! admin_methods {
             $file:ident::$function:ident, $at:ident $(($which:ident))?
             $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))?
             $(, with $permit:ident)? $(, reserves $reserved:tt)?
-            $(, syncs $kind:ident($name:ident))?
+            $(, changes $kind:ident $(($name:ident))?)?
             $(, previews if |$asked:ident| ($is_preview:expr))?
             $(, across $scope:ident $(by $merge:ident)?)?
         })*
@@ -70,7 +69,7 @@ macro_rules! admin_methods {
                 };
                 let mut call = Call::new(stringify!($call), Target::$at $((message.$which))?, Box::new(typed));
                 call.rpc = Some(Rpc::<wire::$request, wire::$response>::erase(rpc::$rpc));
-                $(call.syncs = Some((Kind::$kind, message.$name.clone()));)?
+                $(call.changes = Some(CatalogPart::$kind)$(.filter(|_| is_catalog_topic(&message.$name)))?;)?
                 $(call.reserved_bytes = $reserved;)?
                 $(call.scope = merge::$scope(&*message);)?
                 $(
@@ -168,16 +167,16 @@ fn source_group(request: &wire::ResetOffsetRequest) -> Option<(&'static str, Res
 
 admin_methods! {
     CREATE_TOPIC: create_topic(CreateTopicRequest) -> Topic
-        { topics::create, Leader, about topic(name), syncs Topic(name),
+        { topics::create, Leader, about topic(name), changes Topics(name),
           previews if |asked| (asked.validate_only) }
     UPDATE_TOPIC: update_topic(UpdateTopicRequest) -> UpdateTopicResponse
-        { topics::update, Leader, about topic(name), syncs Topic(name),
+        { topics::update, Leader, about topic(name), changes Topics(name),
           previews if |asked| (is_update_preview(asked)), across update_topic_scope by update_topic }
     DELETE_TOPIC: delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
-        { topics::delete, Leader, about topic(name), syncs Topic(name),
+        { topics::delete, Leader, about topic(name), changes Topics(name),
           previews if |asked| (!asked.execute), across delete_topic_scope by delete_topic }
     UNDELETE_TOPIC: undelete_topic(UndeleteTopicRequest) -> Topic
-        { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_topic), syncs Topic(name),
+        { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_topic), changes Topics(name),
           across undelete_topic_scope by any }
     LIST_TOPICS: list_topics(ListTopicsRequest) -> ListTopicsResponse
         { topics::list, HereIf(local), across all by topics }
@@ -187,12 +186,12 @@ admin_methods! {
         { lite::list, HereIf(local), about topic(topic), across all by lite_topics }
 
     CREATE_GROUP: create_group(CreateGroupRequest) -> ConsumerGroup
-        { groups::create, Leader, about group(name), syncs ConsumerGroup(name),
+        { groups::create, Leader, about group(name), changes ConsumerGroups,
           previews if |asked| (asked.validate_only) }
     UPDATE_GROUP: update_group(UpdateGroupRequest) -> ConsumerGroup
-        { groups::update, Leader, about group(name), syncs ConsumerGroup(name), across owner }
+        { groups::update, Leader, about group(name), changes ConsumerGroups }
     DELETE_GROUP: delete_group(DeleteGroupRequest) -> DeleteGroupResponse
-        { groups::delete, Leader, about group(name), syncs ConsumerGroup(name),
+        { groups::delete, Leader, about group(name), changes ConsumerGroups,
           previews if |asked| (!asked.execute), across delete_group_scope by delete_group }
     LIST_GROUPS: list_groups(ListGroupsRequest) -> ListGroupsResponse
         { groups::list, HereIf(local), across all by groups }
@@ -233,9 +232,17 @@ admin_methods! {
         { cluster::missing_topics, Member(node_id) }
     GET_METRICS: get_metrics(GetMetricsRequest) -> GetMetricsResponse { cluster::metrics, Member(node_id) }
     CHANGE_SETTING: change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
+    GET_CLUSTER_SETTINGS: get_cluster_settings(GetClusterSettingsRequest) -> ClusterSettings { catalog::settings, ConfirmedLeader }
+    UPDATE_CLUSTER_SETTINGS: update_cluster_settings(UpdateClusterSettingsRequest) -> UpdateClusterSettingsResponse
+        { catalog::update_settings, Leader, changes Cluster, previews if |asked| (!asked.execute) }
+    TRANSFER_CATALOG: transfer_catalog(TransferCatalogRequest) -> CatalogStatus { catalog::transfer, Leader, changes Cluster }
+    PROMOTE_CATALOG: promote_catalog(PromoteCatalogRequest) -> PromoteCatalogResponse
+        { catalog::promote, Leader, changes LostOwner, previews if |asked| (!asked.execute) }
+    ADMIT_BROKER_GROUP: admit_broker_group(AdmitBrokerGroupRequest) -> AdmitBrokerGroupResponse
+        { catalog::admit, Leader, changes Cluster, previews if |asked| (!asked.execute) }
     LIST_BROKER_GROUPS: list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::broker_groups, Anywhere }
     DRAIN_BROKER_GROUP: drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse
-        { drain::drain, ConfirmedLeader, across drain_scope by forgotten }
+        { drain::drain, ConfirmedLeader, across drain_scope  }
     TRANSFER_LEADER: transfer_leader(TransferLeaderCommand) -> TransferLeaderResult { cluster::transfer_leader, Leader }
     ADD_NODE: add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
     REMOVE_NODE: remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader, previews if |asked| (!asked.execute) }
@@ -244,12 +251,12 @@ admin_methods! {
         { losses::list, ConfirmedLeader, across all by losses }
     ACCEPT_LOSS: accept_loss(AcceptLossRequest) -> AcceptLossResponse { losses::accept, ConfirmedLeader, previews if |asked| (!asked.execute) }
 
-    CREATE_USER: create_user(CreateUserRequest) -> User { users::create, Leader, syncs User(name) }
-    UPDATE_USER: update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name),
+    CREATE_USER: create_user(CreateUserRequest) -> User { users::create, Leader, changes Users }
+    UPDATE_USER: update_user(UpdateUserRequest) -> User { users::update, Leader, changes Users,
           previews if |asked| (asked.validate_only) }
-    DELETE_USER: delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, syncs User(name) }
+    DELETE_USER: delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, changes Users }
     LIST_USERS: list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(local), reserves READ_BYTES }
-    UPDATE_POLICIES: update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }
+    UPDATE_POLICIES: update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, changes Users }
 
     RECORD_BACKUP: record_backup(RecordBackupRequest) -> RecordBackupResponse { backups::record, Leader }
     // Server-streaming methods, which run on the node that receives the request.

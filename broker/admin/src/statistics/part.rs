@@ -220,7 +220,7 @@ impl PartHandler {
             (state.oldest_message_ms(), state.topics.len(), state.groups.len() as u64)
         };
         let log_age_ms = if oldest_ms == 0 { 0 } else { now_ms().saturating_sub(oldest_ms) };
-        let retention = (node.config.retention.as_millis() as u64, node.config.retention_bytes);
+        let retention = (node.settings().retention_ms(), node.config.retention_bytes);
         let time_to_full = |member: &wire::MemberStatus| {
             let full_after_ms = disk_full_after_ms(member, log_age_ms, retention)?;
             Some((full_after_ms, member.node_id))
@@ -263,7 +263,7 @@ impl PartHandler {
         self.catch_up().await?;
         let topic = local_topic(&node.state.read(), &request.topic)?.record.clone();
         let topic_id = topic.id();
-        let broker_ms = node.config.retention.as_millis() as u64;
+        let broker_ms = node.settings().retention_ms();
         let (retention_ms, source) = match topic.settings().retention_ms() {
             _ if topic.settings().compacted() => (0, RetentionSource::Compacted),
             own_ms if own_ms > 0 && (broker_ms == 0 || own_ms <= broker_ms) => {

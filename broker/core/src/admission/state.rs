@@ -21,7 +21,7 @@ use super::limits::MemoryLimits;
 use crate::error::{Limit, RequestError};
 
 /// The estimated memory of a topic with the default number of queues.
-pub(crate) const TOPIC_BYTES: usize = 1536;
+pub(crate) const TOPIC_BYTES: usize = 2048;
 /// The estimated memory of a consumer group, including its future retry and dead-letter topics.
 pub(crate) const GROUP_BYTES: usize = 1024 + 2 * TOPIC_BYTES;
 /// The estimated memory of a lite topic.

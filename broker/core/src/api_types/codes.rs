@@ -92,7 +92,7 @@ fn apply_error_code(error: &ApplyError) -> Code {
         ApplyError::TooManyLiteTopics { .. } => Code::LiteTopicQuotaExceeded,
         ApplyError::TooManyLiteSubscriptions { .. } => Code::LiteSubscriptionQuotaExceeded,
         // Only admin requests modify users, so clients never see these errors.
-        ApplyError::UserNotFound(_) | ApplyError::UserChanged(_) | ApplyError::TooManyUsers(_) => {
+        ApplyError::UserNotFound(_) | ApplyError::CatalogChanged | ApplyError::TooManyUsers(_) => {
             Code::BadRequest
         }
     }

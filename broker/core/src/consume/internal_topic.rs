@@ -25,6 +25,7 @@ pub async fn ensure_internal_topic(node: &Node, name: &str) -> Result<TopicId, H
             message_types: vec![MessageType::Normal.into()],
             ..Default::default()
         }),
+        ..Default::default()
     };
     match node.proposer.execute(command).await? {
         Ok(topic) => Ok(topic.id()),

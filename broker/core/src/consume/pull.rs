@@ -740,6 +740,7 @@ mod tests {
                 message_types: vec![wire::MessageType::Lite.into()],
                 ..Default::default()
             }),
+            ..Default::default()
         };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         let caller = RequestContext::for_test(&node);

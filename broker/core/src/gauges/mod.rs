@@ -90,6 +90,13 @@ fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metrics
 }
 
 fn write_broker_groups(node: &Node, page: &mut MetricsPage) {
+    if node.is_in_catalog() {
+        let catalog = node.catalog();
+        let is_owner = catalog.owner().is_some_and(|owner| owner.name == node.config.broker_group);
+        page.add_gauge("raftmq_catalog_revision", &[], catalog.version().revision);
+        page.add_gauge("raftmq_catalog_is_owner", &[], is_owner.into());
+    }
+    page.add_gauge("raftmq_catalog_is_member", &[], node.is_in_cluster().into());
     let others = node.cluster_view.is_group_up.lock().clone();
     for (name, is_up) in others.into_iter().chain([(node.config.broker_group.clone(), true)]) {
         page.add_gauge("raftmq_broker_group_up", &[("target_broker_group", &name)], is_up.into());

@@ -9,7 +9,7 @@ use raftmq_raft_store::{RaftConfig, RaftGroup, StartError};
 use raftmq_state::{Applier, SharedState, WakeFn};
 use tokio_util::sync::CancellationToken;
 
-use super::Node;
+use super::{AutoCreateFn, Node};
 use crate::admission::limits::MemoryLimits;
 use crate::admission::memory::MemoryBudget;
 use crate::clients::ClientRegistry;
@@ -28,6 +28,7 @@ pub async fn assemble(
     config: Arc<Config>,
     on_fatal: FatalHandler,
     state_machine: impl FnOnce(Applier) -> Box<dyn Apply>,
+    auto_create: AutoCreateFn,
     stop: CancellationToken,
 ) -> Result<(Node, RaftGroup), StartError> {
     let limits = MemoryLimits::new(config.memory_limit_bytes);
@@ -40,6 +41,7 @@ pub async fn assemble(
     let metadata = applier.metadata();
     let next_due = applier.next_due();
     let acl = applier.acl();
+    let catalog_settings = applier.settings();
     let raft_config = raft_config(&config, &limits, on_fatal);
     let raft = RaftGroup::start(raft_config, state_machine(applier)).await?;
     let extend = extender(state.clone(), dispatchers.clone());
@@ -70,6 +72,9 @@ pub async fn assemble(
         metadata,
         next_due,
         acl,
+        catalog_settings,
+        auto_create,
+        name_servers: Arc::default(),
         workers: Arc::default(),
         audit_limiter: Arc::default(),
         failed_authentications: Arc::default(),

@@ -1,17 +1,16 @@
 //! The broker groups of the cluster, including those that are down.
 //!
-//! Name servers list only running broker groups, and forget the others when they restart. Each
-//! broker group therefore remembers the others in its replicated state
-//! (`tasks::known_broker_groups`), until an operator has drained or given up one.
+//! The catalog lists the members of the cluster, and the name servers know their leaders.
 
-use std::collections::BTreeMap;
 use std::error::Error as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_raft_store::is_recovered_group;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::Node;
@@ -19,11 +18,15 @@ use crate::peers::BrokerGroupChannel;
 
 /// The time after which a leader that does not respond to a probe is considered hung.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The time in which the nodes of a broker group that no name server lists must report their roles.
+const ROLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time to live of the cached broker group list that is used to forward sends and replies.
+const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Another broker group of the cluster.
 #[derive(Clone)]
 pub struct OtherBrokerGroup {
-    /// Its registration, or what this node remembers of it.
+    /// Its registration, or else its name, its ID and the address of its leader if it has one.
     pub route: wire::BrokerGroup,
     /// Whether a name server currently lists it.
     pub is_listed: bool,
@@ -37,52 +40,114 @@ impl OtherBrokerGroup {
 }
 
 impl Node {
-    /// Returns the other broker groups that are listed or remembered, sorted by name.
-    pub fn all_other_broker_groups(&self) -> BoxFuture<'_, Vec<OtherBrokerGroup>> {
+    /// Returns the version, the members and the settings of this node's copy of the catalog.
+    pub fn catalog(&self) -> Arc<wire::CatalogHeader> {
+        self.state.read().catalog.header.clone()
+    }
+
+    /// Returns the peer address of each node of this broker group. The configuration takes
+    /// precedence, because copied data directories still contain the addresses of the original.
+    pub fn peer_addresses(&self) -> Vec<String> {
+        let addresses = self.raft.members().into_iter().map(|member| {
+            let configured = self.config.members.iter().find(|node| node.node_id == member.node_id);
+            configured.map_or(member.peer_address, |node| node.peer_address.clone())
+        });
+        addresses.collect()
+    }
+
+    /// Returns whether this broker group's own copy of the catalog lists it. That is not the case
+    /// before it has joined a cluster, or if it runs on restored or copied data.
+    pub fn is_in_catalog(&self) -> bool {
+        let catalog = self.catalog();
+        let member = catalog.member_named(&self.config.broker_group);
+        member.is_some_and(|member| member.is(self.raft.broker_group_id(), &self.peer_addresses()))
+    }
+
+    /// Returns whether this broker group is in its catalog, and the owner has not rejected it.
+    pub fn is_in_cluster(&self) -> bool {
+        !self.cluster_view.is_rejected.load(Ordering::Relaxed) && self.is_in_catalog()
+    }
+
+    /// Records whether the catalog owner rejects this broker group, which then registers no route.
+    pub fn set_rejected(&self, is_rejected: bool) {
+        self.cluster_view.is_rejected.store(is_rejected, Ordering::Relaxed);
+    }
+
+    /// Sets the values of `raftmq_broker_group_up`, by the name of each other broker group.
+    pub fn set_broker_groups_up(&self, is_up: Vec<(String, bool)>) {
+        *self.cluster_view.is_group_up.lock() = is_up;
+    }
+
+    /// Returns the other members of the cluster, sorted by name. A broker group that is not a member
+    /// has none, so its requests never reach the cluster.
+    pub fn other_members(&self) -> Vec<wire::CatalogMember> {
+        let catalog = self.catalog();
+        if catalog.members.len() < 2 || !self.is_in_cluster() {
+            return Vec::new();
+        }
+        catalog
+            .members
+            .iter()
+            .filter(|member| member.name != self.config.broker_group)
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the other members of the cluster with their leaders, sorted by name.
+    pub fn other_broker_groups(&self) -> BoxFuture<'_, Vec<OtherBrokerGroup>> {
         Box::pin(async move {
-            self.with_remembered(self.query_name_servers().await.unwrap_or_default())
+            let members = self.other_members();
+            if members.is_empty() {
+                return Vec::new();
+            }
+            let listed = self.query_name_servers().await.unwrap_or_default().broker_groups;
+            join_all(members.into_iter().map(|member| self.locate(member, &listed))).await
         })
     }
 
-    /// Returns the other broker groups that are in `listed` or remembered, sorted by name.
-    pub fn with_remembered(&self, listed: wire::ListClusterResponse) -> Vec<OtherBrokerGroup> {
-        // Without name servers, the broker group is not part of a cluster any more.
-        if self.config.name_servers.is_empty() {
-            return Vec::new();
+    /// Finds the leader of `member` in `listed`, or else by asking its nodes.
+    async fn locate(
+        &self,
+        member: wire::CatalogMember,
+        listed: &[wire::BrokerGroup],
+    ) -> OtherBrokerGroup {
+        let id = member.broker_group_id;
+        if let Some(route) = listed.iter().find(|route| route.broker_group_id == id) {
+            return OtherBrokerGroup { route: route.clone(), is_listed: true };
         }
-        let silent = listed.unreachable_broker_groups.into_iter();
-        let mut all: BTreeMap<_, _> =
-            silent.map(|name| (name.clone(), OtherBrokerGroup::named(name))).collect();
-        let state = self.state.read();
-        for (name, known) in &state.known_broker_groups {
-            let mut other = OtherBrokerGroup::named(name.clone());
-            other.route.broker_group_id = known.group_id;
-            other.route.leader_peer_address.clone_from(&known.leader_peer_address);
-            if known.is_forgotten {
-                all.remove(name);
-            } else {
-                all.insert(name.clone(), other);
-            }
-        }
-        for route in listed.broker_groups {
-            all.insert(route.name.clone(), OtherBrokerGroup { route, is_listed: true });
-        }
-        all.remove(&self.config.broker_group);
-        all.into_values().collect()
+        let requests = member
+            .peer_addresses
+            .iter()
+            .map(|address| self.peers.peer_status(address, ROLE_TIMEOUT));
+        let statuses = join_all(requests.collect::<Vec<_>>()).await;
+        let leaders =
+            statuses.into_iter().zip(member.peer_addresses).filter_map(|(status, address)| {
+                let status = status
+                    .ok()
+                    .filter(|status| status.broker_group_id == id && status.is_leader())?;
+                Some((status.term, address))
+            });
+        let mut other = OtherBrokerGroup::named(member.name);
+        other.route.broker_group_id = id;
+        other.route.leader_peer_address = leaders.max().unwrap_or_default().1;
+        other
     }
 
-    /// Returns whether the broker group `name` was drained or given up.
-    pub fn has_forgotten(&self, name: &str) -> bool {
-        self.state.read().known_broker_groups.get(name).is_some_and(|known| known.is_forgotten)
-    }
-
-    /// Returns the remembered ID of `other` if a broker group that started with empty data
-    /// directories has since taken its name.
-    pub fn lost_id_of(&self, other: &OtherBrokerGroup) -> Option<u64> {
-        let known_id = self.state.read().known_broker_groups.get(&other.route.name)?.group_id;
-        let id = other.route.broker_group_id;
-        // A newer broker group has a larger ID.
-        (known_id != 0 && known_id < id && !is_recovered_group(id)).then_some(known_id)
+    /// Returns the other broker groups that have a leader, from a cache that is at most
+    /// `GROUP_CACHE_TTL` old.
+    pub(crate) async fn running_broker_groups(&self) -> Arc<[wire::BrokerGroup]> {
+        let cached = self.cluster_view.cached_groups.lock().clone();
+        if let Some((fetched_at, groups)) = cached
+            && fetched_at.elapsed() < GROUP_CACHE_TTL
+        {
+            return groups;
+        }
+        let routes = self.other_broker_groups().await.into_iter().map(|other| other.route);
+        let groups: Arc<[_]> = routes
+            .filter(|route| !route.leader_peer_address.is_empty() && self.trusts_broker_groups())
+            .collect();
+        *self.cluster_view.cached_groups.lock() = Some((Instant::now(), groups.clone()));
+        groups
     }
 
     /// Returns a channel to the leader of `other`, after checking that its process responds. A hung
@@ -102,20 +167,19 @@ impl Node {
             }
             let address = &other.route.leader_peer_address;
             let channel = self.peers.leader_channel(&other.route).filter(|_| !address.is_empty());
-            let channel = channel
-                .ok_or_else(|| Status::unavailable("no name server lists a leader for it"))?;
+            let channel =
+                channel.ok_or_else(|| Status::unavailable("it has no reachable leader"))?;
             // The probe has no effect, because peer ports do not implement this RPC.
             let mut client = NameServerClient::new(channel.clone());
             let probe = client.list_routes(wire::ListRoutesRequest {});
-            let leader = if other.is_listed { "its leader" } else { "its last known leader" };
             match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
                 // Only transport errors have a source; a status from the peer has none.
                 Ok(Err(status)) if status.source().is_some() => {
-                    Err(Status::unavailable(format!("{leader} at {address} is unreachable")))
+                    Err(Status::unavailable(format!("its leader at {address} is unreachable")))
                 }
                 Ok(_) => Ok(channel),
                 Err(_) => {
-                    Err(Status::unavailable(format!("{leader} at {address} does not respond")))
+                    Err(Status::unavailable(format!("its leader at {address} does not respond")))
                 }
             }
         })

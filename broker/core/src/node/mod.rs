@@ -11,6 +11,7 @@ mod assemble;
 pub mod broker_groups;
 pub mod cluster_view;
 mod extensions;
+pub(crate) mod name_servers;
 pub(crate) mod remote_consumers;
 mod reservations;
 #[cfg(any(test, feature = "test-util"))]
@@ -58,11 +59,20 @@ use crate::metrics::{Counters, RequestLatencies};
 use crate::peers::PeerPool;
 use raftmq_state as state;
 use raftmq_state::acl::AccessControl;
+use raftmq_state::catalog::Kind;
 use raftmq_state::{IndexEntry, SharedState, State};
 
 /// Renders a node's metrics in the Prometheus text format, or returns `None` if the node is stopping.
 pub type MetricsRenderer =
     Box<dyn Fn(Node) -> futures::future::BoxFuture<'static, Option<String>> + Send + Sync>;
+
+/// Adds the topic or consumer group with the given name to the catalog unless it exists, and waits
+/// until this leader has it. `raftmq-catalog` provides the function.
+pub type AutoCreateFn = for<'a> fn(
+    &'a Node,
+    &'a str,
+    wire::catalog_entry::Definition,
+) -> futures::future::BoxFuture<'a, Result<(), HandleError>>;
 
 /// The maximum number of placeholder retry topics, which a route lists although they do not exist.
 /// They make consumer groups without retries visible to RocketMQ's tools. The limit is needed
@@ -126,7 +136,7 @@ pub struct Node {
     /// The pooled connections to other brokers and to name servers.
     pub peers: Arc<PeerPool>,
     /// This node's view of the other broker groups.
-    pub cluster_view: Arc<ClusterView>,
+    pub(crate) cluster_view: Arc<ClusterView>,
     /// Signals each change to a topic or consumer group.
     pub metadata: watch::Receiver<()>,
     /// The due time of the next timer (such as a delayed message or a transaction check) as Unix
@@ -134,12 +144,16 @@ pub struct Node {
     pub(crate) next_due: watch::Receiver<u64>,
     /// The users and ACL policies that this node has applied.
     pub acl: watch::Receiver<Arc<AccessControl>>,
+    /// The settings in the catalog, if it has any.
+    pub(crate) catalog_settings: watch::Receiver<Option<wire::ClusterSettings>>,
+    pub(crate) auto_create: AutoCreateFn,
+    pub(crate) name_servers: Arc<name_servers::NameServers>,
     pub(crate) audit_limiter: Arc<AuditLimiter>,
     pub(crate) failed_authentications: Arc<FailedAuthentications>,
     /// The missing topics that clients have recently requested.
-    pub missing_topics: Arc<Mutex<MissingTopics>>,
+    pub(crate) missing_topics: Arc<Mutex<MissingTopics>>,
     /// The missing consumer groups that clients have recently requested.
-    pub missing_consumer_groups: Arc<Mutex<MissingTopics>>,
+    pub(crate) missing_consumer_groups: Arc<Mutex<MissingTopics>>,
     /// Renders the metrics page. The code that serves the HTTP port sets it.
     pub metrics_renderer: Arc<std::sync::OnceLock<MetricsRenderer>>,
     pub(crate) read_rounds: Arc<ReadRounds>,
@@ -149,6 +163,22 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the cluster-wide settings that are in effect: those of the catalog if it has any, or
+    /// else the configured ones. The catalog cannot disable a configured `require_auth`.
+    pub fn settings(&self) -> wire::ClusterSettings {
+        let Some(mut settings) = *self.catalog_settings.borrow() else {
+            return self.config.cluster_settings();
+        };
+        settings.require_auth = Some(settings.require_auth() || self.config.require_auth);
+        settings
+    }
+
+    /// Returns whether the catalog requires authentication. A request without a user then comes
+    /// from a node that has not applied that setting.
+    pub fn catalog_requires_auth(&self) -> bool {
+        self.catalog_settings.borrow().is_some_and(|settings| settings.require_auth())
+    }
+
     /// Returns the number of pulls that are long polling on this node.
     pub fn waiting_pull_count(&self) -> usize {
         self.pulls.count()
@@ -221,6 +251,17 @@ impl Node {
         }
     }
 
+    /// Returns the topics and consumer groups that clients have recently requested from this node
+    /// and that still do not exist.
+    pub fn missing_resources(&self) -> wire::ListMissingTopicsResponse {
+        let mut topics = self.missing_topics.lock().recent(clock::now_ms());
+        let mut consumer_groups = self.missing_consumer_groups.lock().recent(clock::now_ms());
+        let state = self.state.read();
+        topics.retain(|topic| state.topic(&topic.name).is_none());
+        consumer_groups.retain(|group| state.group(&group.name).is_none());
+        wire::ListMissingTopicsResponse { topics, consumer_groups }
+    }
+
     /// Records that the client at `address` was rejected because its consumer group does not exist,
     /// and logs the rejection subject to a rate limit.
     pub(crate) fn record_missing_consumer_group(&self, group: &str, address: &str) {
@@ -258,7 +299,28 @@ impl Node {
         });
         missing.truncate(RETRY_PLACEHOLDERS_MAX);
         topics.extend(missing);
-        GroupRoute { topics, without_topics: false, ..route }
+        let deleted: Vec<_> = self.state.read().catalog.deletions().cloned().collect();
+        topics.extend(self.state.flat_map_in_steps(&deleted, |state, (_, kind, name)| {
+            deleted_route_topic(state, name).filter(|_| *kind == Kind::Topic)
+        }));
+        GroupRoute { topics, ..route }
+    }
+
+    /// Returns the route with the topics that have changed after `base_revision`, or `None` if this
+    /// node no longer knows them.
+    pub(crate) fn route_changes(&self, base_revision: u64) -> Option<GroupRoute> {
+        let mut route =
+            GroupRoute { base_revision: Some(base_revision), ..self.route_without_topics() };
+        let names = Vec::from_iter(self.state.read().route_changes.after(base_revision)?);
+        let topics =
+            self.state.flat_map_in_steps(&names, |state, name| [listed_topic(state, name)]);
+        for (name, topic) in names.into_iter().zip(topics) {
+            match topic {
+                Some(topic) => route.topics.push(topic),
+                None => route.removed_topics.push(name),
+            }
+        }
+        Some(route)
     }
 
     /// Returns this node's view of the broker group's route, without the topics.
@@ -268,10 +330,13 @@ impl Node {
             Leadership::Remote { term, node_id, .. } => (*term, *node_id),
             Leadership::None => (0, 0),
         };
-        let (revision, definitions, is_draining, cluster_id) = {
-            let state = self.state.read();
-            (state.revision, state.catalog.version(), state.is_draining, state.cluster_id)
-        };
+        let state = self.state.read();
+        let revision = state.revision;
+        let is_draining = state.is_draining;
+        let catalog = state.catalog.header.clone();
+        let is_catalog_owner = state.catalog.local_member_id == catalog.owner_member_id;
+        let is_catalog_empty = state.catalog.is_empty() && !state.catalog.is_partial;
+        drop(state);
         let members = self.raft.members();
         let leader = members.iter().find(|member| member.node_id == leader_id);
         let leader_peer_address =
@@ -299,14 +364,15 @@ impl Node {
             leader_id,
             members: members.collect(),
             revision,
-            auto_create_topics: self.config.auto_create_topics,
+            auto_create_topics: self.settings().auto_create_topics(),
             broker_group_id: self.raft.broker_group_id(),
-            without_topics: true,
-            definitions: Some(definitions),
+            catalog: catalog.version,
+            catalog_members: catalog.members.iter().map(|member| member.broker_group_id).collect(),
+            is_catalog_owner,
+            is_catalog_empty,
             is_draining,
             leader_peer_address,
             is_leaderless: leader_id == 0,
-            cluster_id,
             ..Default::default()
         }
     }
@@ -317,7 +383,8 @@ impl Node {
         let members = self.raft.members();
         let is_voter =
             members.iter().any(|member| member.node_id == config.node_id && member.voter);
-        let cluster_id = self.state.read().cluster_id;
+        let cluster_id = self.catalog().version().cluster_id;
+        let is_detached = is_voter && !self.is_in_cluster();
         DiscoveredNode {
             cluster: config.cluster.clone(),
             cluster_id,
@@ -327,7 +394,11 @@ impl Node {
             client_address: config.client_advertise.clone(),
             admin_address: config.advertised_admin_address(),
             http_address: config.advertised_http_address(),
-            is_serving: is_voter && self.raft.is_member() && !self.raft.is_quarantined(),
+            is_detached,
+            is_serving: is_voter
+                && !is_detached
+                && self.raft.is_member()
+                && !self.raft.is_quarantined(),
             has_leader: *self.leadership.borrow() != Leadership::None,
             is_unavailable: false,
         }
@@ -512,7 +583,7 @@ impl Node {
     }
 
     /// Waits until this node is no longer the leader of `term`.
-    pub(crate) async fn wait_for_leadership_loss(&self, term: u64) {
+    pub async fn wait_for_leadership_loss(&self, term: u64) {
         let mut leadership = self.leadership.clone();
         // An error means that Raft has stopped, which also ends the leadership.
         let _ = leadership.wait_for(|current| *current != Leadership::Local { term }).await;
@@ -536,7 +607,26 @@ pub fn route_topic(record: &wire::TopicRecord) -> RouteTopic {
         message_types: record.settings().message_types.clone(),
         compacted: record.settings().compacted(),
         permission: record.settings().permission().into(),
+        id: record.uid,
+        is_deleted: false,
     }
+}
+
+/// Returns the entry that the broker group's route has for the topic `name`, if any.
+fn listed_topic(state: &State, name: &str) -> Option<RouteTopic> {
+    if let Some(topic) = state.topic(name) {
+        return topic.is_local().then(|| route_topic(&topic.record));
+    }
+    match name.strip_prefix(names::RETRY_PREFIX).and_then(|group| state.group(group)) {
+        Some(_) => (state.groups.len() <= RETRY_PLACEHOLDERS_MAX).then(|| auto_created_topic(name)),
+        None => deleted_route_topic(state, name),
+    }
+}
+
+/// Returns the route entry of a topic whose deletion is incomplete.
+fn deleted_route_topic(state: &State, name: &str) -> Option<RouteTopic> {
+    let entry = state.catalog.entry(Kind::Topic, name).filter(|entry| entry.is_deleted())?;
+    Some(RouteTopic { name: name.to_owned(), id: entry.id, is_deleted: true, ..Default::default() })
 }
 
 #[cfg(test)]

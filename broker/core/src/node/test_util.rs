@@ -2,21 +2,19 @@
 
 #![allow(clippy::unwrap_used, reason = "a fixture panics where it fails")]
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use raftmq_env::sync::Mutex;
+use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::name_server_server::{NameServer, NameServerServer};
+use raftmq_proto::raftmq::catalog_entry::Definition;
 use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::state_machine::Apply;
-use raftmq_transport::Listener;
+use raftmq_state::command::Command;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Server;
-use tonic::{Request, Response, Status};
 
 use super::{Node, assemble};
 use crate::config::Config;
+use crate::error::HandleError;
 
 /// Builds a single-node broker group without listeners, for tests. The node becomes the leader
 /// shortly afterwards.
@@ -34,7 +32,8 @@ pub async fn single_node_fixture_with(
     configure(&mut config);
     let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
     let stop = CancellationToken::new();
-    let assembled = assemble(Arc::new(config), Arc::new(|_| ()), state_machine, stop).await;
+    let assembled =
+        assemble(Arc::new(config), Arc::new(|_| ()), state_machine, create_locally, stop).await;
     let (node, raft) = assembled.unwrap();
     (node, raft, directory)
 }
@@ -66,48 +65,26 @@ impl BusyThread {
     }
 }
 
-/// A mock name server that responds to each request with the next list of broker groups.
-struct MockNameServer(Mutex<VecDeque<Vec<wire::BrokerGroup>>>);
-
-#[tonic::async_trait]
-impl NameServer for MockNameServer {
-    async fn register(
-        &self,
-        _: Request<wire::RegisterRequest>,
-    ) -> Result<Response<wire::RegisterResponse>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn announce_node(
-        &self,
-        _: Request<wire::DiscoveredNode>,
-    ) -> Result<Response<wire::AnnounceNodeResponse>, Status> {
-        Ok(Response::new(wire::AnnounceNodeResponse {}))
-    }
-
-    async fn list_routes(
-        &self,
-        _: Request<wire::ListRoutesRequest>,
-    ) -> Result<Response<wire::ListRoutesResponse>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn list_cluster(
-        &self,
-        _: Request<wire::ListClusterRequest>,
-    ) -> Result<Response<wire::ListClusterResponse>, Status> {
-        let broker_groups = self.0.lock().pop_front().unwrap_or_default();
-        Ok(Response::new(wire::ListClusterResponse { broker_groups, ..Default::default() }))
-    }
-}
-
-/// Starts a name server that responds to each request with the next list of broker groups, and
-/// returns its address.
-pub async fn mock_name_server(responses: Vec<Vec<wire::BrokerGroup>>) -> String {
-    let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let server = Server::builder()
-        .add_service(NameServerServer::new(MockNameServer(Mutex::new(responses.into()))));
-    tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
-    address
+/// Creates a topic or consumer group without a catalog, which this crate does not maintain.
+pub fn create_locally<'a>(
+    node: &'a Node,
+    name: &'a str,
+    definition: Definition,
+) -> BoxFuture<'a, Result<(), HandleError>> {
+    let name = name.to_owned();
+    let command = match definition {
+        Definition::Topic(wire::TopicDefinition { queue_count, settings, .. }) => {
+            Command::CreateTopic(wire::CreateTopic {
+                name,
+                queue_count,
+                settings,
+                ..Default::default()
+            })
+        }
+        Definition::ConsumerGroup(settings) => {
+            Command::CreateGroup(wire::CreateGroup { name, settings: Some(settings) })
+        }
+        Definition::User(_) => unreachable!("users are not created automatically"),
+    };
+    Box::pin(async move { Ok(node.proposer.propose(&command).await.map(drop)?) })
 }

@@ -27,6 +27,8 @@ use self::request_stream::PeerRequestStream;
 /// The header that names the broker group (Raft group) for which a request is meant. The receiver
 /// checks it, because an address may have been reassigned to a node of another group.
 const BROKER_GROUP_ID_HEADER: &str = "raftmq-group";
+/// The timeout for opening a gRPC connection.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum size of a message between nodes: a 16 MiB send request plus its envelope.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 18 << 20;
 /// The maximum size of a frame with a forwarded request, including the caller's identity.
@@ -141,8 +143,13 @@ impl PeerPool {
     }
 
     /// Returns a client for the broker-facing service of a name server.
-    pub(crate) fn name_server_client(&self, address: &str) -> Option<NameServerClient<Channel>> {
+    pub fn name_server_client(&self, address: &str) -> Option<NameServerClient<Channel>> {
         Some(NameServerClient::new(self.name_server_channel(address)?))
+    }
+
+    /// Closes the connection to an address that no longer belongs to a name server.
+    pub(crate) fn close_name_server_channel(&self, address: &str) {
+        self.name_server_channels.lock().remove(address);
     }
 
     fn channel(&self, address: &str) -> Option<Channel> {
@@ -160,7 +167,7 @@ fn pooled_channel(
     if !pool.contains_key(address) {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .ok()?
-            .connect_timeout(Duration::from_millis(500))
+            .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(2));

@@ -154,7 +154,11 @@ impl BrokerRequest for SendMessages {
             return Err(InvalidMessage::ManyKeys(keys).into());
         }
         for message in &self.messages {
-            check_message(message, || *now_ms, node.config.delay_max)?;
+            check_message(
+                message,
+                || *now_ms,
+                Duration::from_millis(node.settings().delay_max_ms()),
+            )?;
             // `Service` has validated the topic of the request.
             if message.topic != self.topic {
                 if self.options.requires_same_topic {
@@ -293,7 +297,7 @@ fn lazy_now_ms(node: &Node) -> LazyCell<u64, impl FnOnce() -> u64> {
 fn visibility(node: &Node, record: &Record, now_ms: impl FnOnce() -> u64) -> Visibility {
     if record.message_type() == MessageType::Transaction {
         let check_after_ms = match record.check_after_ms {
-            0 => node.config.transaction_timeout.as_millis() as u64,
+            0 => node.settings().transaction_timeout_ms(),
             requested_ms => requested_ms,
         };
         return Visibility::OnCommit(now_ms() + check_after_ms);
@@ -586,6 +590,7 @@ mod tests {
                 message_types: vec![MessageType::Fifo.into()],
                 ..Default::default()
             }),
+            ..Default::default()
         };
         node.proposer.propose(&command::Command::CreateTopic(topic)).await.unwrap();
         for queue_id in [0, 1].map(QueueId) {

@@ -164,7 +164,7 @@ pub(crate) async fn forward(
     let stream = connection(node, destination, &request, purpose)?;
     let mut envelope = envelope(context, request);
     if destination.broker_group_id != node.raft.broker_group_id() {
-        // A revision is a log index of this broker group, whose leader has already checked it.
+        // This leader has checked the revision, and the other broker group may lag behind it.
         envelope.user_revision = 0;
     }
     exchange(&stream, context, envelope, purpose).await

@@ -152,7 +152,7 @@ impl Node {
         notification: &Notification,
     ) -> bool {
         // A transaction check contains a message, so the peer must know the current policies.
-        let is_restricted = self.config.require_auth
+        let is_restricted = self.settings().require_auth()
             && matches!(notification, Notification::CheckTransaction { .. });
         let applied = self.raft.applied().position.filter(|_| is_restricted);
         let request = Notify {
@@ -184,7 +184,7 @@ impl Node {
             tries_peers: true,
             applied_index: None,
         };
-        for group in self.cached_broker_groups().await.unwrap_or_default().iter() {
+        for group in self.running_broker_groups().await.iter() {
             let leader = Destination::leader_of(group);
             match self.call_peer(leader, &request, BROKER_GROUP_NOTIFY_TIMEOUT).await {
                 Ok(true) => return true,
@@ -291,7 +291,7 @@ mod tests {
             single_node_fixture_with(|config| config.require_auth = true).await;
         node.wait_for_leadership().await;
         let app = wire::UserRecord { name: "app".to_owned(), is_super: true, ..Default::default() };
-        let put = Command::PutUser(wire::PutUser { user: Some(app), replaces: 0 });
+        let put = Command::PutUser(wire::PutUser { user: Some(app) });
         node.proposer.propose(&put).await.unwrap();
         let mut acl = node.acl.clone();
         drop(acl.wait_for(|acl| acl.user("app").is_some()).await.unwrap());

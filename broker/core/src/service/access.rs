@@ -59,7 +59,7 @@ impl Node {
         if let Some(connection) = connection {
             access.from = connection.address.ip().to_canonical();
         }
-        if !self.config.require_auth {
+        if !self.settings().require_auth() {
             return Ok(access);
         }
         let user = match signed() {
@@ -113,7 +113,7 @@ impl Node {
                 Some(gate) => Box::pin(gate.pass(verify)).await?,
                 None => verify.await?,
             };
-        let age_max = self.config.signature_age_max;
+        let age_max = Duration::from_millis(self.settings().signature_age_max_ms());
         signed
             .check_date(clock::now_ms(), age_max)
             .map_err(|error| RequestError::SignatureDate(error.to_string()))?;
@@ -310,7 +310,7 @@ impl Node {
         access: &AuthContext,
         resources: Resources<'_>,
     ) -> Result<(), RequestError> {
-        if !self.config.require_auth {
+        if !self.settings().require_auth() {
             return Ok(());
         }
         let name = access.user.as_deref().ok_or(RequestError::NotSigned)?;

@@ -1,6 +1,6 @@
 //! Automatic creation of topics and consumer groups on first use, if the configuration enables it.
 //!
-//! The leader performs the creation. When two requests race to create a resource, both succeed.
+//! The leader asks the catalog owner. When two requests race to create a resource, both succeed.
 //! Topics that the broker manages (the trace topic, the cluster's reply topic, and the retry and
 //! dead-letter topics of existing groups) and the consumer group of RocketMQ's admin tools are
 //! created regardless of the configuration. Other reserved names are rejected.
@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use raftmq_proto::raftmq::catalog_entry::Definition;
 use raftmq_proto::{names, raftmq as wire, route};
 use serde::{Deserialize, Serialize};
 
@@ -18,10 +19,6 @@ use crate::admission::state::{GROUP_BYTES, Item, TOPIC_BYTES};
 use crate::consume;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources};
-use crate::tasks::metadata_sync::new_id;
-use raftmq_state::ApplyError;
-use raftmq_state::command::Command;
-use raftmq_state::metadata::AUTO_CREATED_VERSION;
 
 /// The default maximum number of delivery attempts.
 pub const ATTEMPTS_DEFAULT: u32 = 17;
@@ -103,7 +100,7 @@ impl Service {
         topic: &str,
         queues_per_broker: u32,
     ) -> Result<(), RequestError> {
-        if !self.node.config.auto_create_topics || queues_per_broker == 0 {
+        if !self.node.settings().auto_create_topics() || queues_per_broker == 0 {
             return Ok(());
         }
         let Some(missing) = self.find_missing(Resources::topic(topic)) else { return Ok(()) };
@@ -176,29 +173,20 @@ pub(super) async fn ensure_topic(
     if is_system_topic(node, name) {
         return consume::ensure_internal_topic(node, name).await.map(drop);
     }
-    if !node.config.auto_create_topics || names::validate_new_topic(name).is_err() {
+    if !node.settings().auto_create_topics() || names::validate_new_topic(name).is_err() {
         return Err(RequestError::TopicNotFound(name.to_owned()).into());
     }
     check_capacity(node, client_key, TOPIC_BYTES)?;
-    // Clients reach this group with the template route or a synthesized route while the only broker
-    // group of an ordered topic is down. A second topic with that name would break the order.
-    if let Some(owner) = Box::pin(node.ordered_topic_owner(name)).await {
-        let text = format!(
-            "topic {name} exists only in broker group {owner}; retry when a name server has a \
-             route to that broker group"
-        );
-        return Err(RequestError::Unavailable(text).into());
-    }
     let topic = route::auto_created_topic(name);
-    let command = Command::CreateTopic(wire::CreateTopic {
-        name: topic.name,
+    let definition = Definition::Topic(wire::TopicDefinition {
+        consumers: Vec::new(),
         queue_count: queue_count.unwrap_or(topic.queue_count),
         settings: Some(wire::TopicSettings {
             message_types: topic.message_types,
             ..Default::default()
         }),
     });
-    create(node, "topic", name, command).await?;
+    (node.auto_create)(node, name, definition).await?;
     // A remoting consumer that started first has no route yet, and requests one when it rebalances.
     node.clients.mark_changed(node.clients.groups_of_topic(name));
     Ok(())
@@ -218,30 +206,13 @@ pub(super) async fn ensure_group(
     }
     names::validate_new_consumer_group(name).map_err(|error| RequestError::group_name(&error))?;
     // In RocketMQ, the group that the admin tools use to read messages always exists.
-    if !node.config.auto_create_groups && name != names::TOOLS_GROUP {
+    if !node.settings().auto_create_groups() && name != names::TOOLS_GROUP {
         return Err(RequestError::GroupNotFound(name.to_owned()).into());
     }
     check_capacity(node, client_key, GROUP_BYTES)?;
-    let command = Command::CreateGroup(wire::CreateGroup {
-        name: name.to_owned(),
-        settings: Some(wire::GroupSettings {
-            max_attempts: Some(ATTEMPTS_DEFAULT),
-            ..Default::default()
-        }),
-    });
-    create(node, "consumer group", name, command).await
-}
-
-async fn create(node: &Node, kind: &str, name: &str, command: Command) -> Result<(), HandleError> {
-    let version = wire::MetadataVersion { id: new_id(), ..AUTO_CREATED_VERSION };
-    let command = Command::Versioned(Box::new(command), version);
-    match node.proposer.propose(&command).await?.into_result() {
-        // A concurrent request created it first.
-        Err(ApplyError::Exists(_)) => (),
-        Err(error) => return Err(error.into()),
-        Ok(_) => tracing::info!(kind, name, "auto-created a resource on first use"),
-    }
-    Ok(())
+    let settings =
+        wire::GroupSettings { max_attempts: Some(ATTEMPTS_DEFAULT), ..Default::default() };
+    (node.auto_create)(node, name, Definition::ConsumerGroup(settings)).await
 }
 
 #[cfg(test)]

@@ -68,11 +68,11 @@ pub(super) async fn forward_to_broker_group(
     request: &dyn AnyRequest,
 ) -> Result<AnyResponse, HandleError> {
     let response = async {
-        let leader = node
-            .broker_group_leader(broker_group_id)
-            .await
-            .map_err(|error| Status::unavailable(error.to_string()))?;
-        let destination = Destination { peer_address: &leader, broker_group_id };
+        let running = node.running_broker_groups().await;
+        let target = running.iter().find(|other| other.broker_group_id == broker_group_id);
+        let destination = Destination::leader_of(
+            target.ok_or_else(|| Status::unavailable("the broker group has no leader"))?,
+        );
         forward(node, destination, context, request, request.encode_for_other_broker_group()?).await
     };
     response.await.unwrap_or_else(|status| {

@@ -23,6 +23,16 @@ impl Service {
         &self.node.config
     }
 
+    /// Returns the cluster-wide settings that are in effect.
+    pub fn settings(&self) -> raftmq_proto::raftmq::ClusterSettings {
+        self.node.settings()
+    }
+
+    /// Returns the `host:port` of each name server.
+    pub fn name_servers(&self) -> Vec<String> {
+        self.node.name_servers()
+    }
+
     /// Returns the token that is cancelled when the node stops serving requests.
     pub fn stop(&self) -> &CancellationToken {
         &self.node.stop

@@ -56,7 +56,6 @@ use crate::node::Node;
 use crate::request::{
     AutoCreation, BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources,
 };
-use raftmq_state::metadata::Kind;
 
 /// The margin before its deadline at which a pending request fails, so that the client still gets
 /// the error.
@@ -301,6 +300,12 @@ async fn handle_while_authorized(
     if node.has_stale_revision(&context.access) {
         return Err(stale);
     }
+    // The requests of a node itself have no client address.
+    if context.access.user.is_none() && !context.address.is_empty() && node.catalog_requires_auth()
+    {
+        let text = "the node that received the request has not enabled authentication yet; retry";
+        return Err(RequestError::Unavailable(text.to_owned()).into());
+    }
     let may_outlive_revision = context.access.revision != 0 && request.is_long_poll();
     let revoked = async { Box::pin(node.wait_for_revocation(context, request.resources())).await };
     tokio::select! {
@@ -315,17 +320,6 @@ async fn handle_unconfirmed(
     context: &RequestContext,
     request: &dyn AnyRequest,
 ) -> Result<AnyResponse, HandleError> {
-    // If the topic also exists in other broker groups, wait until this leader has fetched their
-    // topic changes. One of them may have deleted the topic, and messages stored now would be
-    // deleted with it.
-    if let Some(topic) = request.target_topic()
-        && !node.accepts_shared_sends()
-    {
-        let is_shared = node.state.read().is_shared(Kind::Topic, topic);
-        if is_shared && !Box::pin(node.wait_to_accept_shared_sends()).await {
-            return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
-        }
-    }
     if let Some(topic) = request.target_topic()
         && let Some(broker_group_id) = node.moved_to(topic).await
     {

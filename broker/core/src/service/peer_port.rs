@@ -21,7 +21,7 @@ use crate::compat::start;
 use crate::node::Node;
 use crate::peers::BrokerGroupCheck;
 use crate::remote::{listing, notify};
-use crate::tasks::metadata_sync;
+use crate::tasks::remote_consumers;
 use crate::{consume, produce};
 
 /// Returns a registry with the request types of this crate.
@@ -58,8 +58,7 @@ pub fn core_requests() -> RequestRegistry {
     registry.register::<notify::QueryClient>();
     registry.register::<notify::NotifyMembers>();
     registry.register::<listing::ListClients>();
-    registry.register::<metadata_sync::ListMetadata>();
-    registry.register::<metadata_sync::MergeMetadata>();
+    registry.register::<remote_consumers::ListConsumers>();
     registry
 }
 

@@ -97,13 +97,19 @@ impl RequestName {
             "list_topics" | "list_missing_topics" | "list_groups" | "list_dead_letters" => {
                 cluster(&[List, Get])
             }
-            "cluster_status" | "list_settings" | "get_metrics" | "list_losses" => cluster(&[Get]),
+            "cluster_status"
+            | "list_settings"
+            | "get_cluster_settings"
+            | "get_metrics"
+            | "list_losses" => cluster(&[Get]),
             "transfer_leader" | "add_node" | "remove_node" | "trigger_snapshot"
-            | "change_setting" | "drain_broker_group" => cluster(&[Update]),
+            | "change_setting" | "transfer_catalog" | "drain_broker_group" => cluster(&[Update]),
 
             "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies" => {
                 SUPER_USER
             }
+            // These can disable access control, discard revocations or delete messages.
+            "update_cluster_settings" | "promote_catalog" | "admit_broker_group" => SUPER_USER,
             // Gives up on log entries that no replica has, which deletes messages of any topic.
             "accept_loss" => SUPER_USER,
             // Backups expose all data, including the secret keys of all users.

@@ -84,9 +84,9 @@ impl Service {
         // A client contacts a new broker group only after it has found the group's queues in a
         // route, so only the other groups know for how long it has been running.
         let deadline = context.deadline.min(Instant::now() + OTHER_GROUPS_TIMEOUT);
-        let listing = self.node.other_broker_groups(Default::default());
-        let others = tokio::time::timeout_at(deadline, listing).await;
-        let requests = others.ok().and_then(Result::ok).into_iter().flatten().map(|other| {
+        let listing = self.node.running_broker_groups();
+        let others = tokio::time::timeout_at(deadline, listing).await.unwrap_or_default();
+        let requests = others.iter().map(|other| {
             let request =
                 forward::call_broker_group(&self.node, other.broker_group_id, context, &time);
             tokio::time::timeout_at(deadline, request)

@@ -794,8 +794,7 @@ pub(crate) mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let create = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
-        let version = wire::MetadataVersion { id: 7, ..Default::default() };
-        let create = Command::Versioned(Box::new(Command::CreateTopic(create)), version);
+        let create = Command::CreateTopic(wire::CreateTopic { uid: 7, ..create });
         for command in [create, Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() })] {
             node.proposer.propose(&command).await.unwrap();
         }

@@ -2,42 +2,40 @@
 //! node also announces its own addresses, so that admin tools find it without a leader.
 //!
 //! Each name server has a dedicated task, so that an unreachable one does not delay the others.
-//! Connections are reused, and the host name is resolved again when one breaks. A change to the
-//! leader, the members or the topics triggers a registration before the next heartbeat is due.
+//! A change to the leader, the members or the topics triggers a registration before the next
+//! heartbeat is due. A registration contains only the topics that have changed since the previous
+//! one, so its cost does not depend on the number of topics.
 //!
-//! The topic list is sent only when a name server requests it, so the cost of a heartbeat does not
-//! depend on the number of topics. Any topic change resends the whole list; with many topics,
-//! changes are batched.
-//!
-//! A new broker group adopts the cluster ID and the metadata of the other groups before it
-//! registers, so that clients routed to it find their topics and consumer groups. The leader of an
-//! established group also syncs its metadata with the other groups first, but waits only a bounded
-//! time (see `metadata_sync`).
+//! A broker group registers only while it is a member of a cluster.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use raftmq_env::net::Channel;
+use raftmq_env::{net, task};
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::raftmq::{GroupRoute, RegisterRequest, RegisterResponse};
+use raftmq_proto::raftmq::{DiscoveredNode, GroupRoute, RegisterRequest, RegisterResponse};
 use raftmq_raft_store::Problem;
 use raftmq_raft_store::timer::sleep_aligned;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Response, Status};
 
-use super::metadata_sync;
-use crate::node::cluster_view::ClusterError;
+use crate::node::name_servers::Attempt;
 use crate::node::{Node, cluster_view};
-use crate::peers::request_with_timeout;
+use crate::peers::{CONNECT_TIMEOUT, request_with_timeout};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after which a name server drops the route without a heartbeat. It spans four heartbeat
 /// intervals.
 const TTL: Duration = Duration::from_secs(8);
-/// The pause, per existing topic and at most `HEARTBEAT_INTERVAL` in total, before a topic change
-/// triggers another registration. The pause scales because the whole topic list is sent.
-const PAUSE_PER_TOPIC: Duration = Duration::from_micros(50);
+/// The pause between two resolutions of the name servers' host names.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(4);
+/// The time after which a host name that is not resolved keeps its previous addresses.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a route is not registered with a name server.
 #[derive(Debug, thiserror::Error)]
@@ -46,8 +44,6 @@ enum RegistrationError {
     InvalidAddress,
     #[error("this node is shutting down")]
     ShuttingDown,
-    #[error(transparent)]
-    Sync(#[from] ClusterError),
     #[error("{}", describe_error(.0))]
     Request(Box<Status>),
     /// The name server rejected the route for this reason.
@@ -55,55 +51,138 @@ enum RegistrationError {
     Rejected(String),
 }
 
-/// Sends heartbeats to `name_server` until `stop` is cancelled.
-pub fn run(node: Node, name_server: String, stop: CancellationToken) -> BoxFuture<'static, ()> {
+/// What one name server has responded in this node's current term as the leader.
+#[derive(Default)]
+struct Session {
+    /// Whether it accepted the previous registration. A restarted name server has forgotten which
+    /// group owned each name and which cluster it served, and uses this to prefer the previous ones.
+    was_accepted: Option<bool>,
+    /// The revision of the last route that it accepted.
+    revision: Option<u64>,
+}
+
+/// Sends heartbeats to every address of the configured name servers until `stop` is cancelled.
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut leadership = node.leadership.clone();
-        let mut metadata = node.metadata.clone();
-        let mut was_accepted = None;
-        loop {
-            leadership.mark_unchanged();
-            metadata.mark_unchanged();
-            let addresses = node.remoting_addresses();
-            let registration = async {
-                match node.leading_term() {
-                    Some(_) => register(&node, &name_server, &mut was_accepted).await,
-                    None => {
-                        was_accepted = None;
-                        reserve_name(&node, &name_server).await;
-                        Ok(())
-                    }
-                }
-            };
-            let ((), registered) =
-                tokio::join!(biased; announce(&node, &name_server), registration);
-            let warning = registered
-                .err()
-                .map(|error| format!("failed to register with name server {name_server}: {error}"));
-            node.raft.problems.update(Problem::Registration(name_server.clone()), warning);
-            let topic_count = node.state.read().topics.len() as u32;
-            let pause_end = Instant::now() + HEARTBEAT_INTERVAL.min(PAUSE_PER_TOPIC * topic_count);
-            let changed = async {
-                let changed = metadata.changed().await;
-                tokio::time::sleep_until(pause_end).await;
-                changed
-            };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                Ok(()) = leadership.changed() => (),
-                Ok(()) = changed => (),
-                () = node.wait_for_address_change(&addresses), if node.leading_term().is_some() => (),
-                () = sleep_aligned(HEARTBEAT_INTERVAL) => (),
-            }
+        if !node.config.name_servers.is_empty() {
+            stop.run_until_cancelled(follow_addresses(&node)).await;
         }
     })
 }
 
+/// Runs one task for each address to which the configured host names currently resolve.
+async fn follow_addresses(node: &Node) {
+    let names = &node.config.name_servers;
+    let mut resolved: Vec<_> = names.iter().map(|name| vec![name.clone()]).collect();
+    let mut tasks = BTreeMap::<String, AbortOnDropHandle<()>>::new();
+    loop {
+        let mut lookups = Vec::new();
+        for (name, addresses) in names.iter().zip(&mut resolved) {
+            lookups.push(resolve(name, addresses));
+        }
+        join_all(lookups).await;
+        let current: BTreeSet<_> = resolved.concat().into_iter().collect();
+        node.name_servers.send_modify(|attempts| {
+            attempts.retain(|address, _| current.contains(address));
+            for address in &current {
+                attempts.entry(address.clone()).or_insert(Attempt::Failed(0));
+            }
+        });
+        let removed: Vec<_> =
+            tasks.extract_if(.., |address, _| !current.contains(address)).collect();
+        for (address, task) in removed {
+            task.abort();
+            let _aborted = task.await;
+            node.peers.close_name_server_channel(&address);
+            node.raft.problems.clear(Problem::Registration(address));
+        }
+        for address in current {
+            tasks.entry(address).or_insert_with_key(|address| {
+                AbortOnDropHandle::new(task::spawn(send_heartbeats(node.clone(), address.clone())))
+            });
+        }
+        sleep_aligned(RESOLVE_INTERVAL).await;
+    }
+}
+
+/// Replaces `addresses` with those of the servers that `name` stands for, unless the lookup fails.
+async fn resolve(name: &str, addresses: &mut Vec<String>) {
+    let found = tokio::time::timeout(RESOLVE_TIMEOUT, net::resolve(name)).await.unwrap_or_default();
+    if !found.is_empty() {
+        *addresses = server_addresses(name, found);
+    }
+}
+
+/// Returns one address for each server. A dual-stack server has one in each address family.
+fn server_addresses(name: &str, found: Vec<SocketAddr>) -> Vec<String> {
+    let (ipv4, ipv6): (BTreeSet<_>, BTreeSet<_>) = found.into_iter().partition(SocketAddr::is_ipv4);
+    if ipv4.len() == 1 && ipv6.len() == 1 {
+        // The server may listen on either address, and a connection to the name tries both.
+        return vec![name.to_owned()];
+    }
+    let family = if ipv6.len() > ipv4.len() { ipv6 } else { ipv4 };
+    family.iter().map(SocketAddr::to_string).collect()
+}
+
+async fn send_heartbeats(node: Node, name_server: String) {
+    let mut leadership = node.leadership.clone();
+    let mut metadata = node.metadata.clone();
+    let mut session = Session::default();
+    let mut announced = None;
+    loop {
+        leadership.mark_unchanged();
+        metadata.mark_unchanged();
+        let addresses = node.remoting_addresses();
+        let announcement = announce(&node, &name_server, &mut announced);
+        tokio::join!(biased; announcement, send_heartbeat(&node, &name_server, &mut session));
+        tokio::select! {
+            Ok(()) = leadership.changed() => (),
+            Ok(()) = metadata.changed() => (),
+            () = node.wait_for_address_change(&addresses), if node.leading_term().is_some() => (),
+            () = sleep_aligned(HEARTBEAT_INTERVAL) => (),
+        }
+    }
+}
+
+/// Registers the route if this node is the leader, and publishes the outcome.
+async fn send_heartbeat(node: &Node, name_server: &str, session: &mut Session) {
+    let revision = node.state.read().revision;
+    let started_at = Instant::now();
+    let mut attempt = Attempt::Failed(revision);
+    let mut warning = None;
+    if node.leading_term().is_none() || !node.is_in_cluster() {
+        *session = Session::default();
+        reserve_name(node, name_server).await;
+    } else if let Err(error) = register(node, name_server, session).await {
+        if started_at.elapsed() >= CONNECT_TIMEOUT {
+            attempt = Attempt::TimedOut;
+        }
+        warning = Some(format!("failed to register with name server {name_server}: {error}"));
+    } else {
+        attempt = Attempt::Accepted(revision);
+    }
+    node.raft.problems.update(Problem::Registration(name_server.to_owned()), warning);
+    node.name_servers.send_modify(|attempts| {
+        if let Some(last) = attempts.get_mut(name_server) {
+            *last = attempt;
+        }
+    });
+}
+
 /// Announces this node's addresses. A failure is not reported, because the leader's registration
 /// fails for the same reasons, and the caller retries after `HEARTBEAT_INTERVAL`.
-async fn announce(node: &Node, name_server: &str) {
+/// `last` holds the previous announcement, which a series of topic changes need not repeat.
+async fn announce(node: &Node, name_server: &str, last: &mut Option<(DiscoveredNode, Instant)>) {
+    let announcement = node.announcement();
+    if last
+        .as_ref()
+        .is_some_and(|(sent, at)| *sent == announcement && at.elapsed() < HEARTBEAT_INTERVAL / 8)
+    {
+        return;
+    }
+    *last = Some((announcement.clone(), Instant::now()));
     if let Some(mut client) = node.peers.name_server_client(name_server) {
-        let request = request_with_timeout(cluster_view::NAME_SERVER_TIMEOUT, node.announcement());
+        let request = request_with_timeout(cluster_view::NAME_SERVER_TIMEOUT, announcement);
         let _failed = client.announce_node(request).await;
     }
 }
@@ -120,40 +199,40 @@ async fn reserve_name(node: &Node, name_server: &str) {
     }
 }
 
-/// Registers the route. `was_accepted` stores the result of the previous registration, which is
-/// sent along. A restarted name server has forgotten which group owned each name and which cluster
-/// it served, and uses these results to prefer the previous ones.
+/// Registers the changes since the last accepted route, or all topics if the name server needs them.
 async fn register(
     node: &Node,
     name_server: &str,
-    was_accepted: &mut Option<bool>,
+    session: &mut Session,
 ) -> Result<(), RegistrationError> {
-    if !node.wait_for_sync().await {
-        return Ok(());
-    }
-    if node.state.read().cluster_id == 0 {
-        Box::pin(metadata_sync::sync(node)).await?;
-    }
     let client = node.peers.name_server_client(name_server);
     let mut client = client.ok_or(RegistrationError::InvalidAddress)?;
-    let previous = *was_accepted;
+    let previous = session.was_accepted;
     let with_previous_result = |route| GroupRoute {
         was_rejected: previous == Some(false),
         was_accepted: previous == Some(true),
         ..route
     };
-    let mut response =
-        send_route(&mut client, with_previous_result(node.route_without_topics())).await?;
+    // Without known changes, ask first: a name server that is down or rejects the route does not
+    // need all topics.
+    let route =
+        session.revision.and_then(|revision| node.route_changes(revision)).unwrap_or_else(|| {
+            let route = node.route_without_topics();
+            GroupRoute { base_revision: Some(route.revision), ..route }
+        });
+    let mut revision = route.revision;
+    let mut response = send_route(&mut client, with_previous_result(route)).await?;
     if response.needs_topics {
         let route = node.route().await.ok_or(RegistrationError::ShuttingDown)?;
+        revision = route.revision;
         response = send_route(&mut client, with_previous_result(route)).await?;
     }
-    *was_accepted = Some(response.rejection.is_empty());
-    if response.rejection.is_empty() {
-        Ok(())
-    } else {
-        Err(RegistrationError::Rejected(response.rejection))
+    session.was_accepted = Some(response.rejection.is_empty());
+    if !response.rejection.is_empty() {
+        return Err(RegistrationError::Rejected(response.rejection));
     }
+    session.revision = Some(revision);
+    Ok(())
 }
 
 async fn send_route(
@@ -170,7 +249,7 @@ async fn send_route(
 
 /// Describes a failed request. Adds a hint to errors that may indicate a wrong port, such as the
 /// name server's remoting port.
-fn describe_error(status: &Status) -> String {
+pub fn describe_error(status: &Status) -> String {
     let text = match status.message() {
         "" => status.code().to_string(),
         text => text.to_owned(),
@@ -186,6 +265,19 @@ fn describe_error(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn host_name_stands_for_one_address_of_each_server() {
+        let servers = |found: &[&str]| {
+            server_addresses("ns:1", found.iter().map(|text| text.parse().unwrap()).collect())
+        };
+        assert_eq!(
+            servers(&["10.0.0.2:1", "10.0.0.1:1", "[::1]:1", "[::2]:1"]),
+            ["10.0.0.1:1", "10.0.0.2:1"]
+        );
+        assert_eq!(servers(&["[::1]:1"]), ["[::1]:1"]);
+        assert_eq!(servers(&["10.0.0.1:1", "[::1]:1"]), ["ns:1"]);
+    }
 
     #[test]
     fn protocol_errors_hint_at_a_wrong_port() {

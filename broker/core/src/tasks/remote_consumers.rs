@@ -8,17 +8,16 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use raftmq_proto::ids::GroupTopic;
-use raftmq_proto::raftmq as wire;
 use raftmq_state::State;
-use raftmq_state::metadata::Kind;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::metadata_sync::ListMetadata;
 use crate::node::Node;
 use crate::node::broker_groups::OtherBrokerGroup;
-use crate::remote::{Destination, Protobuf};
+use crate::remote::Destination;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 
-/// The timeout of one page of metadata, and the maximum time for which a caller waits for a refresh.
+/// The timeout of a listing, and the maximum time for which a caller waits for a refresh.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a refresh, as a multiple of its duration. It limits the load in a large cluster.
 const PAUSE_FACTOR: u32 = 4;
@@ -57,7 +56,7 @@ impl Node {
     }
 
     async fn fetch_remote_consumers(&self) {
-        let others = self.all_other_broker_groups().await;
+        let others = self.other_broker_groups().await;
         let queries: Vec<_> = others.iter().map(|other| self.list_consumers(other)).collect();
         let mut results = futures::stream::iter(queries).buffer_unordered(CONCURRENT_QUERIES_MAX);
         let cache = &self.cluster_view.remote_consumers.pairs;
@@ -75,28 +74,54 @@ impl Node {
     async fn list_consumers(&self, other: &OtherBrokerGroup) -> Option<BTreeSet<GroupTopic>> {
         self.connect_to(other).await.ok()?;
         let leader = Destination::leader_of(&other.route);
-        // Topics are the last kind in the listing.
-        let mut request =
-            wire::ListMetadataRequest { after_kind: Kind::Topic.into(), ..Default::default() };
-        let mut pairs = BTreeSet::new();
-        loop {
-            let list = ListMetadata(Protobuf(request.clone()));
-            let Protobuf(page) = self.call_peer(leader, &list, TIMEOUT).await.ok()?;
-            pairs.extend(self.state.flat_map_in_steps(&page.definitions, unstarted_pairs));
-            match page.definitions.last() {
-                Some(last) if !page.is_last && pairs.len() < PAIRS_MAX => {
-                    request.after_name.clone_from(&last.name);
-                }
-                _ => return Some(pairs),
-            }
-        }
+        let topics = self.call_peer(leader, &ListConsumers, TIMEOUT).await.ok()?;
+        Some(self.state.flat_map_in_steps(&topics, unstarted_pairs).into_iter().collect())
     }
 }
 
+/// A topic of the catalog, and the consumer groups that have started to read it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ConsumedTopic {
+    name: String,
+    uid: u64,
+    consumers: Vec<String>,
+}
+
+/// Lists the consumed topics of the receiving broker group.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListConsumers;
+
+#[tonic::async_trait]
+impl BrokerRequest for ListConsumers {
+    const NAME: &'static str = "list-consumers";
+    type Response = Vec<ConsumedTopic>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        let stopping = || RequestError::Unavailable("this node is shutting down".to_owned());
+        Ok(node.spawn_blocking(consumed_topics).await.ok_or_else(stopping)?)
+    }
+}
+
+fn consumed_topics(node: &Node) -> Vec<ConsumedTopic> {
+    let shared = node.state.filter_map_topics(|topic| {
+        (topic.record.uid != 0 && !topic.is_ordered()).then(|| topic.record.clone())
+    });
+    let mut pair_count = 0;
+    node.state.flat_map_in_steps(&shared, |state, topic| {
+        let consumers = state.consumers(topic.id());
+        pair_count += consumers.len();
+        let is_listed = !consumers.is_empty() && pair_count <= PAIRS_MAX;
+        is_listed.then(|| ConsumedTopic { name: topic.name.clone(), uid: topic.uid, consumers })
+    })
+}
+
 /// Returns the consumers of another broker group's topic that have not started in `state`.
-fn unstarted_pairs(state: &State, remote: &wire::MetadataEntry) -> Vec<GroupTopic> {
-    let uid = remote.topic.as_ref().map(|topic| topic.uid);
-    let topic = state.topic(&remote.name).filter(|topic| Some(topic.record.uid) == uid);
+fn unstarted_pairs(state: &State, remote: &ConsumedTopic) -> Vec<GroupTopic> {
+    let topic = state.topic(&remote.name).filter(|topic| topic.record.uid == remote.uid);
     let Some(topic) = topic else { return Vec::new() };
     let groups = remote.consumers.iter().filter_map(|name| state.group(name));
     let pairs = groups.map(|group| GroupTopic::new(group.id(), topic.id()));

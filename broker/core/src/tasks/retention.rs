@@ -121,9 +121,9 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 /// round's segments are gone.
 async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
     let now_ms = now_ms();
-    let has_time_limit = !node.config.retention.is_zero();
-    let age_limit_ms =
-        has_time_limit.then(|| now_ms.saturating_sub(node.config.retention.as_millis() as u64));
+    let retention_ms = node.settings().retention_ms();
+    let has_time_limit = retention_ms > 0;
+    let age_limit_ms = has_time_limit.then(|| now_ms.saturating_sub(retention_ms));
     let expired_ms = age_limit_ms.unwrap_or(0);
     let cached = *pending;
     let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms, cached));
@@ -748,6 +748,7 @@ mod tests {
                 retention_ms: Some(retention_ms),
                 ..Default::default()
             }),
+            ..Default::default()
         };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
         let mut until_ms = u64::MAX;

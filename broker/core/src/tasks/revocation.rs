@@ -14,7 +14,6 @@ use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::{ClientKey, raftmq as wire};
 use raftmq_state::acl::{AccessControl, client_hash, may_consume, user_hash};
 use raftmq_state::command::Command;
-use raftmq_state::metadata::{Kind, last_modified_ms};
 use raftmq_state::{ConsumerState, Delivery};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -43,9 +42,7 @@ type ReplacedKeys = HashMap<u64, (u64, Instant)>;
 /// Runs a pass after each change to users and each change of the leader, until `stop` is cancelled.
 pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        if node.config.require_auth {
-            stop.run_until_cancelled(follow_changes(&node)).await;
-        }
+        stop.run_until_cancelled(follow_changes(&node)).await;
     })
 }
 
@@ -64,11 +61,14 @@ async fn follow_changes(node: &Node) {
             else => return,
         }
         let current = acl.borrow_and_update().clone();
+        if !node.settings().require_auth() {
+            previous = current;
+            continue;
+        }
         replaced_keys.retain(|_, (_, noticed_at)| noticed_at.elapsed() < REPLACED_KEY_TTL);
         for user in current.users() {
             if previous.user(&user.name).is_some_and(|before| before.secret != user.secret) {
-                let version = node.state.read().catalog.get(Kind::User, &user.name);
-                let replaced = (last_modified_ms(&version), Instant::now());
+                let replaced = (user.changed_ms, Instant::now());
                 replaced_keys.insert(user_hash(&user.name), replaced);
             }
         }
@@ -93,7 +93,7 @@ async fn follow_changes(node: &Node) {
 ///
 /// Each registration calls this too, because the user may have changed since it was authorized.
 pub(crate) fn evict_if_revoked(node: &Node, client: &str) {
-    let name = ClientKey::user_of(client).filter(|_| node.config.require_auth);
+    let name = ClientKey::user_of(client).filter(|_| node.settings().require_auth());
     let Some((name, profile)) = name.and_then(|name| Some((name, node.clients.profile(client)?)))
     else {
         return;

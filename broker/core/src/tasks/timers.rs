@@ -86,12 +86,12 @@ fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
 }
 
 async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, HandleError> {
-    let config = &node.config;
+    let settings = node.settings();
     let command = wire::FireTimers {
         until_ms,
         count,
-        check_interval_ms: config.transaction_check_interval.as_millis() as u64,
-        check_max: match config.transaction_check_max {
+        check_interval_ms: settings.transaction_check_interval_ms(),
+        check_max: match settings.transaction_check_max() {
             0 => u32::MAX,
             check_max => check_max,
         },

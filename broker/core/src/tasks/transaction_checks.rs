@@ -252,7 +252,7 @@ async fn notify(
 /// Counts delivered checks in the log. If that fails, the transactions get one more check.
 async fn count_delivered(node: &Node, delivered: &[TransactionKey]) {
     count_outcome("asked", delivered.len());
-    let check_interval_ms = node.config.transaction_check_interval.as_millis() as u64;
+    let check_interval_ms = node.settings().transaction_check_interval_ms();
     for batch in delivered.chunks(CHANGES_MAX) {
         let transactions = batch.iter().map(|(topic_id, transaction_id)| wire::TransactionId {
             topic_id: topic_id.get(),

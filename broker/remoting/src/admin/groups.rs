@@ -447,7 +447,7 @@ pub(super) async fn clone_offsets(request: &ClientRequest<'_>) -> Result<String,
     }
     request.session.service.ensure_exists(request.caller, Resources::group(group)).await?;
     for topic in topics {
-        let owner = request.replica().remote_owner(&topic).await;
+        let owner = request.replica().remote_owner(&topic);
         let to = Some(To::SourceGroup(source.to_owned()));
         let reset = wire::ResetOffsetRequest {
             group: group.to_owned(),

@@ -109,6 +109,7 @@ fn uptime(seconds: u64) -> String {
 /// 4.9 requires all keys except `namesrvAddr` and `listenPort`.
 pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> String {
     let config = request.service().config();
+    let settings = request.service().settings();
     let delays = DELAY_LEVEL_SECS.map(|seconds| format!("{seconds}s"));
     let lines = [
         ("brokerName", target.name.clone()),
@@ -118,9 +119,9 @@ pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> Stri
         ("brokerPermission", "6".to_owned()),
         ("listenPort", request.session.local_address.port().to_string()),
         ("namesrvAddr", config.name_servers.join(";")),
-        ("autoCreateTopicEnable", config.auto_create_topics.to_string()),
-        ("autoCreateSubscriptionGroup", config.auto_create_groups.to_string()),
-        ("fileReservedTime", (config.retention.as_secs() / 3600).to_string()),
+        ("autoCreateTopicEnable", settings.auto_create_topics().to_string()),
+        ("autoCreateSubscriptionGroup", settings.auto_create_groups().to_string()),
+        ("fileReservedTime", (settings.retention().as_secs() / 3600).to_string()),
         ("flushDiskType", format!("{}_FLUSH", config.flush.as_str().to_uppercase())),
         ("filterServerNums", "0".to_owned()),
         ("maxMessageSize", BODY_BYTES_MAX.to_string()),

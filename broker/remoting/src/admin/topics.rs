@@ -127,7 +127,7 @@ async fn find_existing(
     name: &str,
 ) -> Result<(Option<String>, wire::Topic), RemotingError> {
     catch_up(request).await?;
-    let Some(owner) = request.replica().remote_owner(name).await else {
+    let Some(owner) = request.replica().remote_owner(name) else {
         let topic = request.replica().describe_topic(name);
         return Ok((None, topic.ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?));
     };
@@ -251,7 +251,7 @@ fn message_types(attributes: &str, wants_order: bool) -> Result<Vec<i32>, Remoti
 pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let delete =
         wire::DeleteTopicRequest { name: request.field("topic").to_owned(), execute: true };
-    let owner = request.replica().remote_owner(&delete.name).await;
+    let owner = request.replica().remote_owner(&delete.name);
     ignore_not_found(
         admin_service(request)
             .expecting(Code::NotFound)

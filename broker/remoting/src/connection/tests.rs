@@ -178,6 +178,7 @@ async fn sends_are_merged_unless_one_is_rejected() {
                 send_rate_max: Some(send_rate_max),
                 ..Default::default()
             }),
+            ..Default::default()
         };
         let create = raftmq_state::command::Command::CreateTopic(topic);
         node.proposer.propose(&create).await.unwrap();

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use raftmq_proto::ids::TopicId;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
+use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, State};
 use crate::command::{self, Command, NewMessage, Visibility};
@@ -60,9 +61,7 @@ impl ApplyContext<'_> {
         mut command: Command,
     ) -> Option<Command> {
         match &mut command {
-            Command::Versioned(inner, _) => {
-                **inner = self.adapt_after_gap(gaps, (**inner).clone())?;
-            }
+Command::UpdateCatalog(update) => self.adapt_catalog_update(gaps, update),
             Command::Send(send) => {
                 self.resolve_topic(gaps, send);
                 self.resolve_lite_topics(send);
@@ -129,7 +128,7 @@ impl ApplyContext<'_> {
         }
         let is_target = name == Some(&record.topic);
         if (is_target || known_id.is_some()) && gaps.closed_topics.remove(&candidate_id) {
-            self.reopen_topic(candidate_id, &record.topic);
+            self.reopen_after_gap(candidate_id, &record.topic);
         } else if is_target {
             // The ID and the name agree, so the topic is not recreated even if it is deleted. It
             // was then deleted after the gap, and the original broker group rejected this send too.
@@ -147,33 +146,61 @@ impl ApplyContext<'_> {
     }
 
     /// Restores a deleted topic under `name`, or moves a topic back to this broker group.
-    fn reopen_topic(&mut self, id: TopicId, name: &str) {
+    fn reopen_after_gap(&mut self, id: TopicId, name: &str) {
         tracing::warn!(topic = name, "reopening a topic that a missing log entry had reopened");
-        if let Some(deleted) = self.state.deleted_topics.get(&id) {
-            let version = wire::MetadataVersion { id: deleted.record.uid, ..Default::default() };
-            let undelete = wire::UndeleteTopic { topic_id: id.get(), name: name.to_owned() };
-            let undelete = Command::Versioned(Box::new(Command::UndeleteTopic(undelete)), version);
-            // If the name is taken, the messages go to the topic that has it.
-            let _ = self.apply_versioned(undelete);
+        let undelete = wire::UndeleteTopic { topic_id: id.get(), name: name.to_owned() };
+        // If the name is taken, the messages go to the topic that has it.
+        let _ = self.undelete_topic(undelete);
+        self.set_moved_to(id, 0);
+        self.add_to_catalog(name);
+    }
+
+    /// Writes the catalog entry of a topic that a skipped entry had created or reopened.
+    fn add_to_catalog(&mut self, name: &str) {
+        let Some(topic) = self.state.topic(name).filter(|topic| topic.record.uid != 0) else {
+            return;
+        };
+        let catalog = &self.state.catalog;
+        let definition = wire::TopicDefinition {
+            queue_count: topic.record.queue_count,
+            settings: topic.record.settings.clone(),
+            consumers: Vec::new(),
+        };
+        self.put_catalog_entry(wire::CatalogEntry {
+            kind: Kind::Topic.into(),
+            name: name.to_owned(),
+            id: topic.record.uid,
+            revision: catalog.header.version().revision.max(1),
+            placement: if topic.is_ordered() { catalog.local_member_id } else { 0 },
+            definition: Some(Definition::Topic(definition)),
+        });
+    }
+
+    /// Makes an update apply although its predecessor may have been skipped.
+    fn adapt_catalog_update(&mut self, gaps: &mut Gaps, update: &mut wire::UpdateCatalog) {
+        update.replaces = self.state.catalog.header.version;
+        for effect in update.effects.drain(..).filter_map(Command::from_effect) {
+            if let Some(effect) = self.adapt_after_gap(gaps, effect) {
+                let _rejected = self.apply_command(effect);
+            }
         }
-        let draining = self.state.is_draining;
-        self.drain(&wire::Drain { draining, topic_id: id.get(), to_broker_group_id: 0 });
     }
 
     /// Creates the topic that `record` names, with one queue and the type of `message`.
     fn recreate_topic(&mut self, record: &wire::Message, message: &NewMessage) {
-        let create = Command::CreateTopic(wire::CreateTopic {
+        let is_local = names::validate_new_topic(&record.topic).is_err();
+        let created = self.create_topic(wire::CreateTopic {
             name: record.topic.clone(),
             queue_count: 1,
+            uid: if is_local { 0 } else { command::key_hash(&record.topic) | 1 },
+            consumers: Vec::new(),
             settings: Some(wire::TopicSettings {
                 message_types: vec![record.message_type],
                 compacted: Some(matches!(message.visibility, Visibility::Compacted { .. })),
                 ..Default::default()
             }),
         });
-        let id = command::key_hash(&record.topic) | 1;
-        let version = wire::MetadataVersion { id, ..Default::default() };
-        let created = self.apply_versioned(Command::Versioned(Box::new(create), version));
+        self.add_to_catalog(&record.topic);
         tracing::warn!(
             topic = record.topic,
             is_created = created.is_ok(),

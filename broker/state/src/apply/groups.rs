@@ -27,7 +27,7 @@ impl ApplyContext<'_> {
         self.state.group_ids.insert(record.name.clone(), record.id());
         let previous = self.state.groups.insert(record.id(), record.clone());
         assert!(previous.is_none(), "consumer group IDs must not be reused: {}", record.id);
-        self.bump_revision();
+        self.change_route(&names::retry_topic(&record.name));
         Ok(CommandReply::Group(record))
     }
 
@@ -49,10 +49,10 @@ impl ApplyContext<'_> {
         self.state.consumer_states.delete_group(id);
         // Also delete the retry topic of the group's remoting clients, which no other group reads.
         let name = names::retry_topic(&command.name);
+        self.change_route(&name);
         if self.state.topic_ids.contains_key(&name) {
             self.delete_topic(&wire::DeleteTopic { name })?;
         }
-        self.bump_revision();
         Ok(CommandReply::Done)
     }
 

@@ -13,6 +13,7 @@
 //! message's record stays in the Raft log. A queue is a sequence of *index entries* that point to
 //! records, like RocketMQ's ConsumeQueue.
 
+mod catalog;
 mod compacted;
 mod dead_letters;
 mod deferred;
@@ -24,7 +25,6 @@ mod index;
 mod lite;
 mod locks;
 mod loss;
-mod metadata;
 mod offsets;
 mod pop;
 mod reply;
@@ -78,6 +78,7 @@ pub struct Applier {
     metadata: watch::Sender<()>,
     next_due: watch::Sender<u64>,
     acl: watch::Sender<Arc<AccessControl>>,
+    settings: watch::Sender<Option<wire::ClusterSettings>>,
     /// The regular queues and lite topics to pass to the next [`WakeFn`] call.
     queues_to_wake: Vec<TopicQueue>,
     lite_topics_to_wake: Vec<TopicQueue>,
@@ -99,6 +100,7 @@ impl Applier {
             metadata: watch::Sender::default(),
             next_due: watch::Sender::new(u64::MAX),
             acl: watch::Sender::default(),
+            settings: watch::Sender::default(),
             queues_to_wake: Vec::new(),
             lite_topics_to_wake: Vec::new(),
             is_metadata_changed: false,
@@ -117,6 +119,23 @@ impl Applier {
     /// lock.
     pub fn acl(&self) -> watch::Receiver<Arc<AccessControl>> {
         self.acl.subscribe()
+    }
+
+    /// Subscribes to the settings in the catalog, which can be read without the state lock.
+    pub fn settings(&self) -> watch::Receiver<Option<wire::ClusterSettings>> {
+        self.settings.subscribe()
+    }
+
+    /// Publishes the users and the settings. This precedes the reply to the command that changed
+    /// them, so the next request is checked against the new ones.
+    fn publish_access_rules(&self) {
+        let state = self.state.read();
+        let acl = state.acl.clone();
+        let settings = state.catalog.header.settings;
+        drop(state);
+        self.acl
+            .send_if_modified(|current| !Arc::ptr_eq(&std::mem::replace(current, acl), current));
+        self.settings.send_if_modified(|current| std::mem::replace(current, settings) != settings);
     }
 
     /// Subscribes to notifications of changes to topics and consumer groups.
@@ -177,7 +196,7 @@ impl Apply for Applier {
             };
             let Some(command) = command else { continue };
             let state_hash = context.batch.state_hash();
-            let result = context.apply_versioned(command);
+            let result = context.apply_command(command);
             debug_assert!(
                 result.is_ok() || context.batch.state_hash() == state_hash,
                 "a rejected command must write nothing: {result:?} in entry {}",
@@ -190,7 +209,7 @@ impl Apply for Applier {
         if self.is_filling_filters {
             self.is_filling_filters = state.message_id_index.has_unfiltered_shards();
         }
-        self.is_metadata_changed |= state.revision != revision;
+        let is_metadata_changed = state.revision != revision;
         // Write before unlocking, so that readers never see a change that the store lacks.
         write(batch);
         // This only frees memory that no command reads, so it does not affect determinism.
@@ -198,6 +217,10 @@ impl Apply for Applier {
         state.sweep_lite(RELEASE_BATCH_MAX);
         let pending_drops = std::mem::take(&mut state.pending_drops);
         drop(state);
+        if is_metadata_changed {
+            self.is_metadata_changed = true;
+            self.publish_access_rules();
+        }
         if !pending_drops.is_empty() {
             task::drop_in_background(pending_drops);
         }
@@ -211,6 +234,7 @@ impl Apply for Applier {
         drop(previous);
         self.is_filling_filters = self.state.read().message_id_index.has_unfiltered_shards();
         self.is_metadata_changed = true;
+        self.publish_access_rules();
         self.on_batch_applied();
     }
 
@@ -223,18 +247,13 @@ impl Apply for Applier {
     }
 
     fn on_batch_applied(&mut self) {
-        let (next_due_ms, acl) = {
+        let next_due_ms = {
             let state = self.state.read();
             self.state.publish_time_ms(state.time_ms);
-            (state.next_due_ms, state.acl.clone())
+            state.next_due_ms
         };
         self.next_due
             .send_if_modified(|current| std::mem::replace(current, next_due_ms) != next_due_ms);
-        self.acl.send_if_modified(|current| {
-            let is_new = !Arc::ptr_eq(current, &acl);
-            *current = acl;
-            is_new
-        });
         for queues in [&mut self.queues_to_wake, &mut self.lite_topics_to_wake] {
             queues.sort_unstable();
             queues.dedup();
@@ -315,10 +334,10 @@ impl ApplyContext<'_> {
             Command::UpdateManifest(command) => Ok(self.update_manifest(command)),
             Command::AcceptLoss(command) => Ok(self.accept_loss(&command)),
             Command::SplitQueues(command) => self.split_queues(command),
-            Command::JoinCluster(command) => Ok(self.join_cluster(&command)),
+            Command::UpdateCatalog(command) => self.update_catalog(*command),
+            Command::ReopenTopic(command) => self.reopen_topic(&command),
             Command::UndeleteTopic(command) => self.undelete_topic(command),
             Command::PurgeTopic(command) => Ok(self.purge_topic(command.topic_id())),
-            Command::Versioned(..) => panic!("versioned commands must not be nested"),
         }
     }
 
@@ -587,6 +606,12 @@ impl ApplyContext<'_> {
     /// stored earlier, such as a delayed message. The copy points to the same record.
     fn requeued(&self, entry: IndexEntry) -> IndexEntry {
         IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.index), ..entry }
+    }
+
+    /// Records that the route of a topic has changed.
+    fn change_route(&mut self, topic: &str) {
+        self.bump_revision();
+        self.state.route_changes.add(self.state.revision, topic);
     }
 
     fn bump_revision(&mut self) {

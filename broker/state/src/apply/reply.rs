@@ -127,8 +127,7 @@ pub enum ApplyError {
     /// The consumer group does not exist.
     #[error("the consumer group does not exist")]
     GroupNotFound,
-    /// The name is already in use, or a change to a topic, consumer group or user is outdated
-    /// because a newer change or deletion has been applied.
+    /// The name is already in use.
     #[error("{0} already exists")]
     Exists(String),
     /// The receipt is no longer valid, for example because its invisible time ended or a newer
@@ -180,9 +179,9 @@ pub enum ApplyError {
     /// The user does not exist.
     #[error("user {0} does not exist; create it with: raftmq user create {word}", word = shell_quote(.0))]
     UserNotFound(String),
-    /// The user was modified after the leader read the revision that the command replaces.
-    #[error("user {0} was modified concurrently; review its current settings and retry")]
-    UserChanged(String),
+    /// The catalog was updated after the leader read the version that the command replaces.
+    #[error("the catalog was changed concurrently; retry")]
+    CatalogChanged,
     /// The limit on the number of users or on the total size of their records is reached.
     #[error("user and policy limit reached ({0} users); delete unused users or policies")]
     TooManyUsers(usize),

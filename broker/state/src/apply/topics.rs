@@ -48,9 +48,12 @@ impl ApplyContext<'_> {
             name: command.name,
             queue_count: command.queue_count.max(1),
             settings: command.settings,
+            uid: command.uid,
             ..Default::default()
         };
-        Ok(CommandReply::Topic(self.add_topic(record)))
+        let record = self.add_topic(record);
+        self.start_consumers(record.id(), &command.consumers);
+        Ok(CommandReply::Topic(record))
     }
 
     pub(super) fn update_topic(&mut self, command: &wire::UpdateTopic) -> ApplyResult {
@@ -67,7 +70,7 @@ impl ApplyContext<'_> {
         record.settings = Some(record.settings().merged(command.settings()));
         let record = record.clone();
         self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
-        self.bump_revision();
+        self.change_route(&record.name);
         Ok(CommandReply::Topic(record))
     }
 
@@ -84,7 +87,7 @@ impl ApplyContext<'_> {
         Arc::make_mut(&mut topic.record).split_offsets.extend(offsets);
         let record = wire::TopicRecord::clone(&topic.record);
         self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
-        self.bump_revision();
+        self.change_route(&record.name);
         Ok(CommandReply::Topic(record))
     }
 
@@ -150,7 +153,7 @@ impl ApplyContext<'_> {
         self.state.next_topic_id = TopicId(record.id + 1);
         self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
         self.state.insert_topic(record.clone());
-        self.bump_revision();
+        self.change_route(&record.name);
         record
     }
 
@@ -174,7 +177,7 @@ impl ApplyContext<'_> {
             let victim = self.state.deleted_topics.values().min_by_key(retention_priority);
             self.purge_topic(victim.map_or(id, Topic::id));
         }
-        self.bump_revision();
+        self.change_route(&command.name);
         Ok(CommandReply::Done)
     }
 
@@ -187,7 +190,6 @@ impl ApplyContext<'_> {
         }
         let mut topic = self.state.deleted_topics.remove(&id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
-        record.was_renamed |= record.name != name;
         record.name = name;
         record.deleted_ms = 0;
         let record = record.clone();
@@ -200,7 +202,7 @@ impl ApplyContext<'_> {
         assert!(live.is_none(), "topic {id} must not be both live and deleted");
         self.state.consumer_states.unhide_topic(id);
         self.trim_restored(id);
-        self.bump_revision();
+        self.change_route(&record.name);
         Ok(CommandReply::Topic(record))
     }
 

@@ -10,23 +10,16 @@ use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys};
 impl ApplyContext<'_> {
     pub(super) fn put_user(&mut self, command: wire::PutUser) -> ApplyResult {
         let mut user = command.user.unwrap_or_default();
-        let revision = self.state.acl.user(&user.name).map_or(0, |existing| existing.revision);
-        if revision != command.replaces {
-            return Err(match command.replaces {
-                0 => ApplyError::Exists(format!("user {}", user.name)),
-                _ => ApplyError::UserChanged(user.name),
-            });
-        }
-        if revision == 0 {
-            user.created_ms = self.time_ms;
-        }
-        user.revision = self.index.get();
+        user.created_ms =
+            self.state.acl.user(&user.name).map_or(self.time_ms, |existing| existing.created_ms);
+        user.changed_ms = self.time_ms;
         let record = user.encode_to_vec();
         let key = keys::user_key(&user.name);
         if !Arc::make_mut(&mut self.state.acl).put(user) {
             return Err(ApplyError::TooManyUsers(self.state.acl.users().count()));
         }
         self.batch.put(&key, &record);
+        self.bump_revision();
         Ok(CommandReply::Done)
     }
 
@@ -35,6 +28,7 @@ impl ApplyContext<'_> {
             return Err(ApplyError::UserNotFound(name));
         }
         self.batch.delete(&keys::user_key(&name));
+        self.bump_revision();
         Ok(CommandReply::Done)
     }
 }

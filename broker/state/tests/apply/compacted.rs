@@ -25,6 +25,7 @@ fn compacted_replica(group: Command) -> Replica {
             compacted: Some(true),
             ..Default::default()
         }),
+        ..Default::default()
     };
     let mut replica = Replica::new();
     replica.apply(1, &[Command::CreateTopic(topic), group]);

@@ -148,23 +148,10 @@ pub fn commands() -> impl Strategy<Value = Command> {
             1 => (1..4u32, 0..8u64).prop_map(|(topic_id, offset)| simple::redrive(topic_id, &[offset])),
             1 => (1..4u32, 0..8u64).prop_map(|(topic_id, offset)| simple::discard(topic_id, &[offset])),
             1 => (0..8u64).prop_map(simple::reset_offset),
-            1 => (name(), 0..20u64).prop_map(|(name, replaces)| simple::user(&name, replaces)),
+            1 => (name(), 0..20u64).prop_map(|(name, revision)| simple::user(&name, revision)),
             1 => name().prop_map(|name| Command::DeleteUser(wire::DeleteUser { name })),
-            // Versioned metadata changes, as received from other broker groups.
-            3 => (name(), 0..5, prop::array::uniform3(0..4usize)).prop_map(|(name, kind, picks)| {
-                let command = match kind {
-                    0 => simple::topic(&name, 2),
-                    1 => Command::DeleteTopic(wire::DeleteTopic { name }),
-                    2 => simple::group(&name, 3),
-                    3 => Command::DeleteGroup(wire::DeleteGroup { name }),
-                    _ => simple::user(&name, 0),
-                };
-                // 0 means unset, 1 precedes the generated log entries, and the other two times lie
-                // in the range of their timestamps.
-                let times_ms: [u64; 4] = [0, 1, 1_000_100, 1_000_300];
-                let [created_ms, changed_ms, deleted_ms] = picks.map(|pick: usize| times_ms[pick]);
-                let version = wire::MetadataVersion { created_ms, changed_ms, deleted_ms, ..Default::default() };
-                Command::Versioned(Box::new(command), version)
+            3 => (0..3u64, 0..4u64, name(), any::<bool>()).prop_map(|(revision, confirmed, name, is_deleted)| {
+                simple::catalog_update(revision, confirmed, &name, is_deleted)
             }),
             1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_broker_group_id)| {
                 Command::Drain(wire::Drain { draining: true, topic_id, to_broker_group_id })

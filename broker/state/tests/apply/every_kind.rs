@@ -238,6 +238,7 @@ impl Writer {
                 compacted: Some(true),
                 ..Default::default()
             }),
+            ..Default::default()
         };
         let topic_id = self.create(Command::CreateTopic(topic)).await;
         let message = |id: &str| NewMessage {
@@ -311,27 +312,22 @@ impl Writer {
             }),
         };
         for update in [Command::UpdateTopic(topic), Command::UpdateGroup(group)] {
-            self.write_one(Command::Versioned(Box::new(update), wire::MetadataVersion::default()))
-                .await;
+            self.write_one(update).await;
         }
         let backup = wire::RecordBackup { broker_group_id: 7, begun_ms: self.time_ms };
         self.write_one(Command::RecordBackup(backup)).await;
-        let version = wire::MetadataVersion { id: 7, ..Default::default() };
-        let topic_id = self
-            .create(Command::Versioned(Box::new(simple::topic("gone", 1)), version.clone()))
-            .await;
+        let topic_id = self.create(simple::restorable_topic("gone", 7)).await;
         let name = || "gone".to_owned();
         let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id, name: name() });
         for command in [
             Command::DeleteTopic(wire::DeleteTopic { name: name() }),
-            Command::Versioned(Box::new(undelete), version),
+            undelete,
+            Command::ReopenTopic(wire::ReopenTopic { name: name(), consumers: Vec::new() }),
             Command::DeleteTopic(wire::DeleteTopic { name: name() }),
             Command::PurgeTopic(wire::PurgeTopic { topic_id }),
         ] {
             self.write_one(command).await;
         }
-        let join =
-            wire::JoinCluster { cluster_id: 7, has_other_groups: true, ..Default::default() };
-        self.write_one(Command::JoinCluster(join)).await;
+        self.write_one(simple::catalog_update(0, 0, "listed", false)).await;
     }
 }

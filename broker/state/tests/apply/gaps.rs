@@ -19,12 +19,6 @@ fn send(topic_id: u32, topic: &str, id: &str, visibility: Visibility) -> Command
     Command::Send(Send { topic_id: TopicId(topic_id), messages })
 }
 
-/// Attaches a UID, which identifies a topic across broker groups and is unrelated to its `TopicId`.
-/// A deleted topic cannot be restored without one.
-fn with_uid(command: Command) -> Command {
-    Command::Versioned(Box::new(command), wire::MetadataVersion { id: 7, ..Default::default() })
-}
-
 fn message_count(replica: &Replica, topic: &str) -> u64 {
     let id = replica.state.read().topic(topic).unwrap().id();
     setup::bounds(replica, id.get()).1
@@ -62,9 +56,9 @@ fn empty_topic_is_undeleted_although_its_id_has_changed() {
     replica.skip_entries();
     let name = || "orders".to_owned();
     let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: 2, name: name() });
-    replica.apply(1, &[with_uid(commands::topic("orders", 1))]);
+    replica.apply(1, &[commands::restorable_topic("orders", 7)]);
     replica.apply(2, &[Command::DeleteTopic(wire::DeleteTopic { name: name() })]);
-    replica.apply(3, &[with_uid(undelete)]);
+    replica.apply(3, &[undelete]);
     replica.apply(4, &[send(2, "orders", "a", Visibility::Immediate)]);
     assert_eq!(message_count(&replica, "orders"), 1);
 }
@@ -89,7 +83,7 @@ fn send_reopens_a_topic_only_if_it_was_closed_before_the_gap() {
         Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id: 9 });
     for close in [delete, move_away] {
         let mut replica = Replica::new();
-        replica.apply(1, &[with_uid(commands::topic("orders", 1))]);
+        replica.apply(1, &[commands::restorable_topic("orders", 7)]);
         replica.apply(2, std::slice::from_ref(&close));
         replica.skip_entries();
         setup::expect_sent(setup::apply_one(
@@ -101,7 +95,7 @@ fn send_reopens_a_topic_only_if_it_was_closed_before_the_gap() {
     }
 
     let mut replica = replica_with_shifted_ids();
-    replica.apply(3, &[with_uid(commands::topic("late", 1))]);
+    replica.apply(3, &[commands::restorable_topic("late", 7)]);
     replica.apply(4, &[send(4, "late", "b", Visibility::Immediate)]);
     replica.apply(5, &[Command::DeleteTopic(wire::DeleteTopic { name: "late".to_owned() })]);
     replica.apply(6, &[send(4, "late", "rejected", Visibility::Immediate)]);

@@ -10,6 +10,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(missing_docs)]
 
+mod catalog;
 mod compacted;
 mod dead_letters;
 mod deletion;
@@ -22,7 +23,6 @@ mod gaps;
 mod index;
 mod lite;
 mod locks;
-mod metadata;
 mod model;
 mod released;
 #[path = "../replica/mod.rs"]

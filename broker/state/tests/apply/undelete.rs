@@ -14,25 +14,19 @@ const INDEX_TABLE: u8 = 3;
 const CURSOR_TABLE: u8 = 5;
 const MOVED_TOPIC_TABLE: u8 = 24;
 
-/// Attaches the random ID that identifies a topic across broker groups to `command`, as the leader
-/// does before it proposes the command. This ID is distinct from the sequential `topic_id`.
-fn with_id(id: u64, command: Command) -> Command {
-    Command::Versioned(Box::new(command), wire::MetadataVersion { id, ..Default::default() })
-}
-
 fn delete(name: &str) -> Command {
     Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned() })
 }
 
 /// Returns a command that restores topic 1 under `name`.
 fn undelete(name: &str) -> Command {
-    with_id(7, Command::UndeleteTopic(wire::UndeleteTopic { topic_id: 1, name: name.to_owned() }))
+    Command::UndeleteTopic(wire::UndeleteTopic { topic_id: 1, name: name.to_owned() })
 }
 
 /// Returns a replica with topic 1, named `t`, and consumer group 1.
 fn new_replica() -> Replica {
     let mut replica = Replica::new();
-    replica.apply(1, &[with_id(7, commands::topic("t", 1)), commands::group("g", 3)]);
+    replica.apply(1, &[commands::restorable_topic("t", 7), commands::group("g", 3)]);
     replica
 }
 
@@ -44,7 +38,7 @@ fn undelete_under_new_name_restores_retained_messages_and_offsets() {
         let kept_from = replica.next_index();
         setup::send(&mut replica, 11, &["b", "c"]);
         setup::apply_one(&mut replica, 12, commands::commit_offset(2));
-        replica.apply(13, &[delete("t"), with_id(8, commands::topic("t", 1))]);
+        replica.apply(13, &[delete("t"), commands::restorable_topic("t", 8)]);
         setup::apply_one(&mut replica, 14, commands::trim(kept_from));
         if restarts {
             replica.reload();
@@ -125,7 +119,7 @@ fn deleted_topic_limit_evicts_unused_topics_first() {
     setup::send(&mut replica, 10, &["a"]);
     setup::apply_one(&mut replica, 11, delete("t"));
     for id in 100..1200 {
-        replica.apply(12, &[with_id(id, commands::topic("churn", 1)), delete("churn")]);
+        replica.apply(12, &[commands::restorable_topic("churn", id), delete("churn")]);
     }
     assert_eq!(replica.keys(TOPIC_TABLE).len(), 1000);
     setup::apply_one(&mut replica, 13, undelete("t"));

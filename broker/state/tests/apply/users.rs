@@ -1,4 +1,4 @@
-//! User management: creation, deletion, and updates that are conditional on the user's revision.
+//! User management: creation, deletion, and updates.
 
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::Command;
@@ -12,24 +12,13 @@ fn users(replica: &Replica) -> Vec<wire::UserRecord> {
 }
 
 #[test]
-fn user_update_requires_current_revision() {
-    let mut replica = setup::replica_with_group(commands::group("g", 3));
-    assert_eq!(setup::apply_one(&mut replica, 10, commands::user("a", 0)), CommandReply::Done);
-    let reply = setup::apply_one(&mut replica, 11, commands::user("a", 0));
-    assert!(matches!(reply, CommandReply::Rejected(ApplyError::Exists(_))), "{reply:?}");
-    let user = users(&replica).remove(0);
-    assert_eq!(user.created_ms, 10);
-
-    let disabled = wire::UserRecord { disabled: true, ..user.clone() };
-    let change = wire::PutUser { user: Some(disabled.clone()), replaces: user.revision };
-    let change = Command::PutUser(change);
-    assert_eq!(setup::apply_one(&mut replica, 12, change.clone()), CommandReply::Done);
-    let reply = setup::apply_one(&mut replica, 13, change);
-    assert_eq!(reply, CommandReply::Rejected(ApplyError::UserChanged("a".to_owned())));
+fn user_update_keeps_the_creation_time() {
+    let mut replica = Replica::new();
+    setup::apply_one(&mut replica, 10, commands::user("a", 1));
+    setup::apply_one(&mut replica, 12, commands::user("a", 2));
     replica.reload();
-    let stored = users(&replica).remove(0);
-    assert_eq!(stored, wire::UserRecord { revision: stored.revision, ..disabled });
-    assert!(stored.revision > user.revision);
+    let user = users(&replica).remove(0);
+    assert_eq!((user.revision, user.created_ms, user.changed_ms), (2, 10, 12));
 }
 
 #[test]

@@ -23,6 +23,7 @@ pub fn topic(name: &str, queue_count: u32) -> Command {
             message_types: types.map(i32::from).to_vec(),
             ..Default::default()
         }),
+        ..Default::default()
     })
 }
 
@@ -38,6 +39,7 @@ pub fn lite_parent(name: &str, lite_topics_max: u32) -> Command {
             lite_expiration_ms: Some(100),
             ..Default::default()
         }),
+        ..Default::default()
     })
 }
 
@@ -54,7 +56,7 @@ pub fn group(name: &str, max_attempts: u32) -> Command {
 
 /// Creates or replaces a user who may send to topics that start with the user's name. `replaces` is
 /// the revision of the existing record, or 0 if there is none.
-pub fn user(name: &str, replaces: u64) -> Command {
+pub fn user(name: &str, revision: u64) -> Command {
     let policy = wire::Policy {
         resource: format!("Topic:{name}*"),
         actions: vec!["Pub".to_owned()],
@@ -64,9 +66,10 @@ pub fn user(name: &str, replaces: u64) -> Command {
         name: name.to_owned(),
         secret: Some(wire::Secret { key: "secret".to_owned() }),
         policies: vec![policy],
+        revision,
         ..Default::default()
     };
-    Command::PutUser(wire::PutUser { user: Some(user), replaces })
+    Command::PutUser(wire::PutUser { user: Some(user) })
 }
 
 pub fn fifo_group(name: &str, max_attempts: u32) -> Command {
@@ -240,4 +243,47 @@ pub fn commit_offset(offset: u64) -> Command {
         reset_index: 0,
         is_start: false,
     })
+}
+
+/// Returns a command that creates a topic with one queue and a catalog ID, without which it could
+/// not be restored after a deletion.
+pub fn restorable_topic(name: &str, uid: u64) -> Command {
+    let Command::CreateTopic(create) = topic(name, 1) else { unreachable!() };
+    Command::CreateTopic(wire::CreateTopic { uid, ..create })
+}
+
+/// Returns the update from `revision` to the next one that creates or deletes a consumer group.
+pub fn catalog_update(
+    revision: u64,
+    confirmed_revision: u64,
+    name: &str,
+    is_deleted: bool,
+) -> Command {
+    use wire::catalog_effect::Command as Effect;
+    use wire::catalog_entry::{Definition, Kind};
+    let version = |revision| Some(wire::CatalogVersion { revision, ..Default::default() });
+    let header = wire::CatalogHeader {
+        version: version(revision + 1),
+        confirmed_revision,
+        ..Default::default()
+    };
+    let name = name.to_owned();
+    let entry = wire::CatalogEntry {
+        kind: Kind::ConsumerGroup.into(),
+        name: name.clone(),
+        revision: revision + 1,
+        definition: (!is_deleted).then(|| Definition::ConsumerGroup(Default::default())),
+        ..Default::default()
+    };
+    let effect = if is_deleted {
+        Effect::DeleteGroup(wire::DeleteGroup { name })
+    } else {
+        Effect::CreateGroup(wire::CreateGroup { name, settings: None })
+    };
+    Command::UpdateCatalog(Box::new(wire::UpdateCatalog {
+        replaces: version(revision),
+        record: Some(wire::CatalogRecord { header: Some(header), ..Default::default() }),
+        entries: vec![entry],
+        effects: vec![wire::CatalogEffect { command: Some(effect) }],
+    }))
 }

@@ -292,6 +292,8 @@ fn register_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
         message_types: vec![random.random(); 3],
         compacted: random.random(),
         permission: random.random(),
+        id: extreme_number(random),
+        is_deleted: random.random(),
     };
     let route = wire::GroupRoute {
         cluster: invalid_name(random),
@@ -303,10 +305,11 @@ fn register_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
         revision: extreme_number(random),
         auto_create_topics: random.random(),
         broker_group_id: extreme_number(random),
-        without_topics: random.random(),
-        definitions: random.random::<bool>().then(|| wire::DefinitionsVersion {
-            hash: extreme_number(random),
-            newest_ms: extreme_number(random),
+        base_revision: random.random::<bool>().then(|| extreme_number(random)),
+        catalog: random.random::<bool>().then(|| wire::CatalogVersion {
+            epoch: extreme_number(random),
+            revision: extreme_number(random),
+            ..Default::default()
         }),
         is_draining: random.random(),
         leader_peer_address: invalid_name(random),

@@ -10,6 +10,7 @@ use raftmq_proto::raftmq::{Backlog, DrainBrokerGroupRequest, DrainBrokerGroupRes
 use raftmq_proto::rpc;
 
 use super::tolerate_transient;
+use crate::confirm::ConfirmArgs;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::progress::Progress;
@@ -37,17 +38,31 @@ pub struct DrainGroupArgs {
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
 
-    /// Do not drain, but stop reporting a broker group that is gone for good as missing, or
-    /// dismiss the warning that it has restarted without its data
+    /// Do not drain, but remove a broker group that is gone for good from the cluster, together
+    /// with its FIFO and compacted topics
     #[arg(long, conflicts_with_all = ["cancel", "no_wait"])]
     forget: bool,
+
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     if args.forget {
-        let forgotten = forget(admin, &args.name).await?;
+        let mut forgotten = forget(admin, &args.name, false).await?;
+        if !forgotten.lost_topics.is_empty() {
+            let heading = format!(
+                "only broker group {} stores these topics, which would be deleted:",
+                args.name
+            );
+            let topics = forgotten.lost_topics.iter().map(|topic| format!("  {topic}"));
+            let text = output::lines(std::iter::once(heading).chain(topics));
+            let question = format!("Forget broker group {}?", args.name);
+            args.confirm.confirm_response(output, &forgotten, text, &question)?;
+            forgotten = forget(admin, &args.name, true).await?;
+        }
         output.print_response(&forgotten, |_| {
-            format!("broker group {} is no longer reported as missing or emptied", args.name)
+            format!("broker group {} is no longer a member of the cluster", args.name)
         })?;
         return Failure::check_complete(&forgotten.missing_broker_groups);
     }
@@ -87,7 +102,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
             output.print(&json, |_| text(&args.name, &remaining, can_be_removed))
         };
         if can_be_removed {
-            let forgotten = forget(admin, &args.name).await?;
+            let forgotten = forget(admin, &args.name, true).await?;
             print()?;
             return Failure::check_complete(&forgotten.missing_broker_groups);
         }
@@ -104,10 +119,14 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
     }
 }
 
-/// Makes the other broker groups forget the broker group `name`. The response lists those that
-/// failed as missing.
-async fn forget(admin: &Admin, name: &str) -> Result<DrainBrokerGroupResponse, Failure> {
-    let request = DrainBrokerGroupRequest { forget: name.to_owned(), ..Default::default() };
+/// Removes the broker group `name` from the cluster. If that deletes topics, it needs `execute`.
+async fn forget(
+    admin: &Admin,
+    name: &str,
+    execute: bool,
+) -> Result<DrainBrokerGroupResponse, Failure> {
+    let request =
+        DrainBrokerGroupRequest { forget: name.to_owned(), execute, ..Default::default() };
     let admin = admin.for_all_broker_groups();
     let mut forgotten = admin.call(request, rpc::DRAIN_BROKER_GROUP).await?;
     forgotten.missing_broker_groups.retain(|missing| missing.name != name);

@@ -1,15 +1,10 @@
 //! `raftmq cluster status`: shows the nodes of all broker groups, and warns about their problems.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use raftmq_client::{Admin, AdminError};
-use raftmq_proto::names;
 use raftmq_proto::raftmq::node_status_response::Membership;
 use raftmq_proto::raftmq::{
-    ClusterStatusResponse, ListGroupsRequest, ListTopicsRequest, MemberStatus, MissingBrokerGroup,
-    NodeStatusResponse,
+    CatalogStatus, ClusterStatusResponse, MemberStatus, MissingBrokerGroup, NodeStatusResponse,
 };
-use raftmq_proto::rpc;
 
 use crate::exit::Failure;
 use crate::output::{OutputArgs, Table};
@@ -24,7 +19,7 @@ pub async fn run(admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
         error => error.into(),
     })?;
     check_selection(admin, &overview)?;
-    let text = text(admin, &overview).await;
+    let text = text(&overview);
     output.report(&json(&overview), |_| text)?;
     status::check_available(&overview.broker_groups, &overview.missing)
 }
@@ -49,21 +44,16 @@ pub fn json(overview: &Overview) -> ResponseJson {
     ResponseJson::new(&first)
 }
 
-/// Formats every broker group in `overview`, including the metadata that it lacks. Unreachable
+/// Formats every broker group in `overview`. Unreachable
 /// broker groups come last.
-pub async fn text(admin: &Admin, overview: &Overview) -> String {
+pub fn text(overview: &Overview) -> String {
     let Overview { broker_groups, missing, listed } = overview;
-    let versions = listed.iter().filter_map(|group| group.definitions);
-    let versions: BTreeSet<u64> = versions.map(|version| version.hash).collect();
-    let mut lacking = BTreeMap::new();
-    if versions.len() > 1 {
-        lacking = lacking_metadata(admin, broker_groups).await;
-    }
+    let copies = broker_groups.iter().filter_map(|status| status.catalog.as_ref());
+    let newest = copies.filter(|copy| copy.is_member).map(|copy| copy.revision).max().unwrap_or(0);
     let reachable = broker_groups.iter().map(|status| {
         let name = &status.broker_group;
         let is_draining = listed.iter().any(|group| group.name == *name && group.is_draining);
-        let lacks = lacking.get(name).map(Vec::as_slice).unwrap_or_default();
-        broker_group_text(status, is_draining, lacks)
+        broker_group_text(status, is_draining, newest)
     });
     let cluster = broker_groups.first().map_or("", |status| status.cluster.as_str());
     let unreachable = missing.iter().map(|MissingBrokerGroup { name, reason }| {
@@ -73,39 +63,11 @@ pub async fn text(admin: &Admin, overview: &Overview) -> String {
     reachable.chain(unreachable).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns, for each broker group with a leader, the topics and consumer groups that it lacks but
-/// other broker groups have. Ignores topics whose names users cannot create, and FIFO-only and
-/// compacted topics, which exist in only one broker group.
-async fn lacking_metadata(
-    admin: &Admin,
-    broker_groups: &[ClusterStatusResponse],
-) -> BTreeMap<String, Vec<String>> {
-    let mut known: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for status in broker_groups {
-        if status.leader_id == 0 {
-            continue;
-        }
-        let name = &status.broker_group;
-        let admin = admin.for_broker_group(name.as_str());
-        let topics = admin.call(ListTopicsRequest::default(), rpc::LIST_TOPICS).await;
-        let groups = admin.call(ListGroupsRequest::default(), rpc::LIST_GROUPS).await;
-        let (Ok(topics), Ok(groups)) = (topics, groups) else { continue };
-        let topics = topics.topics.into_iter().filter(|topic| {
-            names::validate_new_topic(&topic.name).is_ok() && !topic.settings().is_ordered()
-        });
-        let topics = topics.map(|topic| format!("topic {}", topic.name));
-        let groups = groups.groups.iter().map(|group| format!("consumer group {}", group.name));
-        known.insert(name.clone(), topics.chain(groups).collect());
-    }
-    let all: BTreeSet<String> = known.values().flatten().cloned().collect();
-    known.into_iter().map(|(name, own)| (name, all.difference(&own).cloned().collect())).collect()
-}
-
-/// Formats one broker group. `lacks` names the topics and consumer groups that only others have.
+/// Formats one broker group. `newest_revision` is the highest catalog revision in the cluster.
 fn broker_group_text(
     status: &ClusterStatusResponse,
     is_draining: bool,
-    lacks: &[String],
+    newest_revision: u64,
 ) -> String {
     let ClusterStatusResponse { cluster, broker_group: name, members, .. } = status;
     let leader = match status.leader_id {
@@ -125,11 +87,22 @@ fn broker_group_text(
     let absent = status::absent_node_warnings(status).into_iter();
     warnings.extend(absent.map(|(problem, fix)| format!("{problem}: {fix}")));
     warnings.extend(members.iter().filter_map(|member| member_warning(member, status)));
-    if !lacks.is_empty() {
-        warnings.push(format!("lacks {}", lacks.join(", ")));
-    }
     let warnings = warnings.iter().map(|text| format!("warning: {text}"));
-    output::lines([title].into_iter().chain(warnings)) + &member_table(members)
+    let catalog = status.catalog.as_ref().map(|copy| catalog_text(copy, newest_revision));
+    output::lines([title].into_iter().chain(catalog).chain(warnings)) + &member_table(members)
+}
+
+fn catalog_text(copy: &CatalogStatus, newest_revision: u64) -> String {
+    let CatalogStatus { owner, epoch, revision, .. } = copy;
+    if owner.is_empty() {
+        return "catalog: none, because the broker group has not joined a cluster".to_owned();
+    }
+    let note = match newest_revision.saturating_sub(*revision) {
+        _ if !copy.is_member => " (not a member)".to_owned(),
+        0 => String::new(),
+        lag => format!(" ({lag} behind)"),
+    };
+    format!("catalog: owner {owner}, epoch {epoch}, revision {revision}{note}")
 }
 
 /// Describes the problems of a member, or returns `None` if it is healthy.
@@ -240,7 +213,7 @@ pub(super) mod tests {
             feature_level: 1,
             ..Default::default()
         };
-        broker_group_text(&status, false, &[])
+        broker_group_text(&status, false, 0)
     }
 
     #[test]

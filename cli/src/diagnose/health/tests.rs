@@ -4,7 +4,6 @@ use raftmq_client::RpcError;
 use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::raftmq::RaftRole;
 use raftmq_proto::raftmq::node_status_response::Membership;
-use raftmq_proto::v2::MessageType;
 
 use super::*;
 
@@ -207,33 +206,6 @@ fn fully_unreachable_group_is_reported() {
     let expected =
         "broker group broker-b is unavailable: name servers no longer receive its heartbeats";
     assert_eq!(problems, [expected]);
-}
-
-#[test]
-fn duplicate_ordered_topic_is_reported() {
-    let topic = |name: &str, message_type: MessageType| RouteTopic {
-        name: name.to_owned(),
-        message_types: vec![message_type.into()],
-        ..RouteTopic::default()
-    };
-    let problems = |is_draining| {
-        problems_after(|observations| {
-            let route = |broker_group: &str| GroupRoute {
-                broker_group: broker_group.to_owned(),
-                topics: vec![
-                    topic("orders", MessageType::Fifo),
-                    topic("logs", MessageType::Normal),
-                ],
-                is_draining,
-                ..GroupRoute::default()
-            };
-            let routes = vec![route("broker-a"), route("broker-b")];
-            observations.topology.endpoints[0].response = Ok(Some(routes));
-        })
-    };
-    let expected = "topic orders exists in broker-a and broker-b, so its messages are not ordered";
-    assert_eq!(problems(false), [expected]);
-    assert!(problems(true).is_empty(), "a topic that is moving may exist twice");
 }
 
 #[test]

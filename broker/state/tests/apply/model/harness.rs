@@ -317,7 +317,7 @@ impl MappedReplica {
                 | ApplyError::TooManyLiteTopics { .. }
                 | ApplyError::TooManyLiteSubscriptions { .. } => "lite",
                 ApplyError::UserNotFound(_)
-                | ApplyError::UserChanged(_)
+                | ApplyError::CatalogChanged
                 | ApplyError::TooManyUsers(_) => unreachable!("the model has no users"),
                 ApplyError::TopicNotWritable => unreachable!("the model restricts no topic"),
                 ApplyError::TopicMoved => unreachable!("the model has only one broker group"),

@@ -237,7 +237,7 @@ impl Model {
             | Command::UpdateManifest(_)
             | Command::SplitQueues(_) => unreachable!("these commands do not affect messages"),
             Command::AcceptLoss(_) => unreachable!("the model never loses log entries"),
-            Command::Drain(_) | Command::JoinCluster(_) | Command::Versioned(..) => {
+            Command::Drain(_) | Command::UpdateCatalog(_) | Command::ReopenTopic(_) => {
                 unreachable!("the model has only one broker group")
             }
             Command::Relocate(relocate) => {

@@ -1,0 +1,283 @@
+//! Adds broker groups to the cluster: an empty one by itself, and one with data on command.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prost::Message;
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, Resources};
+use raftmq_proto::ids::QueueId;
+use raftmq_proto::names::shell_quote;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::catalog_difference::Action;
+use raftmq_state::catalog::Kind;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::error::{CatalogError, Result};
+use crate::report::Report;
+use crate::shared::{POLL_INTERVAL, shared};
+use crate::writer::{Writer, read_after, read_all};
+use crate::{owner, peer};
+
+/// The maximum number of broker groups, which is what a name server accepts.
+const MEMBERS_MAX: usize = 1000;
+/// The maximum number of differences that a preview lists.
+const DIFFERENCES_MAX: usize = 1000;
+/// The time in which a broker group must list all its items.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Adds a broker group that is not a member, if it needs no operator's confirmation.
+pub(crate) async fn join(node: &Node, report: &Report) -> Result<()> {
+    let writer = Writer::acquire_as_owner(node).await?;
+    if report.member_in(&writer.header).is_some() {
+        return Ok(());
+    }
+    report.check_security(&Report::of(node))?;
+    let name = shell_quote(&report.name);
+    if !report.is_empty || report.version().cluster_id == writer.header.version().cluster_id {
+        return Err(report.rejection(&format!(
+            "it has data but is not a member; preview its admission with `raftmq catalog admit \
+             {name}`, or correct its `name_servers`"
+        )));
+    }
+    if writer.header.member_named(&report.name).is_some() {
+        return Err(report.rejection(&format!(
+            "it has empty data directories, and its name belongs to another broker group; rename \
+             it, restore the lost data with `raftmq backup restore`, or accept the loss with \
+             `raftmq catalog admit {name}`"
+        )));
+    }
+    add_member(node, writer, report).await
+}
+
+async fn add_member(node: &Node, mut writer: Writer<'_>, report: &Report) -> Result<()> {
+    let replaced = writer.header.member_named(&report.name).map(|member| member.member_id);
+    if replaced.is_none() && writer.header.members.len() >= MEMBERS_MAX {
+        return Err(report.rejection(&format!(
+            "the cluster has reached its limit of {MEMBERS_MAX} broker groups"
+        )));
+    }
+    let revision = writer.next_revision();
+    writer.put_member(report.to_member(replaced.unwrap_or(revision)));
+    writer.header.settings = Some(node.settings());
+    writer.commit().await?;
+    tracing::info!(target: "audit", broker_group = report.name, revision, "added a broker group to the cluster");
+    Ok(())
+}
+
+/// Asks the owner to preview or execute an admission.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Admit {
+    pub(crate) sender: Report,
+    pub(crate) request: Protobuf<wire::AdmitBrokerGroupRequest>,
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for Admit {
+    const NAME: &'static str = "admit-broker-group";
+    type Response = Result<Protobuf<wire::AdmitBrokerGroupResponse>>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        node.raft
+            .confirm_leadership()
+            .await
+            .map_err(|_| raftmq_raft_store::ProposeError::NotLeader)?;
+        Ok(self.execute(node).await.map(Protobuf))
+    }
+}
+
+impl Admit {
+    pub(crate) async fn execute(&self, node: &Node) -> Result<wire::AdmitBrokerGroupResponse> {
+        owner::check_sender(node, &self.sender)?;
+        let Protobuf(request) = &self.request;
+        let name = &request.name;
+        let applicant = find_applicant(node, name).await?.to_member(0);
+        let listed = peer::call(node, &applicant, &ListItems, LIST_TIMEOUT).await;
+        let (report, items) = listed.map_err(|status| {
+            CatalogError::Unavailable(format!(
+                "broker group {name} did not list its data: {}",
+                status.message()
+            ))
+        })??;
+        report.check_security(&Report::of(node))?;
+        let catalog = node.catalog();
+        let member = catalog.member_named(name);
+        let replaced = member.filter(|_| report.member_in(&catalog).is_none());
+        if let Some(replaced) = replaced
+            && (*name == node.config.broker_group || peer::describe(node, replaced).await.is_some())
+        {
+            return Err(CatalogError::Rejected(format!(
+                "the member {name} is running at {}; stop it, or give the other broker group another name",
+                replaced.peer_addresses.join(",")
+            )));
+        }
+        let entries = read_all(node).await?;
+        let mut preview =
+            compare(&report, items, &entries, member.map_or(0, |member| member.member_id));
+        preview.replaces_member = replaced.is_some();
+        if request.execute {
+            let writer = Writer::acquire_as_owner(node).await?;
+            if ![0, preview.fingerprint].contains(&request.fingerprint)
+                || writer.header.members != catalog.members
+            {
+                return Err(CatalogError::Conflict);
+            }
+            add_member(node, writer, &report).await?;
+            preview.executed = true;
+        }
+        Ok(preview)
+    }
+}
+
+/// Returns the rejected broker group called `name`. Waits for its next request if necessary.
+async fn find_applicant(node: &Node, name: &str) -> Result<Report> {
+    let deadline = Instant::now() + 2 * POLL_INTERVAL;
+    loop {
+        let mut applicants = shared(node).applicants();
+        applicants.retain(|applicant| applicant.report.name == name);
+        let text = match &applicants[..] {
+            [only] => return Ok(only.report.clone()),
+            [] if Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL / 20).await;
+                continue;
+            }
+            [] => format!(
+                "no broker group {name} is waiting to be admitted; unless it is already a member, \
+                 start it with this cluster's `cluster` and `name_servers` settings"
+            ),
+            _ => format!("several broker groups are called {name}; stop all but one"),
+        };
+        return Err(CatalogError::Rejected(text));
+    }
+}
+
+/// Returns what `entries` would change in the broker group that has `items`.
+fn compare(
+    report: &Report,
+    items: Vec<Item>,
+    entries: &[std::sync::Arc<wire::CatalogEntry>],
+    member_id: u64,
+) -> wire::AdmitBrokerGroupResponse {
+    let placed =
+        entries.iter().filter(|entry| !entry.is_deleted() && entry.is_placed_in(member_id));
+    let mut placed: BTreeMap<_, _> =
+        placed.map(|entry| ((entry.kind, entry.name.clone()), entry)).collect();
+    let mut preview = wire::AdmitBrokerGroupResponse {
+        peer_addresses: report.peer_addresses.clone(),
+        ..Default::default()
+    };
+    let mut fingerprint = report.broker_group_id;
+    for Item { kind, name, id, definition_hash, message_count } in items {
+        let action = match placed.remove(&(kind, name.clone())) {
+            None => Action::Delete,
+            Some(entry) if entry.id != id => Action::Replace,
+            Some(entry) => {
+                preview.kept_message_count += message_count;
+                if hash_definition(entry) == definition_hash {
+                    continue;
+                }
+                Action::Update
+            }
+        };
+        if action != Action::Update {
+            fingerprint = xxh3_64_with_seed(&id.to_le_bytes(), fingerprint);
+        }
+        preview.differences.push(wire::CatalogDifference {
+            action: action.into(),
+            kind,
+            name,
+            message_count,
+        });
+    }
+    for (kind, name) in placed.into_keys() {
+        preview.differences.push(wire::CatalogDifference {
+            action: Action::Create.into(),
+            kind,
+            name,
+            message_count: 0,
+        });
+    }
+    preview
+        .differences
+        .sort_by_key(|difference| (difference.action, std::cmp::Reverse(difference.message_count)));
+    preview.difference_count = preview.differences.len() as u64;
+    preview.differences.truncate(DIFFERENCES_MAX);
+    preview.fingerprint = (fingerprint as u32).max(1);
+    preview
+}
+
+fn hash_definition(entry: &wire::CatalogEntry) -> u64 {
+    xxh3_64(&wire::CatalogEntry { revision: 0, ..entry.clone() }.encode_to_vec())
+}
+
+/// A user, consumer group or topic that a broker group stores.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Item {
+    kind: i32,
+    name: String,
+    id: u64,
+    definition_hash: u64,
+    message_count: u64,
+}
+
+/// Lists the items of the receiving broker group, for the preview of its admission.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListItems;
+
+#[tonic::async_trait]
+impl BrokerRequest for ListItems {
+    const NAME: &'static str = "list-catalog-items";
+    type Response = Result<(Report, Vec<Item>)>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        let listed = node.spawn_blocking(|node| (Report::of(node), list_items(node))).await;
+        Ok(listed.ok_or_else(CatalogError::stopping))
+    }
+}
+
+fn list_items(node: &Node) -> Vec<Item> {
+    let (record, entries) = read_after(node, 0);
+    let stored = entries
+        .iter()
+        .filter(|entry| !entry.is_deleted() && entry.is_placed_in(record.local_member_id));
+    let items = stored.map(|entry| Item {
+        kind: entry.kind,
+        name: entry.name.clone(),
+        id: entry.id,
+        definition_hash: hash_definition(entry),
+        message_count: if entry.kind() == Kind::Topic {
+            message_count(node, &entry.name)
+        } else {
+            0
+        },
+    });
+    items.collect()
+}
+
+/// Counts the messages of a topic in steps, because it may have millions of lite topics.
+fn message_count(node: &Node, name: &str) -> u64 {
+    let mut count = 0;
+    let mut from = QueueId(0);
+    loop {
+        let state = node.state.read();
+        let Some(topic) = state.topic(name) else { return count };
+        let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
+            from = queue_id.next();
+            count += queue.count_from(queue.min);
+        });
+        if is_done {
+            return count;
+        }
+    }
+}

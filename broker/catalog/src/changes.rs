@@ -1,0 +1,245 @@
+//! Changes to topics, consumer groups, users and settings, on the leader of any broker group.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join, join_all};
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, Resources};
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
+use raftmq_raft_store::ProposeError;
+use serde::{Deserialize, Serialize};
+use tonic::{Code, Status};
+
+use crate::error::{CatalogError, Result};
+use crate::follower::sync;
+use crate::founding::new_id;
+use crate::owner::{self, Change, Submit};
+use crate::peer;
+use crate::report::Report;
+use crate::shared::shared;
+use crate::writer::is_owner;
+
+/// The time in which the owner must make a change. It is below the admin client's timeout.
+pub(crate) const SUBMIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The maximum wait for the name servers to get a changed route.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum time for which a client's request waits for the rest of the cluster after it has
+/// created a resource.
+const AUTO_PUBLISH_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of attempts to change an item that other requests change at the same time.
+const ATTEMPTS_MAX: usize = 16;
+
+/// Derives the new entry of an item from its current one, if it exists.
+type Edit<'a> =
+    &'a (dyn Fn(Option<&wire::CatalogEntry>) -> Result<wire::CatalogEntry, Status> + Sync);
+
+/// Returns the entry of a new item. A FIFO or compacted topic is placed in this broker group.
+pub fn new_entry(node: &Node, name: &str, definition: Definition) -> wire::CatalogEntry {
+    let is_ordered =
+        matches!(&definition, Definition::Topic(topic) if topic.settings().is_ordered());
+    wire::CatalogEntry {
+        kind: kind_of(&definition).into(),
+        name: name.to_owned(),
+        id: new_id(),
+        revision: 0,
+        placement: if is_ordered { node.state.read().catalog.local_member_id } else { 0 },
+        definition: Some(definition),
+    }
+}
+
+fn kind_of(definition: &Definition) -> Kind {
+    match definition {
+        Definition::User(_) => Kind::User,
+        Definition::ConsumerGroup(_) => Kind::ConsumerGroup,
+        Definition::Topic(_) => Kind::Topic,
+    }
+}
+
+/// Creates, updates or deletes an item, and returns its entry once this broker group has applied it.
+/// `edit` runs again if the item changes meanwhile. Call [`sync`] first, or `edit` may reject the
+/// change because of a stale entry.
+///
+/// # Errors
+/// Returns the error of `edit`, or the status of a [`CatalogError`].
+pub fn change<'a>(
+    node: &'a Node,
+    kind: Kind,
+    name: &'a str,
+    edit: Edit<'a>,
+) -> BoxFuture<'a, Result<wire::CatalogEntry, Status>> {
+    Box::pin(async move {
+        for _ in 0..ATTEMPTS_MAX {
+            let current = node.state.read().catalog.get(kind, name).cloned();
+            let entry = edit(current.as_deref())?;
+            assert_eq!(
+                (entry.kind(), entry.name.as_str()),
+                (kind, name),
+                "an edit must keep its item"
+            );
+            let replaces = current.map_or(0, |current| current.revision);
+            match submit(node, Change::Entry { replaces, entry: Box::new(Protobuf(entry.clone())) })
+                .await
+            {
+                Ok(()) => return Ok(entry),
+                Err(CatalogError::Conflict) => sync(node).await?,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(CatalogError::Conflict.into())
+    })
+}
+
+/// Changes the cluster-wide settings that are present in `update`.
+///
+/// # Errors
+/// Fails if the owner is unavailable, or a broker group could not follow a change of `require_auth`.
+pub fn update_settings(node: &Node, update: wire::ClusterSettings) -> BoxFuture<'_, Result<()>> {
+    Box::pin(submit(node, Change::Settings(Protobuf(update))))
+}
+
+/// Has the owner make a change, and waits until this broker group has applied it.
+pub(crate) async fn submit(node: &Node, change: Change) -> Result<()> {
+    if is_owner(node) {
+        return owner::execute(node, change).await;
+    }
+    let is_leaving = matches!(&change, Change::Forget(name) if *name == node.config.broker_group);
+    call_owner(node, &Submit { sender: Report::of(node), change }).await??;
+    match sync(node).await {
+        Err(error) if !is_leaving => Err(CatalogError::OutcomeUnknown(format!(
+            "the owner has stored the change, but this broker group has not applied it yet ({error})"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) async fn call_owner<C: BrokerRequest>(node: &Node, request: &C) -> Result<C::Response> {
+    let catalog = node.catalog();
+    let owner = catalog.owner().filter(|_| node.is_in_cluster()).ok_or(CatalogError::Conflict)?;
+    peer::call(node, owner, request, SUBMIT_TIMEOUT).await.map_err(|status| {
+        CatalogError::OutcomeUnknown(format!(
+            "the catalog owner, broker group {}, did not respond ({})",
+            owner.name,
+            status.message()
+        ))
+    })
+}
+
+/// The parts of the cluster that do not reflect a change yet. They catch up by themselves.
+#[derive(Debug, Default)]
+pub struct Missing {
+    /// The names of the broker groups.
+    pub broker_groups: Vec<String>,
+    /// The `host:port` of the name servers.
+    pub name_servers: BTreeSet<String>,
+}
+
+/// Waits, for at most 1.5 s, until all reachable broker groups and name servers reflect this
+/// leader's copy of the catalog.
+pub fn publish(node: &Node) -> BoxFuture<'_, Missing> {
+    Box::pin(async move {
+        let request = CatchUp(Protobuf(node.catalog().version()));
+        let members = node.other_members();
+        let calls: Vec<_> = members
+            .iter()
+            .map(|member| peer::call(node, member, &request, peer::TIMEOUT))
+            .collect();
+        let (name_servers, responses) =
+            join(node.wait_for_registration(REGISTRATION_TIMEOUT), join_all(calls)).await;
+        let mut missing = Missing::default();
+        if node.is_in_cluster() {
+            missing.name_servers.extend(name_servers);
+        }
+        for (member, response) in members.into_iter().zip(responses) {
+            match response {
+                Ok(name_servers) => missing.name_servers.extend(name_servers),
+                Err(_) => missing.broker_groups.push(member.name),
+            }
+        }
+        missing
+    })
+}
+
+/// Makes the receiver fetch this version and register its route. The response lists the name
+/// servers that lack the route.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CatchUp(Protobuf<wire::CatalogVersion>);
+
+#[tonic::async_trait]
+impl BrokerRequest for CatchUp {
+    const NAME: &'static str = "catch-up-catalog";
+    type Response = Vec<String>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        let has_version = |state: &raftmq_state::State| {
+            (!state.catalog.is_partial && state.catalog.header.descends_from(self.0.0))
+                .then_some(())
+        };
+        if has_version(&node.state.read()).is_none() {
+            shared(node).request_round();
+        }
+        let applied = tokio::time::timeout(peer::TIMEOUT, node.wait_for_applied(has_version)).await;
+        applied.map_err(|_| RequestError::Unavailable("the catalog is not current".to_owned()))?;
+        Ok(node.wait_for_registration(REGISTRATION_TIMEOUT).await)
+    }
+}
+
+/// Creates a topic or consumer group on its first use. See `raftmq_core::node::AutoCreateFn`.
+///
+/// # Errors
+/// Fails if the catalog cannot be changed, or another broker group stores the topic.
+pub fn auto_create<'a>(
+    node: &'a Node,
+    name: &'a str,
+    definition: Definition,
+) -> BoxFuture<'a, Result<(), HandleError>> {
+    Box::pin(async move {
+        let kind = kind_of(&definition);
+        let term = node.leading_term();
+        let created = async {
+            let settings = node.settings();
+            sync(node).await?;
+            change(node, kind, name, &|current| match current {
+                Some(_) => Err(Status::already_exists("")),
+                // The request was admitted under settings that were out of date.
+                None if node.settings() != settings => Err(CatalogError::Conflict.into()),
+                None => Ok(new_entry(node, name, definition.clone())),
+            })
+            .await
+        };
+        match created.await {
+            Ok(_) => {
+                tracing::info!(kind = kind.noun(), name, "auto-created a resource on first use");
+                let _late = tokio::time::timeout(AUTO_PUBLISH_TIMEOUT, publish(node)).await;
+            }
+            Err(status) if status.code() == Code::AlreadyExists => (),
+            Err(status)
+                if node.leading_term() != term
+                    || matches!(status.code(), Code::Aborted | Code::Unknown) =>
+            {
+                return Err(ProposeError::OutcomeUnknown.into());
+            }
+            Err(status) => {
+                let text = format!("failed to create {} {name}: {}", kind.noun(), status.message());
+                return Err(RequestError::Unavailable(text).into());
+            }
+        }
+        // Clients get here with a synthesized route while the topic's only broker group is down.
+        match node.state.read().catalog.remote_placement(name).filter(|_| kind == Kind::Topic) {
+            Some(member) => Err(RequestError::Unavailable(format!(
+                "topic {name} exists only in broker group {}; retry when a name server has a route \
+                 to that broker group",
+                member.name
+            ))
+            .into()),
+            None => Ok(()),
+        }
+    })
+}

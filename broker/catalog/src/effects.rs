@@ -1,0 +1,134 @@
+//! Derives the commands that make a broker group's state match an entry of the catalog.
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::catalog_effect::Command as Effect;
+use raftmq_proto::raftmq::catalog_entry::{Definition, Kind};
+use raftmq_state::State;
+
+/// Returns the commands for the member `member_id`, which are none if `state` already matches. An
+/// earlier item of the same name must have been deleted. `consumers` are the consumer groups that
+/// read the topic in another broker group.
+pub(crate) fn plan(
+    state: &State,
+    member_id: u64,
+    entry: &wire::CatalogEntry,
+    consumers: &[String],
+) -> Vec<Effect> {
+    let name = entry.name.clone();
+    let effect = match &entry.definition {
+        None => match entry.kind() {
+            Kind::User => {
+                state.acl.user(&name).map(|_| Effect::DeleteUser(wire::DeleteUser { name }))
+            }
+            Kind::ConsumerGroup => {
+                state.group(&name).map(|_| Effect::DeleteGroup(wire::DeleteGroup { name }))
+            }
+            Kind::Topic => {
+                state.topic(&name).map(|_| Effect::DeleteTopic(wire::DeleteTopic { name }))
+            }
+        },
+        Some(Definition::User(user)) => {
+            let user = wire::UserRecord { revision: entry.revision, ..user.clone() };
+            let is_current = state.acl.user(&name).is_some_and(|local| {
+                wire::UserRecord { created_ms: 0, changed_ms: 0, ..wire::UserRecord::clone(local) }
+                    == user
+            });
+            (!is_current).then_some(Effect::PutUser(wire::PutUser { user: Some(user) }))
+        }
+        Some(Definition::ConsumerGroup(settings)) => plan_group(state, name, settings.completed()),
+        Some(Definition::Topic(topic)) if entry.is_placed_in(member_id) => {
+            return plan_topic(state, entry, topic, [consumers, &topic.consumers].concat());
+        }
+        // A topic that has moved away is closed, and forwards late sends. One that is still open
+        // comes from a backup, and would be a second copy of an ordered topic.
+        Some(Definition::Topic(_)) => {
+            let open = state.topic(&name).filter(|topic| topic.moved_to == 0);
+            open.map(|_| Effect::DeleteTopic(wire::DeleteTopic { name }))
+        }
+    };
+    Vec::from_iter(effect)
+}
+
+fn plan_group(state: &State, name: String, mut settings: wire::GroupSettings) -> Option<Effect> {
+    let Some(local) = state.group(&name) else {
+        return Some(Effect::CreateGroup(wire::CreateGroup { name, settings: Some(settings) }));
+    };
+    (*local.settings() != settings).then(|| {
+        // An absent backoff would keep the local one, but an empty one selects the default.
+        settings.backoff.get_or_insert_default();
+        Effect::UpdateGroup(wire::UpdateGroup { name, settings: Some(settings) })
+    })
+}
+
+fn plan_topic(
+    state: &State,
+    entry: &wire::CatalogEntry,
+    topic: &wire::TopicDefinition,
+    consumers: Vec<String>,
+) -> Vec<Effect> {
+    let name = entry.name.clone();
+    let mut effects = Vec::new();
+    if let Some(local) = state.topic(&name) {
+        effects.extend(update_topic(&name, &local.record, topic));
+        if !local.is_local() {
+            effects.push(Effect::ReopenTopic(wire::ReopenTopic { name, consumers }));
+        }
+        return effects;
+    }
+    if let Some(deleted) = state.last_deleted(|deleted| deleted.uid == entry.id) {
+        effects.push(Effect::UndeleteTopic(wire::UndeleteTopic {
+            topic_id: deleted.id,
+            name: name.clone(),
+        }));
+        effects.extend(update_topic(&name, &deleted, topic));
+    }
+    // After a restore, this takes effect only if the deleted topic has been purged meanwhile.
+    effects.push(Effect::CreateTopic(wire::CreateTopic {
+        name,
+        queue_count: topic.queue_count,
+        settings: topic.settings.clone(),
+        uid: entry.id,
+        consumers,
+    }));
+    effects
+}
+
+fn update_topic(
+    name: &str,
+    local: &wire::TopicRecord,
+    topic: &wire::TopicDefinition,
+) -> Vec<Effect> {
+    let settings = topic.settings().completed();
+    let update = (*local.settings() != settings).then(|| {
+        Effect::UpdateTopic(wire::UpdateTopic {
+            name: name.to_owned(),
+            settings: Some(settings),
+            queue_count: None,
+        })
+    });
+    update.into_iter().chain(add_queues(name, local, topic.queue_count)).collect()
+}
+
+/// Returns the command that adds more of the queues that the topic `name` lacks, if any. One command
+/// adds a limited number of queues.
+pub(crate) fn next_queues(state: &State, name: &str) -> Option<Effect> {
+    let queue_count = state.catalog.get(Kind::Topic, name)?.topic()?.queue_count;
+    let local = state.topic(name).filter(|topic| topic.is_local())?;
+    add_queues(name, &local.record, queue_count)
+}
+
+fn add_queues(name: &str, local: &wire::TopicRecord, queue_count: u32) -> Option<Effect> {
+    if local.queue_count >= queue_count {
+        return None;
+    }
+    // In an ordered topic, new queues stay empty unless a split moves message groups to them.
+    Some(if local.settings().is_ordered() {
+        Effect::SplitQueues(wire::SplitQueues { topic_id: local.id, queue_count })
+    } else {
+        Effect::UpdateTopic(wire::UpdateTopic {
+            name: name.to_owned(),
+            settings: None,
+            queue_count: Some(queue_count),
+        })
+    })
+}

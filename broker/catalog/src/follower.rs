@@ -1,0 +1,342 @@
+//! Keeps the local copy current. Every leader runs this, including that of the owner, which must
+//! notice when it has been replaced or rolled back.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::timer::sleep_aligned;
+use raftmq_raft_store::{Problem, ProposeError};
+use raftmq_state::catalog::Kind;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::error::{CatalogError, Result};
+use crate::report::Report;
+use crate::shared::{POLL_INTERVAL, shared};
+use crate::source::{Changes, Fetch};
+use crate::writer::{Writer, is_owner, read_all};
+use crate::{effects, founding, monitor, owner, peer, source};
+
+/// The time for which a change waits for the owner. It covers an election in that broker group.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a change waits for a new broker group to found or join a cluster. An outage is
+/// reported after the same time.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The time for which a round waits for a name server before it uses the previous listing.
+const LISTING_TIMEOUT: Duration = Duration::from_millis(200);
+/// The time that a fetch gets for each revision that the local copy lacks.
+const FETCH_TIME_PER_REVISION: Duration = Duration::from_micros(200);
+const FETCH_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
+/// Waits until this leader has every change that the owner made before the call.
+///
+/// # Errors
+/// Fails within seconds if the owner is unavailable, or if this broker group is not a member.
+pub fn sync(node: &Node) -> BoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let catalog = node.catalog();
+        if catalog.members.len() == 1 && is_owner(node) {
+            return Ok(());
+        }
+        let deadline =
+            Instant::now() + if catalog.members.is_empty() { JOIN_TIMEOUT } else { OWNER_TIMEOUT };
+        let mut error = match catalog.owner() {
+            Some(owner) => CatalogError::OwnerUnavailable {
+                owner: owner.name.clone(),
+                cause: "no response".to_owned(),
+            },
+            None => CatalogError::Unavailable(
+                "this broker group has not joined a cluster yet".to_owned(),
+            ),
+        };
+        while let Ok(outcome) = timeout_at(deadline, wait_for_round(node)).await {
+            match outcome {
+                Err(failure) if failure.is_transient() && node.leading_term().is_some() => {
+                    error = failure
+                }
+                outcome => return outcome,
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        Err(error)
+    })
+}
+
+/// Returns the outcome of a round that starts after the call. Concurrent callers share it.
+async fn wait_for_round(node: &Node) -> Result<()> {
+    let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
+    let shared = shared(node);
+    let round = shared.request_round();
+    let mut completed = shared.completed_round.subscribe();
+    tokio::select! {
+        biased;
+        Ok(outcome) = completed.wait_for(|(served, _)| *served >= round) => outcome.1.clone().map_or(Ok(()), Err),
+        () = node.wait_for_leadership_loss(term) => Err(ProposeError::NotLeader.into()),
+    }
+}
+
+/// Runs rounds periodically and on request. Never returns.
+pub(crate) async fn run(node: &Node) {
+    let shared = shared(node);
+    let mut requested = shared.requested_round.subscribe();
+    let mut succeeded_at = Instant::now();
+    resume_adding_queues(node).await;
+    loop {
+        let number = *requested.borrow_and_update();
+        let (outcome, rejection) = round(node).await;
+        let error = outcome.err();
+        if error.is_none() {
+            succeeded_at = Instant::now();
+        }
+        let is_lasting =
+            |error: &CatalogError| !error.is_transient() || succeeded_at.elapsed() >= JOIN_TIMEOUT;
+        let problem = error.clone().filter(is_lasting).or(rejection);
+        let interval =
+            if error.is_some() && problem.is_none() { RETRY_INTERVAL } else { POLL_INTERVAL };
+        node.raft.problems.update(Problem::Catalog, problem.map(|error| error.to_string()));
+        shared.completed_round.send_replace((number, error));
+        tokio::select! {
+            biased;
+            _ = requested.changed() => (),
+            () = sleep_aligned(interval) => (),
+        }
+    }
+}
+
+/// Adds the queues that a previous leader was still adding.
+async fn resume_adding_queues(node: &Node) {
+    let unfinished = node.spawn_blocking(|node| {
+        let topics = node.state.filter_map_topics(|topic| Some(topic.record.clone()));
+        node.state.flat_map_in_steps(&topics, |state, topic| {
+            effects::next_queues(state, &topic.name).map(|_| topic.name.clone())
+        })
+    });
+    let unfinished = unfinished.await.unwrap_or_default();
+    // A failure means that this node has lost its leadership, so the next leader resumes.
+    let _deposed = Writer::acquire(node).await.add_missing_queues(&unfinished).await;
+}
+
+/// Returns the outcome for this broker group's own cluster, and the rejection by another cluster
+/// that the name servers list in its place.
+async fn round(node: &Node) -> (Result<()>, Option<CatalogError>) {
+    let _late = timeout(LISTING_TIMEOUT, monitor::refresh_listing(node)).await;
+    let listed = shared(node).listed.lock().clone();
+    let own = Report::of(node);
+    let owners = listed.iter().filter(|other| other.is_catalog_owner);
+    let listed_owner = owners.max_by_key(|other| other.catalog());
+    if !own.is_in_catalog {
+        return (attach(node, listed_owner).await, None);
+    }
+    let cluster_id = own.version().cluster_id;
+    // Of two empty clusters, the younger one gives way. Name servers apply the same rule.
+    let foreign_owner = listed_owner.filter(|other| {
+        let gives_way =
+            other.is_catalog_empty && (!own.is_empty || cluster_id < other.catalog().cluster_id);
+        other.catalog().cluster_id != cluster_id && !gives_way
+    });
+    let mut rejection = None;
+    if let Some(other) = foreign_owner {
+        rejection = fetch(node, &peer::listed_member(other))
+            .await
+            .err()
+            .filter(|error| !error.is_transient());
+    }
+    (follow(node, &listed).await, rejection)
+}
+
+/// Joins or founds a cluster, for a broker group that is new, restored or copied.
+async fn attach(node: &Node, listed_owner: Option<&wire::BrokerGroup>) -> Result<()> {
+    let catalog = node.catalog();
+    match (catalog.members.len(), listed_owner) {
+        // No other broker group can have a newer copy of a catalog that lists only one.
+        (1, _) => (),
+        (_, Some(owner)) => return fetch(node, &peer::listed_member(owner)).await,
+        (0, None) => founding::acquire_lease(node).await?,
+        (_, None) => {
+            let name = &node.config.broker_group;
+            return Err(CatalogError::NotMember(format!(
+                "broker group {name} runs on restored or copied data, and finds no catalog owner; \
+                 run `raftmq catalog promote` for a surviving broker group, or for a restored one \
+                 if there is none, and then `raftmq catalog admit` for the others"
+            )));
+        }
+    }
+    let writer = Writer::acquire(node).await;
+    if writer.header.version != catalog.version {
+        return Err(CatalogError::Conflict);
+    }
+    founding::found(node, writer).await
+}
+
+/// Catches up with the owner, or at least with the member that has the newest copy.
+async fn follow(node: &Node, listed: &[wire::BrokerGroup]) -> Result<()> {
+    let own = Report::of(node);
+    let version = own.version();
+    let catalog = node.catalog();
+    let owner = catalog.owner().expect("a catalog with members has an owner");
+    let is_own = |member: &wire::CatalogMember| member.name == own.name;
+    let sources = listed.iter().filter(|other| {
+        let is_newer = other.catalog() > version || own.is_partial && other.catalog() == version;
+        is_newer
+            && other.catalog().cluster_id == version.cluster_id
+            && other.name != own.name
+            && node.trusts_broker_groups()
+    });
+    let newest = sources
+        .clone()
+        .max_by_key(|other| (other.catalog().epoch, other.is_catalog_owner, other.catalog()));
+    let relay =
+        sources.filter(|other| other.name != owner.name).max_by_key(|other| other.catalog());
+    let source = match newest {
+        Some(newest) if is_own(owner) || newest.catalog().epoch > version.epoch => {
+            peer::listed_member(newest)
+        }
+        _ if is_own(owner) => {
+            source::update_addresses(node, &own).await?;
+            return owner::maintain(node).await;
+        }
+        _ => owner.clone(),
+    };
+    let outcome = fetch(node, &source).await;
+    match (&outcome, relay) {
+        (Err(CatalogError::NotMember(_)), _) => node.set_rejected(true),
+        (Err(CatalogError::OwnerUnavailable { .. }), Some(relay)) if relay.name != source.name => {
+            let _failed = fetch(node, &peer::listed_member(relay)).await;
+        }
+        _ => (),
+    }
+    outcome?;
+    if is_owner(node) || node.catalog().owner().is_some_and(|owner| owner.name == source.name) {
+        return Ok(());
+    }
+    Err(CatalogError::Unavailable("the ownership of the catalog has just moved; retry".to_owned()))
+}
+
+/// Fetches the changes that the local copy lacks from `source`, and applies them.
+async fn fetch(node: &Node, source: &wire::CatalogMember) -> Result<()> {
+    let request = Fetch(Report::of(node));
+    let Fetch(own) = &request;
+    let unavailable = |cause: &str| CatalogError::OwnerUnavailable {
+        owner: source.name.clone(),
+        cause: cause.to_owned(),
+    };
+    let changes = match peer::call(node, source, &request, fetch_timeout(node, own)).await {
+        Ok(Err(CatalogError::Unavailable(cause))) => return Err(unavailable(&cause)),
+        Ok(changes) => changes?,
+        Err(status) => return Err(unavailable(status.message())),
+    };
+    own.check_certificates(own)?;
+    let header = &changes.header.0;
+    if own.is_auth_configured && !header.settings.is_some_and(|settings| settings.require_auth()) {
+        return Err(CatalogError::Rejected(format!(
+            "broker group {} sets require_auth, and does not follow a catalog that anyone may \
+             change; run `raftmq config set require_auth true` in broker group {}, or remove the \
+             setting",
+            own.name, source.name
+        )));
+    }
+    node.set_rejected(false);
+    let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
+    let has_complete_deletion =
+        oldest_deletion.is_some_and(|revision| revision <= header.confirmed_revision);
+    if changes.is_whole || header.version() != own.version() || has_complete_deletion {
+        apply(node, own, changes).await?;
+        // The next fetch confirms the new version to the owner.
+        shared(node).request_round();
+    }
+    Ok(())
+}
+
+/// Returns a timeout that grows with the expected size of the response.
+fn fetch_timeout(node: &Node, own: &Report) -> Duration {
+    let newest =
+        shared(node).listed.lock().iter().map(wire::BrokerGroup::catalog).max().unwrap_or_default();
+    // Any lag may require the whole catalog, which has at most one entry per revision.
+    let is_current = own.version() == newest && !own.is_partial;
+    let has_failed = shared(node).completed_round.borrow().1.is_some();
+    let count = if has_failed && !is_current {
+        u32::try_from(newest.revision).unwrap_or(u32::MAX)
+    } else {
+        0
+    };
+    FETCH_TIMEOUT_MAX.min(peer::TIMEOUT + FETCH_TIME_PER_REVISION * count)
+}
+
+/// Replaces the copy that `own` describes. If that takes several commands, the copy is marked as
+/// partial until the last one, so that the next leader fetches the whole catalog after a crash.
+async fn apply(node: &Node, own: &Report, changes: Changes) -> Result<()> {
+    let mut writer = Writer::acquire(node).await;
+    if writer.header.version() != own.version() {
+        return Err(CatalogError::Conflict);
+    }
+    let deletions = deletions(node, &changes).await?;
+    writer.header = changes.header.0;
+    writer.local_member_id = own.member_in(&writer.header).ok_or(CatalogError::Conflict)?.member_id;
+    writer.is_partial = true;
+    // The deletions are committed first, because they free names and make topics restorable.
+    let mut has_deletions = !deletions.is_empty();
+    for entry in deletions {
+        if writer.is_full() {
+            writer.commit().await?;
+        }
+        audit(&entry);
+        writer.put(entry, &[]);
+    }
+    for (Protobuf(entry), consumers) in changes.entries {
+        if entry.is_deleted() {
+            continue;
+        }
+        if std::mem::take(&mut has_deletions) || writer.is_full() {
+            writer.commit().await?;
+        }
+        audit(&entry);
+        writer.put(entry, &consumers);
+    }
+    writer.is_partial = false;
+    writer.commit().await?;
+    let cluster_id = writer.header.version().cluster_id;
+    if !own.is_in_catalog || cluster_id != own.version().cluster_id {
+        tracing::info!(
+            cluster_id = format!("{cluster_id:016x}"),
+            "broker group joined the cluster"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the deletions in `changes`, and those that it implies because they are already complete.
+async fn deletions(node: &Node, changes: &Changes) -> Result<Vec<wire::CatalogEntry>> {
+    let complete =
+        |local: &wire::CatalogEntry| wire::CatalogEntry { revision: 0, ..local.deleted() };
+    let mut deletions =
+        node.state.flat_map_in_steps(&changes.entries, |state, (Protobuf(entry), _)| {
+            if entry.is_deleted() {
+                return Some(entry.clone());
+            }
+            let local = state.catalog.get(entry.kind(), &entry.name)?;
+            (local.id != entry.id).then(|| complete(local))
+        });
+    if changes.is_whole {
+        let names: BTreeSet<_> =
+            changes.entries.iter().map(|(Protobuf(entry), _)| (entry.kind, &entry.name)).collect();
+        for local in read_all(node).await? {
+            if !names.contains(&(local.kind, &local.name)) {
+                deletions.push(complete(&local));
+            }
+        }
+    }
+    Ok(deletions)
+}
+
+/// Logs a deletion or a change to a user. The line precedes the command, whose outcome may stay unknown.
+fn audit(entry: &wire::CatalogEntry) {
+    if entry.is_deleted() || entry.kind() == Kind::User {
+        let kind = entry.kind().noun();
+        let change = if entry.is_deleted() { "delete" } else { "put" };
+        tracing::info!(target: "audit", kind, name = entry.name, change, "applying a change of the catalog");
+    }
+}

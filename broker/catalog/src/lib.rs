@@ -1,0 +1,77 @@
+//! The catalog: the topics, consumer groups, users, settings and broker groups of a cluster.
+//!
+//! One broker group, the *owner*, changes the catalog in its own Raft log, and gives each change
+//! the next revision. The leader of every other broker group fetches the changes and appends them
+//! to its log. Messages depend only on the local copy. `docs/decisions/0028-catalog.md` explains
+//! the design.
+//!
+//! A change has three steps, on the leader of any broker group: [`sync`] makes the local copy
+//! current, [`change`] asks the owner, and [`publish`] waits for the rest of the cluster.
+//!
+//! # Invariants
+//!
+//! - A copy is replaced only by a catalog that descends from it, unless it is empty or an operator
+//!   has admitted its broker group.
+//! - A broker group on restored or copied data is not a member. It can only found a new cluster.
+//! - The name of a topic or consumer group is reused only after its deletion is complete.
+//!
+//! | modules | responsibility |
+//! |---|---|
+//! | `changes`, `ownership`, `bootstrap_user` | the operations of admin requests and clients |
+//! | `follower`, `founding`, `monitor` | the background work of every leader |
+//! | `owner`, `admission`, `source` | the requests of other broker groups |
+//! | `writer`, `effects` | the commands that update the local copy |
+//! | `peer`, `shared`, `report`, `error` | calls to other leaders, and common types |
+
+mod admission;
+mod bootstrap_user;
+mod changes;
+mod effects;
+mod error;
+mod follower;
+mod founding;
+mod monitor;
+mod owner;
+mod ownership;
+mod peer;
+mod report;
+mod shared;
+mod source;
+mod writer;
+
+use futures::future::BoxFuture;
+use raftmq_core::node::Node;
+use raftmq_core::service::RequestRegistry;
+use tokio_util::sync::CancellationToken;
+
+pub use self::changes::{Missing, auto_create, change, new_entry, publish, update_settings};
+pub use self::error::CatalogError;
+pub use self::follower::sync;
+pub use self::ownership::{admit, forget, is_running, promote, status, topics_placed_in, transfer};
+
+/// Registers the request types that broker groups send to each other.
+pub fn register_requests(registry: &mut RequestRegistry) {
+    registry.register::<source::Fetch>();
+    registry.register::<owner::Submit>();
+    registry.register::<changes::CatchUp>();
+    registry.register::<admission::Admit>();
+    registry.register::<admission::ListItems>();
+    registry.register::<peer::Describe>();
+}
+
+/// Maintains the catalog whenever this node is the leader, until `stop` is cancelled.
+pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        while let Some(term) = stop.run_until_cancelled(node.wait_for_leadership()).await {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                () = node.wait_for_leadership_loss(term) => (),
+                () = Box::pin(follower::run(&node)) => (),
+                () = Box::pin(monitor::run(&node)) => (),
+                () = Box::pin(bootstrap_user::run(&node)) => (),
+            }
+            monitor::clear(&node);
+        }
+    })
+}

@@ -1,0 +1,89 @@
+//! Reports the broker groups that are down or rejected, and the settings that have no effect.
+
+use raftmq_core::config::{Config, cluster_setting_texts};
+use raftmq_core::node::Node;
+use raftmq_raft_store::Problem;
+use raftmq_raft_store::outages::{Outage, OutageLog};
+use raftmq_raft_store::timer::sleep_aligned;
+
+use crate::shared::{POLL_INTERVAL, shared};
+
+/// The number of broker groups for which one more `POLL_INTERVAL` passes between two listings.
+const BROKER_GROUPS_PER_INTERVAL: usize = 20;
+
+/// Monitors the cluster. Never returns.
+pub(crate) async fn run(node: &Node) {
+    let mut outages = OutageLog::default();
+    let mut settings = node.config.cluster_settings();
+    loop {
+        for _ in 0..=node.catalog().members.len() / BROKER_GROUPS_PER_INTERVAL {
+            sleep_aligned(POLL_INTERVAL).await;
+        }
+        if std::mem::replace(&mut settings, node.settings()) != settings {
+            report_overridden_settings(node);
+        }
+        report_applicants(node);
+        if refresh_listing(node).await {
+            report_outages(node, &mut outages);
+        }
+    }
+}
+
+/// Withdraws the reports of a node that is no longer the leader.
+pub(crate) fn clear(node: &Node) {
+    node.set_broker_groups_up(Vec::new());
+    node.set_rejected(false);
+    node.raft.problems.clear(Problem::Catalog);
+    node.raft.problems.clear(Problem::OtherBrokerGroups);
+}
+
+/// Asks the name servers for the running broker groups. Returns whether one has responded.
+pub(crate) async fn refresh_listing(node: &Node) -> bool {
+    let Some(listed) = node.query_name_servers().await else { return false };
+    *shared(node).listed.lock() = listed.broker_groups;
+    true
+}
+
+/// Shows in the node's status and log why the owner rejects other broker groups.
+pub(crate) fn report_applicants(node: &Node) {
+    let reasons: Vec<_> =
+        shared(node).applicants().iter().map(|applicant| applicant.rejection.to_string()).collect();
+    node.raft
+        .problems
+        .update(Problem::OtherBrokerGroups, (!reasons.is_empty()).then(|| reasons.join("; ")));
+}
+
+fn report_outages(node: &Node, outages: &mut OutageLog) {
+    let listed = shared(node).listed.lock().clone();
+    let is_listed = |id: u64| listed.iter().any(|other| other.broker_group_id == id);
+    // A name server that does not list this broker group has just started or serves another cluster.
+    if !is_listed(node.raft.broker_group_id()) {
+        return;
+    }
+    let members = node.other_members().into_iter();
+    let is_up: Vec<_> =
+        members.map(|member| (member.name, is_listed(member.broker_group_id))).collect();
+    outages.retain(|outage| matches!(outage, Outage::BrokerGroup(name) if is_up.iter().any(|(member, _)| member == name)));
+    let down = is_up.iter().filter(|(_, is_up)| !is_up);
+    let down = down.map(|(name, _)| {
+        (Outage::BrokerGroup(name.clone()), "no name server lists a leader".to_owned())
+    });
+    outages.update(&down.collect());
+    node.set_broker_groups_up(is_up);
+}
+
+fn report_overridden_settings(node: &Node) {
+    let defaults = cluster_setting_texts(&Config::default().cluster_settings());
+    let configured = cluster_setting_texts(&node.config.cluster_settings());
+    for (own, (key, value)) in configured.iter().zip(cluster_setting_texts(&node.settings())) {
+        if own.1 != value && !defaults.contains(own) {
+            tracing::warn!(
+                key,
+                configured = own.1,
+                value,
+                next = "change it with `raftmq config set`",
+                "the catalog overrides a configured setting"
+            );
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! Validates changes at the owner, and gives each the next revision.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use raftmq_core::log::clock;
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, Resources};
+use raftmq_proto::names::shell_quote;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::ProposeError;
+use raftmq_state::ApplyError;
+use raftmq_state::acl::AccessControl;
+use raftmq_state::catalog::Kind;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::error::{CatalogError, Result};
+use crate::peer;
+use crate::report::{Report, TlsLevel};
+use crate::shared::{POLL_INTERVAL, PendingChange, shared};
+use crate::writer::{Writer, read_all};
+
+/// The number of incomplete deletions at which creations fail. Deletions never do.
+const DELETIONS_MAX: usize = 100_000;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Change {
+    /// Stores an entry if its item has the revision `replaces`, which is 0 if it does not exist.
+    Entry { replaces: u64, entry: Box<Protobuf<wire::CatalogEntry>> },
+    /// Changes the settings that are present.
+    Settings(Protobuf<wire::ClusterSettings>),
+    /// Moves the ownership to the member with this name.
+    Transfer(String),
+    /// Removes the member with this name.
+    Forget(String),
+}
+
+/// Asks the owner to make a change.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Submit {
+    pub(crate) sender: Report,
+    pub(crate) change: Change,
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for Submit {
+    const NAME: &'static str = "change-catalog";
+    type Response = Result<()>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
+        if let Err(error) = check_sender(node, &self.sender) {
+            return Ok(Err(error));
+        }
+        if let Change::Entry { entry, .. } = &self.change
+            && entry.0.kind() == Kind::User
+        {
+            // The sender logs the request too, unless it has only stolen a certificate.
+            tracing::info!(target: "audit", name = entry.0.name, broker_group = self.sender.name, "another broker group is changing a user");
+        }
+        Ok(execute(node, self.change.clone()).await)
+    }
+}
+
+/// Rejects a request unless it comes from a member whose copy is a version of this catalog.
+pub(crate) fn check_sender(node: &Node, sender: &Report) -> Result<()> {
+    let catalog = node.catalog();
+    if sender.member_in(&catalog).is_none() || !catalog.descends_from(sender.version()) {
+        return Err(sender.rejection("it does not follow the catalog; see `raftmq cluster status`"));
+    }
+    Ok(())
+}
+
+pub(crate) async fn execute(node: &Node, change: Change) -> Result<()> {
+    match change {
+        Change::Entry { replaces, entry } => put_entry(node, replaces, entry.0).await,
+        Change::Settings(Protobuf(update)) => update_settings(node, update).await,
+        Change::Transfer(name) => transfer(node, &name).await,
+        Change::Forget(name) => forget(node, &name).await,
+    }
+}
+
+async fn put_entry(node: &Node, replaces: u64, entry: wire::CatalogEntry) -> Result<()> {
+    let shared = shared(node);
+    // A running member confirms a deletion with its next fetch.
+    let mut followers = shared.followers.subscribe();
+    let confirmed = async {
+        while check_name_is_free(node, &entry).is_err() && followers.changed().await.is_ok() {}
+    };
+    let _late = tokio::time::timeout(POLL_INTERVAL, confirmed).await;
+    let (reply, outcome) = oneshot::channel();
+    shared.pending.lock().push_back(PendingChange { replaces, entry, reply });
+    // The command also contains the changes of other callers, so it must outlive this one.
+    raftmq_env::task::spawn(commit_pending(node.clone()));
+    outcome.await.map_err(|_| CatalogError::stopping())?
+}
+
+/// Commits at least one of the pending changes, and as many as fit in one command.
+async fn commit_pending(node: Node) {
+    let shared = shared(&node);
+    let next = || shared.pending.lock().pop_front();
+    let mut writer = match Writer::acquire_as_owner(&node).await {
+        Ok(writer) => writer,
+        Err(error) => return drop(next().map(|change| change.reply.send(Err(error)))),
+    };
+    let mut users = node.state.read().acl.clone();
+    let mut changed = BTreeSet::new();
+    let mut replies = Vec::new();
+    while !writer.is_full()
+        && let Some(PendingChange { replaces, mut entry, reply }) = next()
+    {
+        entry.revision = writer.header.version().revision + 1;
+        let verdict = if changed.insert((entry.kind, entry.name.clone())) {
+            validate(&node, replaces, &entry, &mut users)
+        } else {
+            Err(CatalogError::Conflict)
+        };
+        if verdict.is_ok() {
+            writer.next_revision();
+            writer.put(entry, &[]);
+        }
+        replies.push((reply, verdict));
+    }
+    let mut outcome = Ok(());
+    if replies.iter().any(|(_, verdict)| verdict.is_ok()) {
+        writer.collect_confirmations();
+        outcome = writer.commit().await;
+    }
+    for (reply, verdict) in replies {
+        let _cancelled = reply.send(verdict.and(outcome.clone()));
+    }
+}
+
+/// Checks one change. `users` includes the earlier changes of the same command.
+fn validate(
+    node: &Node,
+    replaces: u64,
+    entry: &wire::CatalogEntry,
+    users: &mut Arc<AccessControl>,
+) -> Result<()> {
+    let state = node.state.read();
+    let revision =
+        state.catalog.get(entry.kind(), &entry.name).map_or(0, |current| current.revision);
+    let has_placement =
+        entry.placement == 0 || state.catalog.header.member(entry.placement).is_some();
+    let deletion_count = state.catalog.deletions().len();
+    drop(state);
+    if revision != replaces || !(has_placement || entry.is_deleted()) {
+        return Err(CatalogError::Conflict);
+    }
+    if replaces == 0 && deletion_count >= DELETIONS_MAX {
+        return Err(CatalogError::OverLimit(format!(
+            "{deletion_count} deletions are incomplete, and the limit is {DELETIONS_MAX}; start or \
+             forget the broker groups that `raftmq cluster status` reports as missing"
+        )));
+    }
+    if let Some(user) = entry.user() {
+        let now_ms = clock::now_ms();
+        let stored = wire::UserRecord {
+            revision: entry.revision,
+            created_ms: now_ms,
+            changed_ms: now_ms,
+            ..user.clone()
+        };
+        if !Arc::make_mut(users).put(stored) {
+            return Err(CatalogError::OverLimit(
+                ApplyError::TooManyUsers(users.users().count()).to_string(),
+            ));
+        }
+    }
+    check_name_is_free(node, entry)
+}
+
+/// Rejects a new item while a broker group may still serve the deleted one of the same name, and
+/// would lose the messages or offsets that it accepts. A user holds neither.
+fn check_name_is_free(node: &Node, entry: &wire::CatalogEntry) -> Result<()> {
+    let previous = node.state.read().catalog.entry(entry.kind(), &entry.name).cloned();
+    let deleted = previous.filter(|previous| {
+        previous.is_deleted() && previous.id != entry.id && entry.kind() != Kind::User
+    });
+    let Some(deleted) = deleted else { return Ok(()) };
+    let catalog = node.catalog();
+    let shared = shared(node);
+    let lagging = catalog.members.iter().find(|member| {
+        deleted.is_placed_in(member.member_id)
+            && shared.confirmed_by(&catalog, member) < deleted.revision
+    });
+    let Some(lagging) = lagging else { return Ok(()) };
+    Err(CatalogError::Rejected(format!(
+        "{} {} cannot be created again, because broker group {lagging} has not confirmed its \
+         deletion; start that broker group, or if it is lost, run `raftmq cluster \
+         drain-broker-group {lagging} --forget`",
+        entry.kind().noun(),
+        entry.name,
+        lagging = shell_quote(&lagging.name)
+    )))
+}
+
+async fn update_settings(node: &Node, update: wire::ClusterSettings) -> Result<()> {
+    let mut writer = Writer::acquire_as_owner(node).await?;
+    let previous = node.settings();
+    let settings = previous.merged(&update);
+    if settings.require_auth() != previous.require_auth() {
+        check_auth_change(node, &writer.header, settings.require_auth())?;
+    }
+    writer.header.settings = Some(settings);
+    writer.next_revision();
+    writer.commit().await
+}
+
+/// Rejects a change of `require_auth` that a member could not follow.
+fn check_auth_change(node: &Node, catalog: &wire::CatalogHeader, is_required: bool) -> Result<()> {
+    let mut reports: Vec<_> = shared(node).followers.borrow().values().cloned().collect();
+    reports.push(Report::of(node));
+    for report in reports.iter().filter(|report| report.member_in(catalog).is_some()) {
+        let name = &report.name;
+        if is_required && catalog.members.len() > 1 && report.tls == TlsLevel::None {
+            return Err(CatalogError::Rejected(format!(
+                "require_auth cannot be enabled, because broker group {name} does not authenticate \
+                 other broker groups; set tls_ca without allow_plaintext=all"
+            )));
+        }
+        if !is_required && report.is_auth_configured {
+            return Err(CatalogError::Rejected(format!(
+                "require_auth cannot be disabled, because the configuration of broker group {name} \
+                 sets it; remove it there and restart the nodes first"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn find_member(catalog: &wire::CatalogHeader, name: &str) -> Result<wire::CatalogMember> {
+    catalog
+        .member_named(name)
+        .cloned()
+        .ok_or_else(|| CatalogError::UnknownBrokerGroup(name.to_owned()))
+}
+
+async fn transfer(node: &Node, name: &str) -> Result<()> {
+    if name == node.config.broker_group {
+        return Ok(());
+    }
+    let before = node.catalog();
+    let member = find_member(&before, name)?;
+    // The next fetch proves that the member is running and can follow the catalog.
+    let shared = shared(node);
+    let mut followers = shared.followers.subscribe();
+    let confirmed = async {
+        while shared.confirmed_by(&node.catalog(), &member) < before.version().revision
+            && followers.changed().await.is_ok()
+        {}
+    };
+    let is_current = tokio::time::timeout(POLL_INTERVAL + peer::TIMEOUT, confirmed).await.is_ok();
+    let is_rejected = shared
+        .applicants()
+        .iter()
+        .any(|applicant| applicant.report.member_in(&before) == Some(&member));
+    if !is_current || is_rejected || peer::describe(node, &member).await.is_none() {
+        return Err(CatalogError::Rejected(format!(
+            "broker group {name} cannot own the catalog, because it is down or does not follow it; \
+             see `raftmq cluster status`"
+        )));
+    }
+    let mut writer = Writer::acquire_as_owner(node).await?;
+    if find_member(&writer.header, name)? != member {
+        return Err(CatalogError::Conflict);
+    }
+    writer.collect_confirmations();
+    writer.next_epoch(member.member_id);
+    writer.commit().await
+}
+
+/// Removes a member, and deletes the topics that only it stores.
+async fn forget(node: &Node, name: &str) -> Result<()> {
+    let mut writer = Writer::acquire_as_owner(node).await?;
+    let member_id = find_member(&writer.header, name)?.member_id;
+    if member_id == writer.header.owner_member_id {
+        return Err(CatalogError::Rejected(format!(
+            "broker group {name} owns the catalog; move it with `raftmq catalog transfer BROKER_GROUP` first"
+        )));
+    }
+    // The member goes first, so that it never applies the deletions if it is still running.
+    writer.header.members.retain(|member| member.member_id != member_id);
+    writer.next_revision();
+    for entry in read_all(node).await? {
+        if entry.placement == member_id && !entry.is_deleted() {
+            tracing::warn!(
+                topic = entry.name,
+                broker_group = name,
+                "deleting the topic of a forgotten broker group"
+            );
+            let revision = writer.next_revision();
+            writer.put(wire::CatalogEntry { revision, ..entry.deleted() }, &[]);
+        }
+        if writer.is_full() {
+            writer.commit().await?;
+        }
+    }
+    shared(node).followers.send_modify(|followers| drop(followers.remove(name)));
+    writer.collect_confirmations();
+    writer.commit().await
+}
+
+/// Removes the entries of complete deletions, and extends a configured `require_auth` to the cluster.
+pub(crate) async fn maintain(node: &Node) -> Result<()> {
+    let mut writer = Writer::acquire_as_owner(node).await?;
+    writer.collect_confirmations();
+    let oldest_deletion = node.state.read().catalog.deletions().next().map(|position| position.0);
+    if writer.header.settings.is_some_and(|settings| settings != node.settings()) {
+        check_auth_change(node, &writer.header, true)?;
+        writer.header.settings = Some(node.settings());
+        writer.next_revision();
+    } else if oldest_deletion.is_none_or(|revision| revision > writer.header.confirmed_revision) {
+        return Ok(());
+    }
+    writer.commit().await
+}

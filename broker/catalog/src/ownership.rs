@@ -1,0 +1,205 @@
+//! The operator's commands that change the owner or the members of the cluster.
+
+use futures::future::{BoxFuture, join_all};
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_proto::names::shell_quote;
+use raftmq_proto::raftmq as wire;
+
+use crate::admission::Admit;
+use crate::changes::{call_owner, submit};
+use crate::error::{CatalogError, Result};
+use crate::follower::sync;
+use crate::owner::Change;
+use crate::report::Report;
+use crate::shared::shared;
+use crate::writer::{Writer, is_owner, read_all};
+use crate::{founding, monitor, peer};
+
+/// Describes this node's copy of the catalog.
+pub fn status(node: &Node) -> wire::CatalogStatus {
+    let catalog = node.catalog();
+    wire::CatalogStatus {
+        owner: catalog.owner().map(|owner| owner.name.clone()).unwrap_or_default(),
+        epoch: catalog.version().epoch,
+        revision: catalog.version().revision,
+        is_member: node.is_in_cluster(),
+        has_settings: catalog.settings.is_some(),
+    }
+}
+
+/// Returns whether the leader of the member `name` responds.
+pub fn is_running<'a>(node: &'a Node, name: &'a str) -> BoxFuture<'a, bool> {
+    Box::pin(async move {
+        let catalog = node.catalog();
+        let Some(member) = catalog.member_named(name) else { return false };
+        peer::describe(node, member).await.is_some()
+    })
+}
+
+/// Moves the ownership to the broker group `name`.
+///
+/// # Errors
+/// Fails unless both the owner and that broker group are running.
+pub fn transfer(node: &Node, name: String) -> BoxFuture<'_, Result<()>> {
+    Box::pin(submit(node, Change::Transfer(name)))
+}
+
+/// Removes the broker group `name` from the cluster, and deletes the topics that only it stores.
+///
+/// # Errors
+/// Fails if the owner is unavailable, or if `name` is the owner or not a member.
+pub fn forget(node: &Node, name: String) -> BoxFuture<'_, Result<()>> {
+    Box::pin(submit(node, Change::Forget(name)))
+}
+
+/// Returns the names of the topics that only the broker group `name` stores.
+///
+/// # Errors
+/// Fails if this node is shutting down.
+pub fn topics_placed_in<'a>(node: &'a Node, name: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+    Box::pin(async move {
+        let member_id = node.catalog().member_named(name).map(|member| member.member_id);
+        let mut entries = read_all(node).await?;
+        entries.retain(|entry| Some(entry.placement) == member_id && !entry.is_deleted());
+        Ok(entries.iter().map(|entry| entry.name.clone()).collect())
+    })
+}
+
+/// Previews or executes the admission of a running broker group that the owner has rejected.
+///
+/// # Errors
+/// Fails if no such broker group exists, if its security is weaker than the cluster's, or if a
+/// member of the same name is running.
+pub fn admit(
+    node: &Node,
+    request: wire::AdmitBrokerGroupRequest,
+) -> BoxFuture<'_, Result<wire::AdmitBrokerGroupResponse>> {
+    Box::pin(async move {
+        sync(node).await?;
+        let admit = Admit { sender: Report::of(node), request: Protobuf(request) };
+        if is_owner(node) {
+            return admit.execute(node).await;
+        }
+        let Protobuf(response) = call_owner(node, &admit).await??;
+        sync(node).await.map_err(|error| CatalogError::OutcomeUnknown(error.to_string()))?;
+        Ok(response)
+    })
+}
+
+/// Makes this broker group the owner without the consent of the current one. Unless `execute` is
+/// set, only returns what would change.
+///
+/// # Errors
+/// Fails if the owner is running, or another running broker group has a newer copy.
+pub fn promote(node: &Node, execute: bool) -> BoxFuture<'_, Result<wire::PromoteCatalogResponse>> {
+    Box::pin(async move {
+        let catalog = node.catalog();
+        let mut preview = preview_promotion(node, &catalog).await?;
+        if !execute {
+            return Ok(preview);
+        }
+        let mut writer = Writer::acquire(node).await;
+        if writer.header.version != catalog.version {
+            return Err(CatalogError::Conflict);
+        }
+        if std::mem::take(&mut writer.is_partial) {
+            // The copy matches no version, so no other broker group may follow it without a preview.
+            writer.header.timelines.clear();
+            let newest = read_all(node).await?.iter().map(|entry| entry.revision).max();
+            writer.header.version.get_or_insert_default().revision =
+                newest.unwrap_or(0).max(catalog.version().revision);
+        }
+        if preview.founds_cluster {
+            founding::found(node, writer).await?;
+        } else {
+            writer.next_epoch(writer.local_member_id);
+            writer.commit().await?;
+            drop(writer);
+        }
+        shared(node).request_round();
+        // The other broker groups learn of the new owner from the name servers.
+        node.wait_for_registration(peer::TIMEOUT).await;
+        preview.executed = true;
+        Ok(preview)
+    })
+}
+
+async fn preview_promotion(
+    node: &Node,
+    catalog: &wire::CatalogHeader,
+) -> Result<wire::PromoteCatalogResponse> {
+    let own = Report::of(node);
+    let name = shell_quote(&own.name);
+    let reject = |reason: String| {
+        Err(CatalogError::Rejected(format!(
+            "broker group {name} cannot be promoted, because {reason}"
+        )))
+    };
+    if catalog.members.is_empty() {
+        return reject("it has no copy of the catalog".to_owned());
+    }
+    if is_owner(node) && !own.is_partial {
+        return reject("it already owns the catalog".to_owned());
+    }
+    monitor::refresh_listing(node).await;
+    let mut listed = shared(node).listed.lock().clone();
+    listed.retain(|other| other.catalog().cluster_id == own.version().cluster_id);
+    let local_member_id = node.state.read().catalog.local_member_id;
+    let mut others = catalog.members.clone();
+    others.retain(|member| member.member_id != local_member_id);
+    let founds_cluster = !node.is_in_cluster();
+    // A restored broker group ignores the members in its copy, because it may be a test copy.
+    let mut asked = node.other_members();
+    for other in &listed {
+        if (founds_cluster || other.name != own.name)
+            && asked.iter().all(|member| member.broker_group_id != other.broker_group_id)
+        {
+            asked.push(peer::listed_member(other));
+        }
+    }
+    let copies =
+        join_all(asked.iter().map(|member| peer::describe(node, member)).collect::<Vec<_>>()).await;
+    let mut followers = Vec::new();
+    for (member, copy) in asked.into_iter().zip(copies) {
+        let Some(copy) = copy.filter(|copy| copy.version().cluster_id == own.version().cluster_id)
+        else {
+            continue;
+        };
+        let other = shell_quote(&member.name);
+        if founds_cluster {
+            return reject(format!(
+                "it is not a member, and the member {other} is running; promote a member if the \
+                 owner is lost, and then run `raftmq catalog admit {name}`"
+            ));
+        }
+        let is_owner = copy.owner().is_some_and(|owner| owner.name == member.name);
+        if is_owner && copy.descends_from(own.version()) {
+            return reject(format!(
+                "the owner, {other}, is running; use `raftmq catalog transfer {name}`"
+            ));
+        }
+        if copy.version() > own.version() {
+            return reject(format!(
+                "it has revision {}, and broker group {other} has revision {}; promote {other} instead",
+                own.version().revision,
+                copy.version().revision
+            ));
+        }
+        if catalog.descends_from(copy.version()) && !own.is_partial {
+            followers.push(member.name.clone());
+        }
+    }
+    let absent = others
+        .into_iter()
+        .map(|member| member.name)
+        .filter(|name| !followers.contains(name))
+        .collect();
+    Ok(wire::PromoteCatalogResponse {
+        previous: Some(status(node)),
+        founds_cluster,
+        followers,
+        absent,
+        executed: false,
+    })
+}

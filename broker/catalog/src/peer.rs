@@ -1,0 +1,85 @@
+//! Requests to the leader of another broker group.
+
+use std::time::Duration;
+
+use futures::future::{BoxFuture, select_ok};
+use raftmq_core::node::Node;
+use raftmq_core::remote::{Destination, Protobuf};
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, Resources};
+use raftmq_proto::raftmq as wire;
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use crate::shared::shared;
+
+/// The timeout of a small request. Remoting clients time out a whole change after 3 s.
+pub(crate) const TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Sends `request` to all nodes of `member`, of which only the leader executes it. The catalog
+/// therefore works without name servers, and finds a new leader at once.
+pub(crate) async fn call<C: BrokerRequest>(
+    node: &Node,
+    member: &wire::CatalogMember,
+    request: &C,
+    timeout: Duration,
+) -> Result<C::Response, Status> {
+    let addresses = addresses(node, member)?;
+    let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
+    for peer_address in &addresses {
+        let destination = Destination { peer_address, broker_group_id: member.broker_group_id };
+        calls.push(Box::pin(node.call_peer(destination, request, timeout)));
+    }
+    Ok(select_ok(calls).await?.0)
+}
+
+fn addresses(node: &Node, member: &wire::CatalogMember) -> Result<Vec<String>, Status> {
+    let mut addresses = member.peer_addresses.clone();
+    // The leader may be a node that this copy of the catalog does not list yet.
+    for listed in shared(node).listed.lock().iter() {
+        if listed.broker_group_id == member.broker_group_id
+            && !addresses.contains(&listed.leader_peer_address)
+        {
+            addresses.push(listed.leader_peer_address.clone());
+        }
+    }
+    if addresses.is_empty() {
+        return Err(Status::unavailable("it has not been admitted since the cluster was restored"));
+    }
+    Ok(addresses)
+}
+
+/// Returns a broker group that a name server lists, in the form that [`call`] takes.
+pub(crate) fn listed_member(listed: &wire::BrokerGroup) -> wire::CatalogMember {
+    wire::CatalogMember {
+        name: listed.name.clone(),
+        broker_group_id: listed.broker_group_id,
+        peer_addresses: vec![listed.leader_peer_address.clone()],
+        ..Default::default()
+    }
+}
+
+/// Returns the header of the copy that `member` has, or `None` if it has no reachable leader.
+pub(crate) async fn describe(
+    node: &Node,
+    member: &wire::CatalogMember,
+) -> Option<wire::CatalogHeader> {
+    call(node, member, &Describe, TIMEOUT).await.ok().map(|Protobuf(header)| header)
+}
+
+/// Requests the header of the receiver's copy of the catalog.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Describe;
+
+#[tonic::async_trait]
+impl BrokerRequest for Describe {
+    const NAME: &'static str = "describe-catalog";
+    type Response = Protobuf<wire::CatalogHeader>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        Ok(Protobuf(wire::CatalogHeader::clone(&node.catalog())))
+    }
+}

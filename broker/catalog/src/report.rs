@@ -1,0 +1,129 @@
+//! The description of itself that a broker group sends with each request.
+
+use raftmq_core::config::Plaintext;
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_proto::raftmq as wire;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{CatalogError, Result};
+
+/// The connections on which a node requires TLS, from the weakest setting to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum TlsLevel {
+    /// Other servers need no certificate.
+    None,
+    Servers,
+    ServersAndClients,
+}
+
+/// The identity, the catalog version and the security settings of a broker group's leader.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) name: String,
+    pub(crate) broker_group_id: u64,
+    pub(crate) peer_addresses: Vec<String>,
+    version: Protobuf<wire::CatalogVersion>,
+    /// Whether the copy lacks some entries of its version.
+    pub(crate) is_partial: bool,
+    /// Whether the copy has no data, so that it may be replaced without an operator.
+    pub(crate) is_empty: bool,
+    /// Whether the copy lists the broker group itself.
+    pub(crate) is_in_catalog: bool,
+    /// Whether authentication is in effect.
+    pub(crate) requires_auth: bool,
+    /// Whether the configuration requires authentication, whatever the catalog says.
+    pub(crate) is_auth_configured: bool,
+    pub(crate) tls: TlsLevel,
+}
+
+impl Report {
+    pub(crate) fn of(node: &Node) -> Self {
+        let config = &node.config;
+        let tls = match config.plaintext {
+            _ if !config.authenticates_peers() => TlsLevel::None,
+            Some(Plaintext::None) => TlsLevel::ServersAndClients,
+            _ => TlsLevel::Servers,
+        };
+        let state = node.state.read();
+        let version = Protobuf(state.catalog.header.version());
+        let is_partial = state.catalog.is_partial;
+        let is_empty = state.catalog.is_empty() && !is_partial;
+        drop(state);
+        Self {
+            name: config.broker_group.clone(),
+            broker_group_id: node.raft.broker_group_id(),
+            peer_addresses: node.peer_addresses(),
+            version,
+            is_partial,
+            is_empty,
+            is_in_catalog: node.is_in_catalog(),
+            requires_auth: node.settings().require_auth(),
+            is_auth_configured: config.require_auth,
+            tls,
+        }
+    }
+
+    pub(crate) fn version(&self) -> wire::CatalogVersion {
+        self.version.0
+    }
+
+    /// Returns the member of `catalog` that this broker group is, if any.
+    pub(crate) fn member_in<'a>(
+        &self,
+        catalog: &'a wire::CatalogHeader,
+    ) -> Option<&'a wire::CatalogMember> {
+        catalog
+            .member_named(&self.name)
+            .filter(|member| member.is(self.broker_group_id, &self.peer_addresses))
+    }
+
+    pub(crate) fn to_member(&self, member_id: u64) -> wire::CatalogMember {
+        wire::CatalogMember {
+            member_id,
+            name: self.name.clone(),
+            broker_group_id: self.broker_group_id,
+            peer_addresses: self.peer_addresses.clone(),
+            admitted_version: Some(self.version()),
+        }
+    }
+
+    /// Returns the error with which the cluster rejects this broker group.
+    pub(crate) fn rejection(&self, reason: &str) -> CatalogError {
+        CatalogError::NotMember(format!(
+            "the cluster rejects broker group {} at {}: {reason}",
+            self.name,
+            self.peer_addresses.join(",")
+        ))
+    }
+
+    /// Checks that this broker group may exchange users with `other`. Without certificates, anyone
+    /// who reaches a name server could pose as a broker group.
+    pub(crate) fn check_certificates(&self, other: &Self) -> Result<()> {
+        if other.requires_auth && self.tls.min(other.tls) == TlsLevel::None {
+            return Err(self.rejection("with require_auth, all broker groups need tls_ca, and must not set allow_plaintext=all"));
+        }
+        Ok(())
+    }
+
+    /// Checks that this broker group may join the cluster of `owner`.
+    pub(crate) fn check_security(&self, owner: &Self) -> Result<()> {
+        // A `require_auth` that comes only from the old copy is replaced together with that copy.
+        let is_mismatch =
+            if owner.requires_auth { !self.requires_auth } else { self.is_auth_configured };
+        if is_mismatch {
+            return Err(self.rejection(&format!(
+                "its setting require_auth is {}, but the cluster's is {}; correct the setting and restart it",
+                self.requires_auth, owner.requires_auth
+            )));
+        }
+        if self.tls < owner.tls {
+            return Err(self.rejection(&format!(
+                "it accepts plaintext connections that the cluster does not; give it the settings \
+                 tls_ca and allow_plaintext of broker group {}",
+                owner.name
+            )));
+        }
+        self.check_certificates(owner)
+    }
+}

@@ -1,0 +1,159 @@
+//! Serves the catalog to the leaders of other broker groups.
+//!
+//! Any member can be the source, so that a new owner and a broker group that is cut off from the
+//! owner can catch up. Only the owner adds members or rejects a broker group.
+
+use std::sync::Arc;
+
+use raftmq_core::node::Node;
+use raftmq_core::remote::Protobuf;
+use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, Resources};
+use raftmq_proto::names::shell_quote;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::ProposeError;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{CatalogError, Result};
+use crate::report::Report;
+use crate::shared::shared;
+use crate::writer::{Writer, is_owner, read_after};
+use crate::{admission, monitor};
+
+/// Requests the changes after the version in the report, and confirms that version.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Fetch(pub(crate) Report);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Changes {
+    pub(crate) header: Protobuf<wire::CatalogHeader>,
+    /// The entries, sorted by kind and name. A topic comes with the consumer groups that read it.
+    pub(crate) entries: Vec<(Protobuf<wire::CatalogEntry>, Vec<String>)>,
+    /// Whether `entries` is the whole catalog, so that any other item is deleted.
+    pub(crate) is_whole: bool,
+}
+
+#[tonic::async_trait]
+impl BrokerRequest for Fetch {
+    const NAME: &'static str = "fetch-catalog";
+    type Response = Result<Changes>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        node.raft.confirm_leadership().await.map_err(|_| ProposeError::NotLeader)?;
+        let report = &self.0;
+        let changes = fetch(node, report).await;
+        if !is_owner(node) {
+            return Ok(changes.map_err(|error| CatalogError::Unavailable(error.to_string())));
+        }
+        let rejection = changes.as_ref().err().filter(|error| !error.is_transient());
+        shared(node).record_verdict(report, rejection.cloned());
+        monitor::report_applicants(node);
+        Ok(changes)
+    }
+}
+
+async fn fetch(node: &Node, report: &Report) -> Result<Changes> {
+    let own = Report::of(node);
+    let is_same_cluster = report.version().cluster_id == own.version().cluster_id;
+    let is_behind = is_same_cluster && report.is_in_catalog && report.version() > own.version();
+    if is_behind || !node.is_in_cluster() {
+        return Err(CatalogError::Unavailable(format!(
+            "broker group {} has revision {} of the catalog, which is not the newest",
+            own.name,
+            own.version().revision
+        )));
+    }
+    if report.member_in(&node.catalog()).is_none() {
+        admission::join(node, report).await?;
+    }
+    if own.requires_auth && !node.catalog_requires_auth() {
+        // Only this node's configuration differs, so the member keeps its routes.
+        return Err(CatalogError::Unavailable(format!(
+            "broker group {} sets require_auth, but the cluster does not",
+            own.name
+        )));
+    }
+    report.check_certificates(&own)?;
+    check_history(&node.catalog(), report)?;
+    shared(node).followers.send_modify(|followers| {
+        followers.insert(report.name.clone(), report.clone());
+    });
+    if is_owner(node) {
+        update_addresses(node, report).await?;
+    }
+    let report = report.clone();
+    node.spawn_blocking(move |node| read_changes(node, &report))
+        .await
+        .ok_or_else(CatalogError::stopping)?
+}
+
+/// Checks that following `catalog` discards no change in the copy of a member without consent.
+fn check_history(catalog: &wire::CatalogHeader, report: &Report) -> Result<()> {
+    let version = report.version();
+    let is_admitted =
+        report.member_in(catalog).is_some_and(|member| member.admitted_version == Some(version));
+    if is_admitted || catalog.descends_from(version) {
+        return Ok(());
+    }
+    let name = shell_quote(&report.name);
+    if version.cluster_id == catalog.version().cluster_id
+        && version.epoch == catalog.version().epoch
+    {
+        // The owner may be the one that was rolled back, so the member keeps its routes.
+        return Err(CatalogError::Rejected(format!(
+            "the catalog owner lacks revision {} of broker group {name}, as if it ran on older \
+             data; stop the owner and run `raftmq catalog promote {name}`, or discard the \
+             revision with `raftmq catalog admit {name}`",
+            version.revision
+        )));
+    }
+    Err(report.rejection(&format!("its catalog has changes that the cluster lacks; review them with `raftmq catalog admit {name}`")))
+}
+
+/// Records the addresses of a member whose nodes have changed.
+pub(crate) async fn update_addresses(node: &Node, report: &Report) -> Result<()> {
+    let outdated = |catalog: &wire::CatalogHeader| {
+        report
+            .member_in(catalog)
+            .filter(|member| member.peer_addresses != report.peer_addresses)
+            .cloned()
+    };
+    if outdated(&node.catalog()).is_none() {
+        return Ok(());
+    }
+    let mut writer = Writer::acquire_as_owner(node).await?;
+    let Some(member) = outdated(&writer.header) else { return Ok(()) };
+    writer.next_revision();
+    writer.put_member(wire::CatalogMember {
+        peer_addresses: report.peer_addresses.clone(),
+        ..member
+    });
+    writer.commit().await
+}
+
+fn read_changes(node: &Node, report: &Report) -> Result<Changes> {
+    let before = node.state.read().catalog.record();
+    let start = before.header.unwrap_or_default();
+    let version = report.version();
+    // The entries of complete deletions are gone, so an older copy must compare all entries.
+    let is_whole = report.is_partial
+        || !start.descends_from(version)
+        || version.revision < start.confirmed_revision;
+    let (record, entries) = read_after(node, if is_whole { 0 } else { version.revision });
+    let header = record.header.unwrap_or_default();
+    let complete_max = if is_whole { start.version().revision } else { version.revision };
+    let is_consistent =
+        header.descends_from(start.version()) && header.confirmed_revision <= complete_max;
+    if before.is_partial || record.is_partial || !is_consistent {
+        return Err(CatalogError::Conflict);
+    }
+    let entries = node.state.flat_map_in_steps(&entries, |state, entry| {
+        let topic = entry.topic().and(state.topic(&entry.name));
+        let consumers = topic.map_or_else(Vec::new, |topic| state.consumers(topic.id()));
+        [(Protobuf(Arc::unwrap_or_clone(entry.clone())), consumers)]
+    });
+    Ok(Changes { header: Protobuf(header), entries, is_whole })
+}

@@ -1,0 +1,102 @@
+//! Updates of the catalog, and the changes to topics that they cause.
+
+use raftmq_proto::raftmq as wire;
+use raftmq_state::catalog::Kind;
+use raftmq_state::command::Command;
+use raftmq_state::{ApplyError, CommandReply};
+
+use crate::replica::{Replica, commands};
+use crate::setup;
+
+#[test]
+fn update_of_another_version_changes_nothing() {
+    let mut replica = Replica::new();
+    setup::apply_one(&mut replica, 10, commands::catalog_update(0, 0, "first", false));
+    replica.reload();
+    let reply = setup::apply_one(&mut replica, 11, commands::catalog_update(0, 0, "late", false));
+    assert_eq!(reply, CommandReply::Rejected(ApplyError::CatalogChanged));
+    let state = replica.state.read();
+    assert!(state.group("first").is_some() && state.group("late").is_none());
+}
+
+#[test]
+fn deletion_keeps_its_entry_until_it_is_confirmed() {
+    let mut replica = Replica::new();
+    let mut has_entry_after = |update| {
+        setup::apply_one(&mut replica, 10, update);
+        replica.reload();
+        replica.state.read().catalog.entry(Kind::ConsumerGroup, "g").is_some()
+    };
+    assert!(has_entry_after(commands::catalog_update(0, 0, "g", false)));
+    assert!(has_entry_after(commands::catalog_update(1, 1, "g", true)));
+    assert!(!has_entry_after(commands::catalog_update(2, 2, "other", false)));
+}
+
+/// The leader may have checked a send just before the permission changed.
+#[test]
+fn send_that_follows_a_permission_change_in_the_log_obeys_it() {
+    let mut replica = setup::replica_with_group(commands::group("g", 3));
+    for (permission, is_rejected) in
+        [(wire::TopicPermission::ReadOnly, true), (wire::TopicPermission::WriteOnly, false)]
+    {
+        let name = "t".to_owned();
+        let permission = Some(permission.into());
+        let update = wire::UpdateTopic {
+            name,
+            settings: Some(wire::TopicSettings { permission, ..Default::default() }),
+            ..Default::default()
+        };
+        setup::apply_one(&mut replica, 10, Command::UpdateTopic(update));
+        let reply = setup::apply_one(&mut replica, 10, commands::send_many(1));
+        assert_eq!(reply == CommandReply::Rejected(ApplyError::TopicNotWritable), is_rejected);
+    }
+}
+
+#[test]
+fn draining_topic_moves_only_when_fully_consumed() {
+    let mut replica = setup::replica_with_group(commands::group("g", 3));
+    let drain = |to_broker_group_id| {
+        Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id })
+    };
+    let is_send_rejected = |replica: &mut Replica, time_ms| {
+        let reply = setup::apply_one(replica, time_ms, commands::send_many(1));
+        reply == CommandReply::Rejected(ApplyError::TopicMoved)
+    };
+    setup::send(&mut replica, 10, &["a"]);
+    let first = setup::pop(&mut replica, 11, commands::new_messages(0, 1, &[0]));
+    setup::apply_one(&mut replica, 12, drain(7));
+    assert!(!is_send_rejected(&mut replica, 13));
+    let rest = setup::pop(&mut replica, 14, commands::new_messages(1, 2, &[1]));
+    for popped in first.iter().chain(&rest) {
+        setup::apply_one(&mut replica, 15, commands::ack(popped));
+    }
+    setup::apply_one(&mut replica, 16, drain(7));
+    assert!(is_send_rejected(&mut replica, 17));
+    replica.reload();
+    assert!(is_send_rejected(&mut replica, 18));
+    setup::apply_one(&mut replica, 19, drain(0));
+    assert!(!is_send_rejected(&mut replica, 20));
+}
+
+#[test]
+fn queues_are_added_in_batches() {
+    let mut replica = Replica::new();
+    setup::apply_one(&mut replica, 100, commands::topic("t", 1));
+    for group_id in 1..=100 {
+        let first_pop = wire::Pop { group_id, topic_id: 1, ..Default::default() };
+        let group = commands::group(&format!("g-{group_id}"), 1);
+        replica.apply(100, &[group, Command::Pop(first_pop)]);
+    }
+    let mut queues_after = |queue_count: u32| {
+        let name = "t".to_owned();
+        let queue_count = Some(queue_count);
+        let update = wire::UpdateTopic { name, queue_count, ..Default::default() };
+        match setup::apply_one(&mut replica, 300, Command::UpdateTopic(update)) {
+            CommandReply::Topic(topic) => Some(topic.queue_count),
+            _ => None,
+        }
+    };
+    assert_eq!(queues_after(8), Some(6));
+    assert_eq!(queues_after(1), Some(6));
+    assert_eq!(queues_after(8), Some(8));
+}

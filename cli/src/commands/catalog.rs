@@ -1,0 +1,170 @@
+//! `raftmq catalog`: moves the ownership of the catalog, and admits broker groups.
+
+use clap::Subcommand;
+use raftmq_client::Admin;
+use raftmq_proto::raftmq::catalog_difference::Action;
+use raftmq_proto::raftmq::{
+    AdmitBrokerGroupRequest, AdmitBrokerGroupResponse, PromoteCatalogRequest,
+    PromoteCatalogResponse, TransferCatalogRequest,
+};
+use raftmq_proto::rpc;
+
+use super::AdminCommand;
+use crate::confirm::ConfirmArgs;
+use crate::exit::Failure;
+use crate::output::{self, OutputArgs, Table};
+
+pub const AFTER_HELP: &str = "\
+Examples:
+  raftmq catalog transfer broker-a    before maintenance of the owner
+  raftmq catalog promote broker-b     after the owner was lost
+  raftmq catalog admit broker-c       after broker-c was restored from a backup
+
+`raftmq cluster status` shows the owner and the revision of each broker group. See
+docs/guides/catalog.md.";
+
+#[derive(Subcommand)]
+pub enum CatalogCommand {
+    /// Move the catalog from its running owner to another broker group
+    Transfer {
+        /// Broker group that becomes the owner
+        name: String,
+    },
+    /// Make a broker group's copy the catalog, after the owner was lost
+    Promote {
+        /// Broker group that becomes the owner; it must have the newest copy
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// Add a running broker group that has data, and replace its definitions with the cluster's
+    Admit {
+        /// Broker group that the cluster currently rejects
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub async fn run(args: AdminCommand<CatalogCommand>) -> Result<(), Failure> {
+    let admin = args.admin.admin();
+    let output = args.output;
+    match args.command {
+        CatalogCommand::Transfer { name } => {
+            let status = admin.call(TransferCatalogRequest { name }, rpc::TRANSFER_CATALOG).await?;
+            output.print_response(&status, |status| {
+                format!("broker group {} owns the catalog", status.owner)
+            })
+        }
+        CatalogCommand::Promote { name, confirm } => {
+            promote(&admin.for_broker_group(&name), &name, confirm, output).await
+        }
+        CatalogCommand::Admit { name, confirm } => admit(&admin, &name, confirm, output).await,
+    }
+}
+
+async fn promote(
+    admin: &Admin,
+    name: &str,
+    confirm: ConfirmArgs,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let request = |execute| PromoteCatalogRequest { name: name.to_owned(), execute };
+    let preview = admin.call(request(false), rpc::PROMOTE_CATALOG).await?;
+    confirm.confirm_response(
+        output,
+        &preview,
+        promotion_text(name, &preview),
+        &format!("Promote broker group {name}?"),
+    )?;
+    // The lost owner is expected to be missing, and the preview has named it.
+    let promoted = admin.clone().on_missing(drop).call(request(true), rpc::PROMOTE_CATALOG).await?;
+    output.print_response(&promoted, |_| format!("broker group {name} owns the catalog"))
+}
+
+fn promotion_text(name: &str, preview: &PromoteCatalogResponse) -> String {
+    let previous = preview.previous.clone().unwrap_or_default();
+    let mut lines = vec![
+        format!(
+            "The copy in broker group {name}, at revision {}, becomes the catalog.",
+            previous.revision
+        ),
+        format!(
+            "Any later change by its owner, {}, is discarded, including revoked access.",
+            previous.owner
+        ),
+    ];
+    if preview.founds_cluster {
+        lines.push(format!(
+            "{name} is not a member, so it founds a new cluster. The old cluster is not changed."
+        ));
+    }
+    if !preview.followers.is_empty() {
+        lines.push(format!("These broker groups follow at once: {}", preview.followers.join(", ")));
+    }
+    if !preview.absent.is_empty() {
+        let condition = if preview.founds_cluster {
+            ""
+        } else {
+            " if they are restored or have discarded changes"
+        };
+        lines.push(format!(
+            "These broker groups need `raftmq catalog admit`{condition}: {}",
+            preview.absent.join(", ")
+        ));
+    }
+    output::lines(lines)
+}
+
+async fn admit(
+    admin: &Admin,
+    name: &str,
+    confirm: ConfirmArgs,
+    output: OutputArgs,
+) -> Result<(), Failure> {
+    let request = AdmitBrokerGroupRequest { name: name.to_owned(), ..Default::default() };
+    let preview = admin.call(request.clone(), rpc::ADMIT_BROKER_GROUP).await?;
+    confirm.confirm_response(
+        output,
+        &preview,
+        admission_text(name, &preview),
+        &format!("Admit broker group {name}?"),
+    )?;
+    let request =
+        AdmitBrokerGroupRequest { execute: true, fingerprint: preview.fingerprint, ..request };
+    let admitted = admin.call(request, rpc::ADMIT_BROKER_GROUP).await?;
+    output.print_response(&admitted, |_| format!("broker group {name} is a member of the cluster"))
+}
+
+fn admission_text(name: &str, preview: &AdmitBrokerGroupResponse) -> String {
+    let role = if preview.replaces_member {
+        "replaces the stopped member of that name"
+    } else {
+        "joins the cluster"
+    };
+    let summary = output::lines([
+        format!("Broker group {name} at {} {role}.", preview.peer_addresses.join(", ")),
+        format!(
+            "It keeps {}, which consumers can then receive.",
+            output::plural(preview.kept_message_count, "message")
+        ),
+        format!(
+            "The cluster's settings and definitions replace its own, with {}.",
+            output::plural(preview.difference_count, "change")
+        ),
+    ]);
+    let table = Table::new(&preview.differences)
+        .column("CHANGE", |difference| difference.action().as_str_name().to_lowercase())
+        .column("KIND", |difference| difference.kind().noun())
+        .column("NAME", |difference| &difference.name)
+        .column(">MESSAGES", |difference| difference.message_count);
+    let mut text = summary + &table.text_or("");
+    if preview
+        .differences
+        .iter()
+        .any(|difference| difference.action() <= Action::Replace && difference.message_count > 0)
+    {
+        text += "The messages of a deleted or replaced topic are removed. For 24 hours, `raftmq topic undelete` restores them.\n";
+    }
+    text
+}

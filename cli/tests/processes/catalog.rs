@@ -1,0 +1,307 @@
+//! Tests of the catalog: its owner, its members and the cluster-wide settings.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, OutputExt, client, command, eventually};
+use crate::groups::{
+    BrokerGroups, bodies, change_without_b, field_values, send, topics, wait_for_membership,
+};
+use crate::recover::copy;
+use crate::security::Certificates;
+use crate::whole_cluster::printed;
+
+/// Starts the broker groups `a`, which owns the catalog, and `b`. Each has one message of topic `t`.
+fn start() -> BrokerGroups {
+    let mut cluster = BrokerGroups::start();
+    cluster.run_b();
+    cluster.a.ok("topic create t --queues 1");
+    send("t", "in-a", &cluster.a.nodes[0].client());
+    send("t", "in-b", &cluster.b.nodes[0].client());
+    cluster
+}
+
+fn assert_intact(cluster: &Cluster) {
+    assert_eq!(bodies(cluster, "t"), BTreeSet::from(["in-a".to_owned(), "in-b".to_owned()]));
+}
+
+fn assert_fails(cluster: &Cluster, line: &str, code: i32, text: &str) {
+    let output = cluster.cli(line);
+    assert!(output.code() == code && output.err().contains(text), "{line}: {output:?}");
+}
+
+fn wait_for_warning(cluster: &Cluster, text: &str) {
+    eventually(text, || cluster.status_of(0)?["warnings"].as_str()?.contains(text).then_some(()));
+}
+
+fn wait_for_topic(cluster: &Cluster, name: &str) {
+    cluster.leader();
+    eventually("the topic arrives", || topics(cluster).contains(name).then_some(()));
+}
+
+fn owner(cluster: &Cluster) -> Value {
+    cluster.group_status(0)["catalog"]["owner"].clone()
+}
+
+/// Returns a stopped broker group without name servers.
+fn standalone(name: &str) -> Cluster {
+    let mut cluster = Cluster::new(1);
+    cluster.options = vec![format!("--broker-group={name}")];
+    cluster
+}
+
+fn back_up(cluster: &Cluster) -> String {
+    let location = cluster.dir.path().join("backups").display().to_string();
+    cluster.ok(&format!("backup create {location}"));
+    location
+}
+
+fn wipe(cluster: &mut Cluster) {
+    cluster.nodes[0].kill();
+    let _absent = fs::remove_dir_all(&cluster.nodes[0].dir);
+}
+
+/// Starts `target` on the backup of the broker group `name`.
+fn restore(location: &str, name: &str, target: &mut Cluster) {
+    wipe(target);
+    let mut restore =
+        command(&["backup", "restore", location, "--broker-group", name, "--data-dir"]);
+    let output = restore.arg(&target.nodes[0].dir).output().unwrap();
+    assert!(output.out().contains(&format!("catalog admit {name}")), "{output:?}");
+    target.run(0);
+    target.leader();
+}
+
+fn restart(cluster: &mut Cluster) {
+    cluster.nodes[0].kill();
+    cluster.run(0);
+    cluster.leader();
+}
+
+/// Replaces the data of a broker group with a copy of the data directory of `source`.
+fn copy_data(source: &Cluster, target: &mut Cluster) {
+    wipe(target);
+    copy(&source.nodes[0].dir, &target.nodes[0].dir);
+}
+
+#[test]
+fn name_is_reused_only_after_every_broker_group_has_deleted_it() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.ok("topic create ordered --type fifo");
+    b.nodes[0].kill();
+    change_without_b(a, "topic delete t --execute");
+    assert_fails(a, "topic create t", 1, "broker group b has not confirmed its deletion");
+    assert!(a.cli("topic create ordered --type fifo").err().contains("exists in broker group b"));
+
+    restart(b);
+    eventually("the name is free", || a.cli("topic create t").status.success().then_some(()));
+    let sent = send("t", "new", &b.nodes[0].client());
+    assert_eq!(bodies(a, "t"), BTreeSet::from([sent]));
+    assert!(a.cli("topic undelete t").err().contains("--as NAME"));
+}
+
+#[test]
+fn clients_work_without_the_owner_and_a_survivor_takes_over() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    a.ok("group create g");
+    assert_fails(b, "catalog promote b --execute", 1, "raftmq catalog transfer b");
+    a.nodes[0].kill();
+    restart(b);
+    send("t", "later", &b.nodes[0].client());
+    assert_eq!(client("message receive t --group g --count 2", &b.nodes[0].client()).len(), 2);
+    assert_fails(b, "topic create u", 4, "its owner, broker group a, is unavailable");
+
+    assert_eq!(b.cli("catalog promote b").preview()["absent"], json!(["a"]));
+    assert_eq!(owner(b), "a");
+    b.ok("catalog promote b --execute");
+    assert_fails(b, "topic create u", 4, "broker group a is missing: the change is stored");
+    a.run(0);
+    wait_for_topic(a, "u");
+    assert_eq!(owner(a), "b");
+    a.ok("catalog transfer a");
+    assert!(printed(b, "cluster status").contains("catalog: owner a, epoch 3"));
+    b.ok("topic create v");
+}
+
+#[test]
+fn restored_copy_changes_nothing_in_the_cluster() {
+    let BrokerGroups { a, b: _b, name_servers: _name_servers } = &start();
+    let mut test = standalone("test");
+    restore(&back_up(a), "a", &mut test);
+    assert_fails(&test, "topic delete t --execute", 1, "restored or copied data");
+    test.ok("catalog promote test --execute");
+    test.ok("cluster drain-broker-group b --forget");
+    for line in ["topic delete t --execute", "user create intruder --super", "topic create own"] {
+        test.ok(line);
+    }
+    send("own", "tried", &test.nodes[0].client());
+
+    test.name_server.clone_from(&a.name_server);
+    restart(&mut test);
+    wait_for_warning(a, "rejects broker group test");
+    assert_intact(a);
+    let first = a.cli("catalog admit test").preview()["differences"][0].clone();
+    assert_eq!(
+        first,
+        json!({ "action": "DELETE", "kind": "TOPIC", "name": "own", "message_count": 1 })
+    );
+    assert!(topics(&test).contains("own"));
+
+    a.ok("catalog admit test --execute");
+    assert_eq!(topics(&test), topics(a));
+    assert_eq!(test.ok("user list")["users"], json!([]));
+    a.ok("topic undelete own");
+    assert_eq!(bodies(a, "own").len(), 1);
+}
+
+#[test]
+fn copied_data_directory_is_not_a_member() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.nodes[0].stop();
+    let mut twin = standalone("b");
+    twin.name_server.clone_from(&a.name_server);
+    copy_data(b, &mut twin);
+    restart(&mut twin);
+    assert_fails(&twin, "topic delete t --execute", 1, "it has data but is not a member");
+    restart(b);
+    assert_fails(a, "catalog admit b --execute", 1, "the member b is running");
+    assert_intact(a);
+}
+
+#[test]
+fn owner_on_older_data_catches_up_instead_of_undoing_changes() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    a.ok("user create root --super");
+    a.ok("user create revoked");
+    a.nodes[0].stop();
+    let mut older = standalone("a");
+    copy_data(a, &mut older);
+    restart(a);
+    a.ok("user delete revoked");
+    a.ok("topic create newer");
+
+    copy_data(&older, a);
+    a.run(0);
+    wait_for_topic(a, "newer");
+    for cluster in [a, b] {
+        assert_eq!(
+            field_values(&cluster.ok("user list")["users"], "name"),
+            ["root".to_owned()].into()
+        );
+    }
+}
+
+#[test]
+fn emptied_or_restored_member_needs_an_admission() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.ok("topic create ordered --type fifo");
+    client("message send ordered x --message-group k", &b.nodes[0].client());
+    let location = back_up(a);
+    wipe(b);
+    b.run(0);
+    wait_for_warning(a, "it has empty data directories");
+    change_without_b(a, "topic create newer");
+
+    restore(&location, "b", b);
+    wait_for_warning(a, "raftmq catalog admit b`, or correct");
+    assert_eq!(a.ok("catalog admit b --execute")["kept_message_count"], 2);
+    assert!(topics(b).contains("newer"));
+    assert_intact(a);
+    assert_eq!(bodies(a, "ordered").len(), 1);
+}
+
+#[test]
+fn whole_cluster_is_restored_from_its_backups() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    let location = back_up(a);
+    wipe(b);
+    restore(&location, "a", a);
+    restore(&location, "b", b);
+    a.ok("catalog promote a --execute");
+    wait_for_warning(a, "raftmq catalog admit b");
+    a.ok("catalog admit b --execute");
+    wait_for_membership(b);
+    assert_eq!(client("message receive t --group g --count 2", &a.name_server).len(), 2);
+}
+
+#[test]
+fn forgotten_broker_group_is_rejected_when_it_returns() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.ok("topic create ordered --type fifo");
+    b.nodes[0].kill();
+    a.ok("cluster drain-broker-group b --forget");
+    a.ok("topic create ordered --type fifo");
+    b.run(0);
+    wait_for_warning(b, "it has data but is not a member");
+    assert_fails(b, "topic delete ordered --execute", 1, "not a member");
+    assert_eq!(a.cli("catalog admit b").preview()["differences"][0]["name"], "ordered");
+}
+
+#[test]
+fn settings_apply_to_all_broker_groups_and_survive_restarts() {
+    let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
+    b.ok("config set auto_create_topics true");
+    b.options.push("--flush=async".to_owned());
+    restart(b);
+    send("fresh", "x", &b.nodes[0].client());
+    wait_for_topic(a, "fresh");
+    assert!(printed(b, "config show").contains("auto_create_topics 1 true catalog"));
+    let doctor = printed(a, &format!("doctor --endpoint {}", a.name_server));
+    assert!(
+        doctor.contains("flush differs between broker groups: async in b; sync in a"),
+        "{doctor}"
+    );
+
+    assert_fails(a, "config set retention 1h", 6, "--execute");
+    assert_fails(a, "config set delay_max 0", 2, "must be between 1ms and");
+    let file = a.dir.path().join("definitions.toml");
+    fs::write(&file, "settings.retention = '30d'\ntopics.long.retention = '20d'").unwrap();
+    a.ok(&format!("apply --file {}", file.display()));
+    assert_eq!(b.ok("export")["settings"]["retention"], "720h");
+    a.ok("user create root --super");
+    assert_fails(a, "config set require_auth true", 1, "set tls_ca");
+}
+
+#[test]
+fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected() {
+    let mut name_servers = Cluster::new(1);
+    let certificates = Certificates::create(&name_servers);
+    let name_server = certificates.name_server("namesrv", &name_servers.nodes[0].host);
+    name_servers.nodes[0].spawn(name_server);
+    let run = |name: &str| {
+        let mut cluster = standalone(name);
+        cluster.name_server = name_servers.nodes[0].client();
+        cluster.options.extend(certificates.options("node"));
+        cluster.cli_env = certificates.env("operator");
+        cluster.node_env = vec![("RAFTMQ_BOOTSTRAP_USER", "admin:key-of-admin".to_owned())];
+        cluster.run(0);
+        cluster
+    };
+    let mut a = run("a");
+    wait_for_membership(&a);
+    let b = run("b");
+    wait_for_membership(&b);
+    b.ok("config set require_auth true");
+    for cluster in [&a, &b] {
+        assert!(
+            cluster.cli("topic create t").err().contains("not signed"),
+            "{:?}",
+            cluster.cli("topic list")
+        );
+    }
+    a.cli_env.extend(a.node_env.clone());
+    a.ok("topic create t");
+
+    let mut open = run("open");
+    let reason = "its setting require_auth is false";
+    wait_for_warning(&a, reason);
+    eventually("the reason is logged", || open.nodes[0].log().contains(reason).then_some(()));
+    assert_fails(&open, "user create stranger --super", 1, reason);
+    assert_fails(&a, "catalog admit open --execute", 1, reason);
+    open.options.push("--require-auth=true".to_owned());
+    open.cli_env.clone_from(&a.cli_env);
+    restart(&mut open);
+    wait_for_topic(&open, "t");
+}

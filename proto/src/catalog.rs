@@ -1,0 +1,191 @@
+//! Accessors for the messages of `catalog.proto`.
+
+use std::time::Duration;
+
+use crate::raftmq::catalog_entry::{Definition, Kind};
+use crate::raftmq::{
+    BrokerGroup, CatalogEntry, CatalogHeader, CatalogMember, CatalogVersion, ClusterSettings,
+    GroupRoute, GroupSettings, TopicDefinition, UserRecord,
+};
+
+impl CatalogHeader {
+    /// Returns the version, which is all zeros if there is no catalog.
+    pub fn version(&self) -> CatalogVersion {
+        self.version.unwrap_or_default()
+    }
+
+    /// Returns the member with this `member_id`.
+    pub fn member(&self, member_id: u64) -> Option<&CatalogMember> {
+        self.members.iter().find(|member| member.member_id == member_id)
+    }
+
+    /// Returns the member with this name.
+    pub fn member_named(&self, name: &str) -> Option<&CatalogMember> {
+        self.members.iter().find(|member| member.name == name)
+    }
+
+    /// Returns the owner, or `None` if there is no catalog.
+    pub fn owner(&self) -> Option<&CatalogMember> {
+        self.member(self.owner_member_id)
+    }
+
+    /// Returns whether `version` is this catalog's version or one of its earlier ones. A copy at
+    /// such a version discards no change when it follows this catalog.
+    pub fn descends_from(&self, version: CatalogVersion) -> bool {
+        let timeline =
+            self.timelines.iter().rfind(|timeline| timeline.first_revision <= version.revision);
+        version.cluster_id == self.version().cluster_id
+            && version.revision <= self.version().revision
+            && timeline.is_some_and(|timeline| timeline.id == version.timeline_id)
+    }
+}
+
+impl CatalogMember {
+    /// Returns whether this member is the Raft group with the given ID and addresses. A restored
+    /// broker group has another ID, and one on copied data directories has other addresses.
+    pub fn is(&self, broker_group_id: u64, peer_addresses: &[String]) -> bool {
+        self.broker_group_id == broker_group_id
+            && peer_addresses.iter().any(|address| self.peer_addresses.contains(address))
+    }
+}
+
+impl Kind {
+    /// Returns the name of the kind in messages, such as `consumer group`.
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::User => "user",
+            Self::ConsumerGroup => "consumer group",
+            Self::Topic => "topic",
+        }
+    }
+}
+
+impl CatalogEntry {
+    /// Returns whether the entry is an incomplete deletion.
+    pub fn is_deleted(&self) -> bool {
+        self.definition.is_none()
+    }
+
+    /// Returns the entry that deletes this item.
+    pub fn deleted(&self) -> Self {
+        Self { definition: None, name: self.name.clone(), ..*self }
+    }
+
+    /// Returns this entry with another definition.
+    pub fn redefined(&self, definition: Definition) -> Self {
+        Self { definition: Some(definition), ..self.deleted() }
+    }
+
+    /// Returns whether the member with this `member_id` stores the item.
+    pub fn is_placed_in(&self, member_id: u64) -> bool {
+        self.placement == 0 || self.placement == member_id
+    }
+
+    /// Returns the definition if the entry is a topic.
+    pub fn topic(&self) -> Option<&TopicDefinition> {
+        match &self.definition {
+            Some(Definition::Topic(topic)) => Some(topic),
+            _ => None,
+        }
+    }
+
+    /// Returns the definition if the entry is a consumer group.
+    pub fn consumer_group(&self) -> Option<&GroupSettings> {
+        match &self.definition {
+            Some(Definition::ConsumerGroup(settings)) => Some(settings),
+            _ => None,
+        }
+    }
+
+    /// Returns the definition if the entry is a user.
+    pub fn user(&self) -> Option<&UserRecord> {
+        match &self.definition {
+            Some(Definition::User(user)) => Some(user),
+            _ => None,
+        }
+    }
+}
+
+impl ClusterSettings {
+    /// Returns these settings with those that are present in `update`.
+    pub fn merged(&self, update: &Self) -> Self {
+        Self {
+            require_auth: update.require_auth.or(self.require_auth),
+            signature_age_max_ms: update.signature_age_max_ms.or(self.signature_age_max_ms),
+            auto_create_topics: update.auto_create_topics.or(self.auto_create_topics),
+            auto_create_groups: update.auto_create_groups.or(self.auto_create_groups),
+            retention_ms: update.retention_ms.or(self.retention_ms),
+            transaction_timeout_ms: update.transaction_timeout_ms.or(self.transaction_timeout_ms),
+            transaction_check_interval_ms: update
+                .transaction_check_interval_ms
+                .or(self.transaction_check_interval_ms),
+            transaction_check_max: update.transaction_check_max.or(self.transaction_check_max),
+            delay_max_ms: update.delay_max_ms.or(self.delay_max_ms),
+        }
+    }
+
+    /// Returns the retention time of messages, or zero if it is unlimited.
+    pub fn retention(&self) -> Duration {
+        Duration::from_millis(self.retention_ms())
+    }
+
+    /// Returns whether these settings delete messages earlier than `previous` do.
+    pub fn shortens_retention(&self, previous: &Self) -> bool {
+        self.retention_ms() > 0
+            && (previous.retention_ms() == 0 || self.retention_ms() < previous.retention_ms())
+    }
+}
+
+impl GroupRoute {
+    /// Returns the version of the broker group's catalog, which is all zeros if it has none.
+    pub fn catalog(&self) -> CatalogVersion {
+        self.catalog.unwrap_or_default()
+    }
+
+    /// Returns the broker group as `ListCluster` reports it, without its topic count.
+    pub fn summary(&self) -> BrokerGroup {
+        BrokerGroup {
+            name: self.broker_group.clone(),
+            broker_group_id: self.broker_group_id,
+            leader_peer_address: self.leader_peer_address.clone(),
+            catalog: self.catalog,
+            is_catalog_owner: self.is_catalog_owner,
+            is_catalog_empty: self.is_catalog_empty,
+            is_draining: self.is_draining,
+            leader_id: self.leader_id,
+            topic_count: 0,
+        }
+    }
+}
+
+impl BrokerGroup {
+    /// Returns the version of the broker group's catalog, which is all zeros if it has none.
+    pub fn catalog(&self) -> CatalogVersion {
+        self.catalog.unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raftmq::Timeline;
+
+    #[test]
+    fn catalog_descends_only_from_its_own_history() {
+        let version = |revision, timeline_id| CatalogVersion {
+            cluster_id: 1,
+            epoch: 1,
+            revision,
+            timeline_id,
+        };
+        let timelines =
+            vec![Timeline { id: 7, first_revision: 1 }, Timeline { id: 8, first_revision: 5 }];
+        let header =
+            CatalogHeader { version: Some(version(6, 8)), timelines, ..Default::default() };
+        assert!(header.descends_from(version(4, 7)));
+        assert!(header.descends_from(version(6, 8)));
+        assert!(!header.descends_from(version(5, 7)), "the owner was rolled back");
+        assert!(!header.descends_from(version(7, 8)));
+        assert!(!header.descends_from(CatalogVersion { cluster_id: 2, ..version(4, 7) }));
+    }
+}
