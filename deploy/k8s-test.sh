@@ -85,22 +85,21 @@ YAML
     k logs job/backup | tee backup.out
     grep -q broker-a backup.out && grep -q broker-b backup.out || fail "the backup omits a broker group"
 
-        raftmq catalog transfer broker-a
+    raftmq catalog transfer broker-a
     k delete statefulset raftmq-broker --cascade=orphan
     k delete pods --selector raftmq/broker-group=broker-a --grace-period=1
     k delete pvc data-raftmq-broker-{1,2,3}
     local code=0
     raftmq cluster status &> status.out || code=$?
     same "exit code of cluster status" 4 $code
-        grep broker-a status.out
+    grep broker-a status.out
     raftmq catalog promote broker-b --execute
-
 
     sed "s#REGISTRY/raftmq:.*#raftmq:$tag#" "$here/restore.yaml" | k create --filename -
     k wait --for jsonpath='{.status.phase}'=Succeeded pod/raftmq-restore --timeout 5m > /dev/null
     k delete pod raftmq-restore
     change --no-hooks
-        await "broker-a is admitted" raftmq catalog admit broker-a --execute
+    await "broker-a is admitted" raftmq catalog admit broker-a --execute
     await "node 2 is added" raftmq cluster add-node raftmq-broker-2:8082 --broker-group broker-a
     await "node 3 is added" raftmq cluster add-node raftmq-broker-3:8082 --broker-group broker-a
     settle
