@@ -57,11 +57,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
         config.plaintext = Some(Plaintext::None);
     });
     let other = other.await;
-    let cluster = Cluster::start_with(3, |config| {
-        config.tls = tls.clone();
-        config.name_servers = vec![other.address(0).to_owned()];
-    });
-    let cluster = cluster.await;
+    let mut cluster = Cluster::start_with(3, |config| config.tls = tls.clone()).await;
 
     let endpoint = |address: &str| Endpoint::from_shared(format!("http://{address}")).unwrap();
     let [admin, peer] = [&cluster.configs[0].admin_listen, &cluster.configs[0].peer_listen]
@@ -73,6 +69,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
         let group = wire::CreateGroupRequest { name: "g".into(), ..Default::default() };
         node.create_group(group).await.unwrap();
     }
+    cluster.restart_with_name_server(other.address(0)).await;
     // Clients need no certificate at any node. The two followers forward their sends to the leader.
     for index in 0..3 {
         let message = message("t", &index.to_string(), "x");

@@ -163,7 +163,14 @@ impl Admin {
             timeout: TIMEOUT,
             credentials: super::credentials(),
             broker_group: None,
-            on_missing: |missing| warn!(?missing, "a request did not cover the whole cluster"),
+            on_missing: |missing| match missing {
+                Missing::BrokerGroup(MissingBrokerGroup { name, reason }) => {
+                    warn!(broker_group = name, reason, "a request did not cover a broker group")
+                }
+                Missing::NameServer(name_server) => {
+                    warn!(name_server, "a name server does not reflect the change yet")
+                }
+            },
         }
     }
 

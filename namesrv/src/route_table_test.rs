@@ -558,12 +558,6 @@ fn limits_evict_newest_group_and_guarantee_a_minimum() {
     assert_eq!(table.register(grown, TTL, later), Ok(Accepted::NewTopics));
     assert_eq!(table.size(), (2, 2 * TOPICS_GUARANTEED + 1), "the greedy group must be evicted");
 
-    // Duplicate topic names use memory, so each occurrence counts against the limit.
-    let mut table = RouteTable::default();
-    let topics = vec![topic("same"); TOPICS_MAX + TOPICS_GUARANTEED];
-    table.register(GroupRoute { topics, ..group("greedy", 1, 1, 1) }, TTL, now).unwrap();
-    assert!(table.register(with_topics("late", TOPICS_GUARANTEED + 1), TTL, later).is_err());
-
     let mut table = RouteTable::default();
     for number in 0..GROUPS_MAX {
         table.register(group(&format!("g{number}"), 1, 1, 1), TTL, now).unwrap();

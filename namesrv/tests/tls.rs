@@ -93,7 +93,9 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     broker.announce_node(node()).await.unwrap();
 
     // Limits also apply to authenticated brokers, and a rejected group does not affect others.
-    let topics = vec![auto_created_topic("demo"); TOPICS_MAX + TOPICS_GUARANTEED + 1];
+    let topics = (0..=TOPICS_MAX + TOPICS_GUARANTEED)
+        .map(|number| auto_created_topic(&format!("t{number}")))
+        .collect();
     for (route, expected) in [
         (GroupRoute { term: u64::MAX, ..route.clone() }, "implausibly far ahead"),
         (GroupRoute { broker_group: "greedy".to_owned(), topics, ..route.clone() }, "topic limit"),

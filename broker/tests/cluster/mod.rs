@@ -177,6 +177,17 @@ impl Cluster {
         futures::future::join_all(running.map(Broker::stop)).await;
     }
 
+    /// Restarts all nodes with `address` as their name server. A broker can stand in for one once the
+    /// cluster is founded.
+    pub async fn restart_with_name_server(&mut self, address: &str) {
+        self.stop_all().await;
+        for index in 0..self.configs.len() {
+            self.configs[index].name_servers = vec![address.to_owned()];
+            self.start_node(index).await;
+        }
+        self.wait_until_ready().await;
+    }
+
     pub async fn wait_until_ready(&self) {
         for node in self.nodes.iter().flatten() {
             tokio::time::timeout(TEST_TIMEOUT, node.ready())

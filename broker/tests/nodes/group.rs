@@ -362,8 +362,9 @@ async fn a_leader_reuses_its_connections_to_a_name_server() {
             });
         }
     });
-    let configure = |config: &mut Config| config.name_servers = vec![name_server.clone()];
-    let cluster = Cluster::start_with(1, configure).await;
+    let mut cluster = Cluster::start(1).await;
+    cluster.create_topic_and_group("first", "first").await;
+    cluster.restart_with_name_server(&name_server).await;
     // The leader reports each new topic to the name servers immediately.
     for name in ["a", "b", "c", "d"] {
         cluster.create_topic_and_group(name, name).await;

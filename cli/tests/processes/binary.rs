@@ -452,7 +452,7 @@ fn config_show_reports_sources_and_values_after_restart() {
     assert_eq!(parts(&changed[0]), warn);
     assert_eq!(config("set log_level info,audit[{user}]=error").code(), 1);
     assert_eq!(config("set log_level loud").code(), 1);
-    let rejected = config("set retention 5s");
+    let rejected = config("set segment_size 5MiB");
     assert_eq!(rejected.code(), 1);
     assert!(rejected.err().contains("`raftmq config show` lists the others"), "{}", rejected.err());
     assert_eq!(config("show --node 7").code(), 3);

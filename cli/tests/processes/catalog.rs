@@ -231,7 +231,11 @@ fn forgotten_broker_group_is_rejected_when_it_returns() {
     let BrokerGroups { a, b, name_servers: _name_servers } = &mut start();
     b.ok("topic create ordered --type fifo");
     b.nodes[0].kill();
-    a.ok("cluster drain-broker-group b --forget");
+    assert_eq!(
+        a.cli("cluster drain-broker-group b --forget").preview()["lost_topics"][0],
+        "ordered"
+    );
+    a.ok("cluster drain-broker-group b --forget --execute");
     a.ok("topic create ordered --type fifo");
     b.run(0);
     wait_for_warning(b, "it has data but is not a member");
@@ -255,7 +259,7 @@ fn settings_apply_to_all_broker_groups_and_survive_restarts() {
     );
 
     assert_fails(a, "config set retention 1h", 6, "--execute");
-    assert_fails(a, "config set delay_max 0", 2, "must be between 1ms and");
+    assert_fails(a, "config set delay_max 0", 1, "must be between 1ms and");
     let file = a.dir.path().join("definitions.toml");
     fs::write(&file, "settings.retention = '30d'\ntopics.long.retention = '20d'").unwrap();
     a.ok(&format!("apply --file {}", file.display()));
@@ -285,11 +289,7 @@ fn authentication_is_enabled_at_run_time_and_weaker_broker_groups_are_rejected()
     wait_for_membership(&b);
     b.ok("config set require_auth true");
     for cluster in [&a, &b] {
-        assert!(
-            cluster.cli("topic create t").err().contains("not signed"),
-            "{:?}",
-            cluster.cli("topic list")
-        );
+        assert_fails(cluster, "topic create t", 1, "authentication required");
     }
     a.cli_env.extend(a.node_env.clone());
     a.ok("topic create t");

@@ -59,7 +59,7 @@ fn export_of_two_broker_groups_round_trips() {
     let a = &broker_groups.a;
     assert_prints(&apply(a, FILE, "--dry-run"), 0, "+ topic orders\n");
     assert!(!export(a).contains("orders"));
-    assert_prints(&apply(a, FILE, ""), 0, "+ user app in broker group b\n");
+    assert_prints(&apply(a, FILE, ""), 0, "+ user app\n");
     assert_prints(&apply(a, FILE, ""), 0, "nothing changes");
 
     // A FIFO topic is exported and updated through a broker group that does not have it.

@@ -43,7 +43,7 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq mirror *", Runs("orders")),
     ("raftmq cluster drain-broker-group NAME --forget", Exits(1, "broker-a is running")),
     // The cluster is healthy. `catalog.rs` tests these commands after failures.
-    ("raftmq catalog promote broker-b", Exits(1, "the owner, broker-a, is running")),
+    ("raftmq catalog promote broker-b", Exits(3, "has no broker group broker-b")),
     ("raftmq catalog admit broker-c", Exits(1, "no broker group broker-c is waiting")),
     // Without a terminal, a destructive command stops after its preview.
     ("raftmq topic update orders --queues 32 --retention 12h", Exits(6, "--execute")),

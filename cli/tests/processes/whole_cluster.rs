@@ -337,7 +337,7 @@ fn missing_broker_group_is_named_until_it_is_forgotten() {
     assert_eq!(get(a, "topics/ordered")["error"]["code"], "UNAVAILABLE");
     assert_eq!(get(a, "cluster/broker-groups")["unreachable_broker_groups"], json!(["b"]));
 
-    a.ok("cluster drain-broker-group b --forget");
+    a.ok("cluster drain-broker-group b --forget --execute");
     a.ok("topic create v");
     assert_eq!(a.cli("topic describe ordered").code(), 3);
 }

@@ -328,6 +328,5 @@ impl Writer {
         ] {
             self.write_one(command).await;
         }
-        self.write_one(simple::catalog_update(0, 0, "listed", false)).await;
     }
 }

@@ -215,7 +215,10 @@ fn clusters_that_share_a_name_server_and_a_topic_are_found() {
             let route = |broker_group: &str, cluster: &str, topic: &str| GroupRoute {
                 broker_group: broker_group.to_owned(),
                 cluster: cluster.to_owned(),
-                topics: vec![RouteTopic { name: topic.to_owned(), ..RouteTopic::default() }],
+                topics: vec![raftmq_proto::raftmq::RouteTopic {
+                    name: topic.to_owned(),
+                    ..raftmq_proto::raftmq::RouteTopic::default()
+                }],
                 ..GroupRoute::default()
             };
             let routes =

@@ -146,6 +146,9 @@ impl Subject<'_> {
                 ("settings", _) if input.name().contains("Group") => {
                     json!({ "receive_rate_max": 9 })
                 }
+                ("settings", _) if input.name().contains("Cluster") => {
+                    json!({ "transaction_check_max": 9 })
+                }
                 ("settings", _) => json!({ "subscription": { "group": { "name": group } } }),
                 ("entries", _) => json!([{ "receipt_handle": "forged" }]),
                 ("receipt_handles", _) => json!(["forged"]),
