@@ -110,6 +110,19 @@ groups:
         annotations:
           summary: "The clock of node {{ $labels.node_id }} of broker group {{ $labels.broker_group }} differs from the Prometheus clock by {{ $value | printf \"%.0f\" }} s."
           runbook_url: docs/guides/runbooks.md#raftmqclockskew
+      - alert: RaftmqClockJump
+        expr: max by (cluster, broker_group) (raftmq_clock_jump_seconds) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of broker group {{ $labels.broker_group }} jumped ahead, so retention waits."
+          runbook_url: docs/guides/runbooks.md#raftmqclockjump
+      - alert: RaftmqLeaderStalled
+        expr: sum by (job, instance) (increase(raftmq_leader_stalls_total[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} stepped down as leader, because its disk or network delayed writes."
+          runbook_url: docs/guides/runbooks.md#raftmqleaderstalled
       - alert: RaftmqVersionSkew
         expr: count by (cluster) (count by (cluster, version) (raftmq_build_info)) > 1
         for: 1h
@@ -149,7 +162,7 @@ groups:
           summary: "{{ $labels.instance }}: the p99 flush latency is {{ $value | printf \"%.2f\" }} s, which delays sends."
           runbook_url: docs/guides/runbooks.md#raftmqflushslow
       - alert: RaftmqDiskStall
-        expr: max by (job, instance) (raftmq_log_oldest_unflushed_seconds) > 1 or sum by (job, instance) (increase(raftmq_disk_stalls_total[5m])) > 0
+        expr: max by (job, instance) (raftmq_log_oldest_unflushed_seconds) > 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: commit log writes are stalled on the disk."

@@ -192,6 +192,27 @@ tests:
             exp_annotations:
               summary: "The clock of node 2 of broker group a differs from the Prometheus clock by 30 s."
               runbook_url: docs/guides/runbooks.md#raftmqclockskew
+  - interval: 1m
+    input_series:
+      - {series: 'raftmq_clock_jump_seconds{cluster="c", broker_group="a", node_id="1"}', values: '0x5 345600x10'}
+      - {series: 'raftmq_leader_stalls_total{job="j", instance="x"}', values: '0x7 1x8'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RaftmqClockJump, exp_alerts: []}
+      - {eval_time: 5m, alertname: RaftmqLeaderStalled, exp_alerts: []}
+      - eval_time: 10m
+        alertname: RaftmqClockJump
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, broker_group: a}
+            exp_annotations:
+              summary: "The clock of broker group a jumped ahead, so retention waits."
+              runbook_url: docs/guides/runbooks.md#raftmqclockjump
+      - eval_time: 10m
+        alertname: RaftmqLeaderStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, job: j, instance: x}
+            exp_annotations:
+              summary: "x stepped down as leader, because its disk or network delayed writes."
+              runbook_url: docs/guides/runbooks.md#raftmqleaderstalled
   # A rolling upgrade takes less than an hour.
   - interval: 5m
     input_series:

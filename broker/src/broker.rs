@@ -382,7 +382,7 @@ async fn log_readiness(node: Node) {
 /// exist before its first event.
 fn initialize_counters() {
     for name in [
-        "raftmq_disk_stalls_total",
+        "raftmq_leader_stalls_total",
         "raftmq_log_corrupt_segments_total",
         "raftmq_log_lost_total",
         "raftmq_requests_without_leader_total",

@@ -168,7 +168,7 @@ impl SimulatedBroker {
 
     /// Returns whether any timer is pending, such as the delivery of a delayed message.
     pub fn has_timers(&self) -> bool {
-        self.node.state.read().next_due_ms != u64::MAX
+        self.node.state.read().next_due_ms() != u64::MAX
     }
 
     /// Returns all messages in the queues of this node.

@@ -694,7 +694,11 @@ impl Node {
             Some(binary) => binary.as_path(),
             None => paths::binary()?,
         };
-        let mut command = Command::new(binary);
+        let mut command = Command::new(&binary);
+        if let Some(pid) = self.site.namespace_pid {
+            command = crate::net::namespaces::enter(pid);
+            command.arg(binary);
+        }
         command.args(&self.args).envs(self.site.environment.iter().cloned());
         if let Some(level) = self.feature_level {
             command.env(FEATURE_LEVEL_ENV, level.to_string());

@@ -6,6 +6,7 @@ use crate::disk::shim::Shim;
 use crate::disk::volume;
 use crate::drill::Requirement;
 use crate::driver::Client;
+use crate::net::namespaces::Namespaces;
 use crate::paths;
 
 /// The result of probing one drill requirement.
@@ -24,7 +25,9 @@ pub struct ProbeResult {
 pub fn probe() -> Vec<ProbeResult> {
     let clients = Client::GRPC.into_iter().chain(Client::REMOTING).map(Requirement::Client);
     let needs =
-        [Requirement::Network, Requirement::Volumes, Requirement::Shim].into_iter().chain(clients);
+        [Requirement::Network, Requirement::Namespaces, Requirement::Volumes, Requirement::Shim]
+            .into_iter()
+            .chain(clients);
     needs.map(probe_for).collect()
 }
 
@@ -32,6 +35,10 @@ fn probe_for(need: Requirement) -> ProbeResult {
     let (about, result) = match need {
         // Network faults have no prerequisites.
         Requirement::Network => ("links between hosts: partitions, degraded links", Ok(())),
+        Requirement::Namespaces => (
+            "a network namespace per server: dropped packets",
+            Namespaces::create(&[]).map(drop).map_err(|error| format!("{error:#}")),
+        ),
         Requirement::Volumes => ("a file system per broker: power loss", volume::supported()),
         Requirement::Shim => (
             "a preloaded libc shim: disk faults, clock skew",

@@ -25,6 +25,8 @@ pub struct ServerPlacement {
     /// If set, a broker serves clients on 127.0.0.1 instead of `host`, and advertises the host name
     /// `localhost`. It uses [`LOCALHOST_PORT_COUNT`] ports, starting at this one.
     pub localhost_port: Option<u16>,
+    /// The process in whose network namespace the server runs, if not in that of the harness.
+    pub namespace_pid: Option<u32>,
 }
 
 impl ServerPlacement {
@@ -37,6 +39,7 @@ impl ServerPlacement {
             data_directory: directory.join(name),
             proxy: None,
             localhost_port: None,
+            namespace_pid: None,
         }
     }
 

@@ -29,3 +29,8 @@ pub use self::simulated::*;
 /// The state store is rebuilt on the next start.
 #[derive(Debug)]
 pub struct CorruptStateStore(pub String);
+
+/// Returns the size of a buffer. The simulation shrinks it, so that its light load fills the buffer.
+pub const fn buffer_bytes(bytes: usize) -> usize {
+    if cfg!(feature = "simulation") { bytes / 256 } else { bytes }
+}

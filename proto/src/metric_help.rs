@@ -36,7 +36,11 @@ pub const ALL: &[(&str, &str)] = &[
         "raftmq_checkpoint_seconds",
         "Time to write the write-back cache of the state store to RocksDB.",
     ),
-    ("raftmq_time_seconds", "The clock of this node, as Unix time."),
+    (
+        "raftmq_clock_jump_seconds",
+        "The unconfirmed jump of the clock by which retention is delayed.",
+    ),
+    ("raftmq_time_seconds", "The system clock of this node, as Unix time."),
     ("raftmq_commands_per_entry", "Commands batched per log entry."),
     ("raftmq_connections", "Open connections, by port and transport."),
     (
@@ -50,8 +54,8 @@ pub const ALL: &[(&str, &str)] = &[
     ("raftmq_disk_free_bytes", "Free space on the file system of the data directory."),
     ("raftmq_disk_reserve_bytes", "Free space below which the broker group rejects sends."),
     (
-        "raftmq_disk_stalls_total",
-        "Leadership transfers that this node started because its disk was slow or full.",
+        "raftmq_leader_stalls_total",
+        "Times that this node stepped down because a follower could commit much faster.",
     ),
     ("raftmq_disk_total_bytes", "Size of the file system of the data directory."),
     ("raftmq_draining", "Whether the broker group is being drained before its removal."),

@@ -53,12 +53,14 @@
 //! ```
 
 mod ballast;
+pub mod clock;
 pub mod commit_log;
 mod config;
 mod error;
 mod feature_level;
 mod files;
 mod group_id;
+mod latency;
 mod log_index;
 pub mod log_store;
 mod network;
@@ -69,7 +71,6 @@ pub mod outages;
 mod problems;
 mod segments;
 pub mod snapshot;
-mod start_clock;
 pub mod state;
 pub mod state_machine;
 pub mod timer;
@@ -86,7 +87,6 @@ pub use node::{
     ProposeError, RaftGroup, RaftHandle, RecordLocation, StartError,
 };
 pub use problems::{Problem, Problems};
-pub use start_clock::clock_ahead_ms;
 pub use types::{Body, Node, NodeId, Reply, TypeConfig};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

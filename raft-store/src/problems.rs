@@ -11,8 +11,14 @@ use raftmq_env::sync::Mutex;
 pub enum Problem {
     /// This node cannot register with the name server at this address.
     Registration(String),
-    /// The clock of this node is ahead of the clocks of the voters.
-    ClockAhead,
+    /// The system clock of this node disagrees with the time of its broker group.
+    ClockSkew,
+    /// Retention waits, because the wall time has jumped and nothing confirms that time has passed.
+    ClockJump,
+    /// This node has stepped down as a slow leader.
+    Demoted,
+    /// The leader reaches this node, but this node does not reach the leader.
+    LeaderUnreachable,
     /// The broker group cannot join its cluster or follow the catalog.
     Catalog,
     /// A write is blocked because the disk is full.
@@ -40,7 +46,10 @@ impl fmt::Display for Problem {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Registration(address) => formatter.write_str(address),
-            Self::ClockAhead => formatter.write_str("clock"),
+            Self::ClockSkew => formatter.write_str("clock"),
+            Self::ClockJump => formatter.write_str("retention"),
+            Self::Demoted => formatter.write_str("leadership"),
+            Self::LeaderUnreachable => formatter.write_str("network"),
             Self::Catalog => formatter.write_str("catalog"),
             Self::DiskFull => formatter.write_str("disk"),
             Self::ConflictingHistory => formatter.write_str("history"),

@@ -59,6 +59,8 @@ struct Model {
     leaders: BTreeMap<u64, u64>,
     /// The latest timestamp in the log, as Unix time in milliseconds.
     time_ms: u64,
+    /// Whether a quorum of the clocks is wrong, so that the wall time may be wrong too.
+    is_wall_time_wrong: bool,
     /// The number of installed snapshots.
     installed: u64,
     /// The last status that each node has reported since its latest start.
@@ -83,7 +85,7 @@ impl Model {
     /// Records an entry that is applied for the first time.
     fn add(&mut self, index: u64, entry: Committed, body: &Bytes) {
         self.committed.insert(index, entry);
-        self.time_ms = self.time_ms.max(entry.time_ms);
+        self.check_time(command::entry_time(body).unwrap_or_default());
         let mut ids = Vec::new();
         for command in
             command::decode_entry(body).map_or_else(|_| Vec::new(), |(_, commands)| commands)
@@ -116,6 +118,18 @@ impl Model {
         self.records.extend((!ids.is_empty()).then_some((index, ids)));
     }
 
+    /// Checks that a wrong clock has not moved the time of an entry. The other checks rely on it.
+    fn check_time(&mut self, time: command::Time) {
+        self.time_ms = self.time_ms.max(time.wall_ms());
+        let true_ms = raftmq_env::time::true_wall_ms();
+        let is_wrong = |time_ms| {
+            !(true_ms - TIME_BEHIND_MAX_MS..true_ms + TIME_AHEAD_MAX_MS).contains(&time_ms)
+        };
+        if is_wrong(time.log_ms) || is_wrong(time.wall_ms()) && !self.is_wall_time_wrong {
+            trace::violation(format_args!("an entry has {time:?} at the true time {true_ms}"));
+        }
+    }
+
     /// Checks that at `now_ms` the entries before `index` are old enough to be deleted.
     fn check_age(&self, index: u64, now_ms: u64) {
         let Some((last, entry)) = self.committed.range(..index).next_back() else { return };
@@ -139,7 +153,7 @@ impl Model {
 
 impl Committed {
     fn new(position: LogPosition, body: &Bytes, state: u64) -> Self {
-        let time_ms = command::entry_time_ms(body).unwrap_or(0);
+        let time_ms = command::entry_time(body).unwrap_or_default().log_ms;
         Self { term: position.term, body: xxh3_64(body), state, time_ms }
     }
 }
@@ -157,6 +171,10 @@ struct ObservedStatus {
 /// The number of consecutive status reports that may have log indexes out of order. The expected
 /// order is log start, first unpurged entry, applied entry, last entry.
 const OUT_OF_ORDER_MAX: u64 = 40;
+/// The bounds of the time of an entry. The small skews of `Fault::Clock` can add up, and a recovery
+/// applies old entries.
+const TIME_AHEAD_MAX_MS: u64 = 20_000;
+const TIME_BEHIND_MAX_MS: u64 = 3_600_000;
 /// A marker file that exists while a received snapshot is being installed. The state store is then
 /// ahead of the log until the log has been reset to continue after the snapshot.
 const INSTALL_MARKER: &str = "incoming/COMPLETE";
@@ -185,6 +203,15 @@ impl Checks {
     /// Sets the number of disks that must have a committed entry.
     pub fn set_quorum(&self, quorum: usize) {
         self.model.lock().quorum = quorum;
+    }
+
+    /// Records whether a quorum of the clocks is wrong.
+    pub fn set_wall_time_wrong(&self, is_wrong: bool) {
+        let mut model = self.model.lock();
+        model.is_wall_time_wrong = is_wrong;
+        if !is_wrong {
+            model.time_ms = raftmq_env::time::true_wall_ms();
+        }
     }
 
     /// Returns a state machine for offline recovery, which builds a new broker group from a backup
@@ -457,8 +484,12 @@ impl Apply for CheckedMachine {
         self.machine.load(store);
     }
 
-    fn time_ms(&self, body: &Bytes) -> u64 {
-        self.machine.time_ms(body)
+    fn entry_time(&self, body: &Bytes) -> command::Time {
+        self.machine.entry_time(body)
+    }
+
+    fn applied_time(&self) -> command::Time {
+        self.machine.applied_time()
     }
 
     fn may_block(&self, body: &Bytes) -> bool {
@@ -522,8 +553,8 @@ impl Apply for CheckedRecovery {
         self.machine.load(store);
     }
 
-    fn time_ms(&self, body: &Bytes) -> u64 {
-        self.machine.time_ms(body)
+    fn entry_time(&self, body: &Bytes) -> command::Time {
+        self.machine.entry_time(body)
     }
 }
 

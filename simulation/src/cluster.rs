@@ -63,6 +63,8 @@ struct Slot {
     /// Whether the node has been seen as a caught-up voter since it last lost log entries or its
     /// vote.
     is_voter: bool,
+    /// The error of the host's clock, with which each of its processes starts.
+    clock_error_ms: i64,
 }
 
 /// The parameters of a node's next crash.
@@ -97,6 +99,7 @@ impl Cluster {
                 next_crash: Crash::default(),
                 is_impaired: false,
                 is_voter: false,
+                clock_error_ms: 0,
             })
         });
         let nodes = nodes.collect();
@@ -198,6 +201,12 @@ impl Cluster {
         self.slot(node_id).is_impaired = is_impaired;
     }
 
+    /// Sets the error of a host's wall clock, which survives restarts.
+    pub fn set_clock_error_ms(&self, node_id: u64, error_ms: i64) {
+        self.slot(node_id).clock_error_ms = error_ms;
+        self.process(node_id).inspect(|process| process.set_clock_skew_ms(error_ms));
+    }
+
     /// Marks each node that is up, caught up and a voter, and returns whether all nodes are.
     /// Returns `false` if there is no leader.
     pub fn refresh_voters(&self) -> bool {
@@ -268,6 +277,7 @@ impl Cluster {
             }
             net::set_power(node_id, true);
             let process = Process::start(node_id, incarnation, disk.clone());
+            process.set_clock_skew_ms(self.slot(node_id).clock_error_ms);
             self.slot(node_id).process = Some(process.clone());
             trace::record(format_args!("{process:?} starts"));
             let start = process.run(start(self.clone(), process.clone()));

@@ -14,6 +14,7 @@ use crate::cluster::{
     Cluster, Crash, REJOIN_TIMEOUT, config, each_link, eventually, heal_links, transfer,
     wait_for_healthy, wait_for_rejoin,
 };
+use crate::load::Load;
 use crate::loss::Loss;
 use crate::operator::Operator;
 use crate::plan::Fault;
@@ -25,7 +26,7 @@ const DUPLICATE_NODE_HOST: u64 = 99;
 
 /// Injects faults until the plan's fault phase ends, then clears the faults of the nodes' disks,
 /// processes and links. Returns the number of injected faults.
-pub async fn run_fault_phase(operator: &Operator) -> u64 {
+pub async fn run_fault_phase(operator: &Operator, load: &Load) -> u64 {
     let cluster = &operator.cluster;
     let deadline = Instant::now() + cluster.plan.fault_phase;
     let mut count = 0;
@@ -35,7 +36,7 @@ pub async fn run_fault_phase(operator: &Operator) -> u64 {
         let kinds = &cluster.plan.faults;
         let fault = kinds[draw().between(0, kinds.len() as u64 - 1) as usize];
         trace::record(format_args!("fault {fault:?}"));
-        inject(operator, fault).await;
+        inject(operator, load, fault).await;
         count += 1;
     }
     for node_id in cluster.ids() {
@@ -89,7 +90,7 @@ fn random_duration(low_ms: u64, high_ms: u64) -> Duration {
     Duration::from_millis(draw().between(low_ms, high_ms))
 }
 
-async fn inject(operator: &Operator, fault: Fault) {
+async fn inject(operator: &Operator, load: &Load, fault: Fault) {
     let cluster = &*operator.cluster;
     let node_id = pick_node(cluster);
     let disk = cluster.disk(node_id);
@@ -254,6 +255,8 @@ async fn inject(operator: &Operator, fault: Fault) {
             wait_fault_duration(cluster).await;
             cluster.storage.disk().set_faults(|faults| faults.hangs = false);
         }
+        Fault::Gray(fault) => Box::pin(crate::gray::inject(load, fault)).await,
+        Fault::Burst => drop(tokio::spawn(load.clone().burst())),
         Fault::Replace => operator.replace(node_id).await,
         Fault::LostEntry => operator.lose_entry().await,
         Fault::Recover => operator.recover().await,

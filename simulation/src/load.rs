@@ -39,6 +39,11 @@ const CHECKER_CLIENT_ID: &str = "asked@1";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of attempts for one send.
 const SEND_ATTEMPTS: u64 = 12;
+/// The latency up to which a probe counts as served.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time after which a push consumer restarts with a new client id. Until then, the leader renews
+/// the messages that it has not acknowledged.
+const PUSH_CONSUMER_LIFETIME: Duration = Duration::from_secs(8);
 const RECEIVE_WAIT: Duration = Duration::from_secs(2);
 
 /// The state that all simulated clients share.
@@ -128,6 +133,42 @@ impl Load {
                 _ => self.send(&client, &messages).await,
             }
         }
+    }
+
+    /// Returns a message for a lite topic, which no consumer reads.
+    fn unread_message(&self, lite_topic: String, bytes: usize) -> v2::Message {
+        let mut history = self.history.lock();
+        let id = format!("unread-{}", history.unread.len());
+        history.unread.insert(id.clone(), None);
+        history.sent.insert(id.clone(), 1);
+        let mut kind = v2::SystemProperties { lite_topic: Some(lite_topic), ..Default::default() };
+        kind.set_message_type(v2::MessageType::Lite);
+        message(LITE_TOPIC, &id, &kind, bytes, false)
+    }
+
+    /// Sends a message that exceeds one packet through a node, and returns whether it was fast.
+    pub async fn probe(&self, node_id: u64) -> bool {
+        let Some((process, broker)) = self.cluster.node(node_id) else { return false };
+        let messages = vec![self.unread_message("probe".to_owned(), 1600)];
+        let send = request("probe", v2::SendMessageRequest { messages }, PROBE_TIMEOUT);
+        let response = process.run(async move { broker.client().send_message(send).await });
+        let response = tokio::time::timeout(PROBE_TIMEOUT, response).await;
+        let is_served = matches!(response, Ok(Ok(response)) if code(&response.get_ref().status) == Some(Code::Ok));
+        trace::record(format_args!("probe through node {node_id} served: {is_served}"));
+        is_served
+    }
+
+    /// Sends several large messages and hundreds of small ones at once.
+    pub async fn burst(self) {
+        let load = &self;
+        let sends = (0..8).map(|number| async move {
+            tokio::time::sleep(draw().micros(0, 5_000)).await;
+            let (count, bytes) = if number < 3 { (1, 66 << 10) } else { (100, 0) };
+            let messages = (0..count)
+                .map(|index| load.unread_message(format!("burst-{number}-{index}"), bytes));
+            load.send("burst", &messages.collect::<Vec<_>>()).await;
+        });
+        futures::future::join_all(sends.collect::<Vec<_>>()).await;
     }
 
     /// Sends half messages and ends each transaction once, twice, or not until a broker checks it.
@@ -253,10 +294,14 @@ impl Load {
     /// Receives messages until the run ends. While `reliable` is false, some messages are not
     /// acknowledged and are redelivered.
     pub async fn consume(self, number: u64, reliable: watch::Receiver<bool>) {
-        let client = format!("consumer@{number}");
+        let mut client = format!("consumer@{number}");
+        let is_push = number == 0 && self.cluster.plan.has(Feature::PushConsumers);
         let fifo = self.cluster.plan.fifo;
         loop {
-            let messages = self.receive(&client).await;
+            if is_push {
+                self.restart_if_due(&mut client).await;
+            }
+            let messages = self.receive(&client, is_push).await;
             if messages.is_empty() {
                 tokio::time::sleep(draw().micros(10_000, 100_000)).await;
                 continue;
@@ -278,7 +323,28 @@ impl Load {
         }
     }
 
-    async fn receive(&self, client: &str) -> Vec<v2::Message> {
+    /// Replaces the push consumer `client` at the end of its lifetime.
+    async fn restart_if_due(&self, client: &mut String) {
+        let current =
+            format!("push@{}", time::elapsed().as_secs() / PUSH_CONSUMER_LIFETIME.as_secs());
+        if *client == current {
+            return;
+        }
+        let group = Some(resource(GROUP));
+        let leave = request(
+            client,
+            v2::NotifyClientTerminationRequest { group: group.clone() },
+            REQUEST_TIMEOUT,
+        );
+        self.call(|broker| async move { broker.notify_client_termination(leave).await.ok() }).await;
+        *client = current;
+        let client_type = v2::ClientType::PushConsumer.into();
+        let heartbeat =
+            request(client, v2::HeartbeatRequest { group, client_type }, REQUEST_TIMEOUT);
+        self.call(|broker| async move { broker.heartbeat(heartbeat).await.ok() }).await;
+    }
+
+    async fn receive(&self, client: &str, is_push: bool) -> Vec<v2::Message> {
         self.history.lock().requests += 1;
         let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let message = v2::ReceiveMessageRequest {
@@ -289,7 +355,8 @@ impl Load {
                 ..Default::default()
             }),
             batch_size: draw().between(1, 32) as i32,
-            invisible_duration: seconds(10),
+            auto_renew: is_push,
+            invisible_duration: seconds(10).filter(|_| !is_push),
             long_polling_timeout: prost_types::Duration::try_from(RECEIVE_WAIT).ok(),
             ..Default::default()
         };

@@ -21,6 +21,7 @@ mod catalog;
 mod checks;
 mod cluster;
 mod faults;
+mod gray;
 mod load;
 mod log_file;
 mod loss;

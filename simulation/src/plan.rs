@@ -87,6 +87,46 @@ pub enum Fault {
     Recover,
     /// All disks are lost, and an operator restores the last backup.
     Restore,
+    /// A fault during which the group must stay available and keep the right time.
+    Gray(GrayFault),
+    /// Clients fill the write-back cache, and send entries that are large enough to be pipelined.
+    Burst,
+}
+
+/// A long, partial failure. Unless it says otherwise, it affects only the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GrayFault {
+    /// Links drop large packets in one direction.
+    LargePacketLoss,
+    OneWayPartition,
+    /// The leader reaches too few followers, but still renews their leases.
+    PartialPartition,
+    /// Links delay packets by more than a heartbeat interval.
+    DistantLeader,
+    HungLog,
+    StutteringDisk,
+    HungStateStore,
+    /// All disks are slow, which is no reason to replace the leader.
+    EquallySlowDisks,
+    /// One clock is wrong by up to 400 days.
+    WrongClock,
+    /// All clocks jump by up to 400 days, and are then corrected.
+    ClockStep,
+}
+
+impl GrayFault {
+    const ALL: [Self; 10] = [
+        Self::LargePacketLoss,
+        Self::OneWayPartition,
+        Self::PartialPartition,
+        Self::DistantLeader,
+        Self::HungLog,
+        Self::StutteringDisk,
+        Self::HungStateStore,
+        Self::EquallySlowDisks,
+        Self::WrongClock,
+        Self::ClockStep,
+    ];
 }
 
 /// A feature or an admin operation that a seed may enable.
@@ -103,10 +143,13 @@ pub enum Feature {
     BitFlips,
     /// Restores need [`Self::Backups`] too.
     RestoreOrRecover,
+    GrayFailures,
+    Bursts,
+    PushConsumers,
 }
 
 impl Feature {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 13] = [
         Self::Tiering,
         Self::ShortRetention,
         Self::Compaction,
@@ -117,6 +160,9 @@ impl Feature {
         Self::NodeReplacement,
         Self::BitFlips,
         Self::RestoreOrRecover,
+        Self::GrayFailures,
+        Self::Bursts,
+        Self::PushConsumers,
     ];
 }
 
@@ -215,6 +261,12 @@ pub const DIRECTED: &[DirectedPlan] = &[
         property: "no mix of features, admin operations and faults loses acknowledged messages",
         is_known_failure: false,
         apply: Plan::swarm,
+    },
+    DirectedPlan {
+        name: "gray",
+        property: "sends resume within 10 s of a gray failure, and no single clock moves the time",
+        is_known_failure: false,
+        apply: |plan| plan.restrict_faults(&GrayFault::ALL.map(Fault::Gray)),
     },
     DirectedPlan {
         name: "interrupted-install",
@@ -437,9 +489,13 @@ impl Plan {
         }
         self.segment_bytes = self.segment_bytes.min(16 << 10);
         self.retention_bytes = self.retention_bytes.min(8 * self.segment_bytes);
+        let gray = [(); 3]
+            .map(|()| Fault::Gray(GrayFault::ALL[rng.random_range(0..GrayFault::ALL.len())]));
         let mut faults = Vec::new();
         for feature in &self.features {
             faults.extend_from_slice(match feature {
+                Feature::GrayFailures => &gray[..],
+                Feature::Bursts => &[Fault::Burst],
                 Feature::Tiering => &[Fault::HungObjectStore],
                 Feature::NodeReplacement => {
                     &[Fault::Replace, Fault::DataLoss(Loss::StateAndSnapshots)]

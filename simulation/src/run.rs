@@ -222,7 +222,7 @@ impl Scenario {
         }
         tokio::spawn(self.load.clone().serve_transaction_checks());
         let operator = Operator::start(self.cluster.clone(), self.load.history.clone());
-        self.faults = faults::run_fault_phase(&operator).await;
+        self.faults = faults::run_fault_phase(&operator, &self.load).await;
         trace::record(format_args!("all faults are healed"));
         heal.send_replace(true);
         operator.check_group_works().await;

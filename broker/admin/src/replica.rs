@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::consume::QueuedMessage;
-use raftmq_core::log::clock;
 use raftmq_core::node::Node;
 use raftmq_core::request::RequestError;
 use raftmq_core::service::Service;
@@ -139,8 +138,8 @@ impl Replica {
         };
         let state = self.node.state.read();
         let first = state.topics.first_key_value().map(|(_, topic)| topic.record.created_ms);
-        let now_ms = clock::now_ms();
-        first.unwrap_or(now_ms).max(now_ms.saturating_sub(retention_ms))
+        let now_ms = self.node.now_ms();
+        self.node.to_wall(first.unwrap_or(now_ms).max(now_ms.saturating_sub(retention_ms)))
     }
 
     /// Returns the users and policies.
@@ -251,7 +250,8 @@ impl Replica {
     pub async fn earliest_store_time(&self, topic: &str, queue_id: QueueId) -> Option<u64> {
         let topic = self.topic(topic).ok()?;
         let queue = topic.queues.get(queue_id.index()).filter(|queue| queue.min < queue.max)?;
-        Some(self.node.index_entry(topic.id, queue_id, queue.min).await?.stored_ms)
+        let first = self.node.index_entry(topic.id, queue_id, queue.min).await?;
+        Some(self.node.to_wall(first.stored_ms))
     }
 
     /// Returns the store time of the first message at or after `from` in the queue of `progress`,
@@ -261,7 +261,7 @@ impl Replica {
         let store = self.node.raft.store();
         let first =
             state::first_index_entry(store, topic_id, queue_id, from.max(queue.min), queue.max);
-        first.map(|(_, entry)| entry.stored_ms)
+        first.map(|(_, entry)| self.node.to_wall(entry.stored_ms))
     }
 
     /// Returns the store time of the message before `offset` as Unix time in milliseconds, or 0 if
@@ -275,7 +275,7 @@ impl Replica {
         let store = self.node.raft.store();
         let last = offset.get().checked_sub(1).map(QueueOffset);
         let entry = last.and_then(|last| state::index_entry(store, topic_id, queue_id, last));
-        entry.map_or(0, |entry| entry.stored_ms)
+        entry.map_or(0, |entry| self.node.to_wall(entry.stored_ms))
     }
 
     /// Counts the messages before offset `end` that were stored within the last `period`. It blocks.
@@ -287,9 +287,9 @@ impl Replica {
         end: QueueOffset,
         period: Duration,
     ) -> u64 {
-        let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
+        let since_ms = self.node.now_ms().saturating_sub(period.as_millis() as u64);
         // An idle queue costs only a single index lookup.
-        if self.store_time_before(topic_id, queue_id, queue.max) < since_ms {
+        if self.store_time_before(topic_id, queue_id, queue.max) < self.node.to_wall(since_ms) {
             return 0;
         }
         let begin = state::offset_at(self.node.raft.store(), topic_id, queue_id, queue, since_ms);
@@ -322,7 +322,7 @@ impl Replica {
         let Some((topic_id, queue)) = self.retry_queue(&names::retry_topic(group)) else {
             return 0;
         };
-        let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
+        let since_ms = self.node.now_ms().saturating_sub(period.as_millis() as u64);
         let read_entries = move |store: &StateStore| {
             let begin = state::offset_at(store, topic_id, QueueId(0), queue, since_ms);
             let mut entries = Vec::new();
@@ -381,7 +381,7 @@ impl Replica {
             let (timer, entry) =
                 key_index::pending_message(&node.state, node.raft.store(), topic_id, &id)?;
             let message = node.read(&entry).ok()?;
-            Some((topic_id, QueuedMessage::new(message, timer.queue_id(), OFFSET, &entry)))
+            Some((topic_id, QueuedMessage::new(node, message, timer.queue_id(), OFFSET, &entry)))
         };
         self.node.spawn_blocking(read).await?
     }
@@ -411,7 +411,7 @@ impl Replica {
         let read = node.read_all(entries.iter().map(|(.., entry)| entry)).await;
         let messages =
             entries.iter().zip(read).filter_map(|((queue_id, offset, entry), record)| {
-                Some(QueuedMessage::new(record.ok()?, *queue_id, *offset, entry))
+                Some(QueuedMessage::new(node, record.ok()?, *queue_id, *offset, entry))
             });
         (messages.collect(), bytes)
     }

@@ -13,7 +13,6 @@ use crate::service::{AdminOrigin, AdminService};
 use raftmq_core::consume::lite_topics;
 use raftmq_core::gauges;
 use raftmq_core::gauges::TimerCache;
-use raftmq_core::log::clock;
 use raftmq_core::node::Node;
 use raftmq_core::node::test_util::single_node_fixture;
 use raftmq_core::tasks::redelivery;
@@ -75,7 +74,7 @@ async fn state_lock_is_never_held_for_long() {
     }
     // The messages stay in flight until their invisible time ends. The broker does not extend it,
     // because the client `gone` is not connected.
-    let visible_at_ms = clock::now_ms() + 9_000;
+    let visible_at_ms = node.now_ms() + 9_000;
     for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
         let offsets = u64::from(begin)..u64::from(begin + BATCH_SIZE);
         let queue = wire::QueuePop {

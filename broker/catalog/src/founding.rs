@@ -3,11 +3,11 @@
 use std::error::Error;
 use std::io;
 
-use raftmq_core::log::clock;
 use raftmq_core::node::Node;
 use raftmq_core::node::cluster_view::NAME_SERVER_TIMEOUT;
 use raftmq_core::peers::request_with_timeout;
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::clock;
 use tonic::Status;
 
 use crate::error::{CatalogError, Result};
@@ -18,7 +18,7 @@ use crate::writer::Writer;
 /// older IDs are smaller.
 pub(crate) fn new_id() -> u64 {
     const RANDOM_BITS: u32 = 22;
-    (clock::now_ms() << RANDOM_BITS) | (rand::random::<u64>() >> (u64::BITS - RANDOM_BITS))
+    (clock::system_ms() << RANDOM_BITS) | (rand::random::<u64>() >> (u64::BITS - RANDOM_BITS))
 }
 
 /// Obtains the name servers' permission to found the cluster.

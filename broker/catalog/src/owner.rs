@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raftmq_core::log::clock;
 use raftmq_core::node::Node;
 use raftmq_core::remote::Protobuf;
 use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, Resources};
@@ -161,7 +160,7 @@ fn validate(
         )));
     }
     if let Some(user) = entry.user() {
-        let now_ms = clock::now_ms();
+        let now_ms = node.now_ms();
         let stored = wire::UserRecord {
             revision: entry.revision,
             created_ms: now_ms,

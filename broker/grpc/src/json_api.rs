@@ -11,7 +11,6 @@ use crate::client_kind::ClientKind;
 use crate::receive::{convert, parse_receive};
 use crate::telemetry::profile;
 use raftmq_core::api_types::resource;
-use raftmq_core::log::clock::now_ms;
 use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 
@@ -27,7 +26,7 @@ pub async fn send(
     caller: &RequestContext,
     request: wire::SendRequest,
 ) -> Result<wire::SendResponse, RequestError> {
-    let request = v2::SendMessageRequest { messages: vec![message(request)] };
+    let request = v2::SendMessageRequest { messages: vec![message(request, service.wall_ms())] };
     let messaging = MessagingService::new(service.clone());
     let mut sent = messaging.send(caller, request).await?;
     let v2::SendResultEntry { message_id, offset, recall_handle, .. } =
@@ -84,8 +83,8 @@ fn register_consumer(service: &Service, caller: &RequestContext, group: &str) {
     let _ = service.register_client(&consumer, profile(caller, ClientKind::JsonApi, group));
 }
 
-/// Builds the message that a gRPC client would send.
-fn message(sent: wire::SendRequest) -> v2::Message {
+/// Builds the message that a gRPC client would send at the Unix time `now_ms`.
+fn message(sent: wire::SendRequest, now_ms: u64) -> v2::Message {
     // Do not cap the time as `api_types::timestamp` does, so that a due time beyond the year 9999
     // fails validation.
     let timestamp = |time_ms: u64| Timestamp {
@@ -94,13 +93,13 @@ fn message(sent: wire::SendRequest) -> v2::Message {
     };
     let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
     let message_id = non_empty(sent.message_id);
-    let due_ms = (sent.delay_ms > 0).then(|| now_ms().saturating_add(sent.delay_ms));
+    let due_ms = (sent.delay_ms > 0).then(|| now_ms.saturating_add(sent.delay_ms));
     let system_properties = v2::SystemProperties {
         tag: non_empty(sent.tag),
         keys: sent.keys,
         message_id: message_id.unwrap_or_else(|| format!("{:032X}", rand::random::<u128>())),
         body_encoding: v2::Encoding::Identity.into(),
-        born_timestamp: Some(timestamp(now_ms())),
+        born_timestamp: Some(timestamp(now_ms)),
         delivery_timestamp: due_ms.map(timestamp),
         message_group: non_empty(sent.message_group),
         lite_topic: non_empty(sent.lite_topic),

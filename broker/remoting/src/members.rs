@@ -26,11 +26,12 @@ use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::clients::notification::{ClientQuery, Notification};
 use raftmq_core::clients::{ClientOptions, ConsumeFrom, Member, Profile, TopicFilter};
 use raftmq_core::consume::QueuedMessage;
-use raftmq_core::log::{Record, clock};
+use raftmq_core::log::Record;
 use raftmq_core::produce::message::PRODUCER_GROUP;
 use raftmq_core::request::compression::{self, Conversion};
 use raftmq_core::request::{RequestContext, RequestError, Resources, has_control_chars};
 use raftmq_core::service::members::ListMembers;
+use raftmq_raft_store::clock;
 
 /// The maximum number of consumer groups, producer groups, or subscriptions per group in a
 /// heartbeat.
@@ -153,7 +154,7 @@ fn subscription_time_ms(version: i64, now_ms: u64) -> u64 {
 
 impl ConsumerData {
     fn into_member(self) -> (String, Member) {
-        let now_ms = clock::now_ms();
+        let now_ms = clock::system_ms();
         let filters = self.subscription_data_set.into_iter().map(|subscription| {
             let version = subscription.sub_version.as_ref().and_then(|version| match version {
                 Scalar::Number(number) => Some(*number),

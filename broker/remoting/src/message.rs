@@ -19,9 +19,10 @@ use raftmq_proto::{ClientKey, names, raftmq as wire};
 
 use crate::send_back::{DELAY_LEVEL_SECS, delay_for_level};
 use raftmq_core::consume::QueuedMessage;
-use raftmq_core::log::{Record, clock};
+use raftmq_core::log::Record;
 use raftmq_core::produce::message;
 use raftmq_core::produce::message::{PRODUCER_GROUP, SHARDING_KEY, message_type};
+use raftmq_raft_store::clock;
 use raftmq_state::command::content_hash;
 
 /// The compression codecs that remoting clients support.
@@ -140,7 +141,7 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
         // Keep the relative delay too. The broker schedules the message from the delay, because
         // this node's wall clock may be wrong.
         Some(DeliveryTime::After(after_ms)) => {
-            (Some(clock::now_ms().saturating_add(after_ms)), after_ms)
+            (Some(clock::system_ms().saturating_add(after_ms)), after_ms)
         }
     };
     take("WAIT");
@@ -549,9 +550,9 @@ mod tests {
         let due_ms = |properties| from_client(sent(properties, 0)).deliver_at_ms;
         assert_eq!(due_ms("TIMER_DELIVER_MS\u{1}5\u{2}"), Some(5));
         assert_eq!(due_ms("DELAY\u{1}0\u{2}"), None);
-        let before_ms = clock::now_ms();
+        let before_ms = clock::system_ms();
         let after = due_ms("DELAY\u{1}3\u{2}").unwrap();
-        assert!((before_ms + 10_000..=clock::now_ms() + 10_000).contains(&after));
+        assert!((before_ms + 10_000..=clock::system_ms() + 10_000).contains(&after));
         assert!(due_ms("DELAY\u{1}99\u{2}").unwrap() >= before_ms + 7_200_000);
     }
 

@@ -27,9 +27,9 @@ use crate::request::ClientRequest;
 use crate::{codes, members, message};
 use raftmq_core::api_types::resource;
 use raftmq_core::consume::{Ack, ChangeInvisible, Delivered, Receive};
-use raftmq_core::log::clock;
 use raftmq_core::request::{Resources, handle};
 use raftmq_core::service::Service;
+use raftmq_raft_store::clock;
 
 /// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 32;
@@ -149,7 +149,7 @@ pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, Remoti
     let messages = request.session.service.call(&caller, &receive).await?;
     let messages = transcode(request, messages, |delivered| &mut delivered.placed.message).await?;
     let bytes = |delivered: &Delivered| delivered.placed.message.bytes().len() + OVERHEAD_BYTES;
-    let now_ms = clock::now_ms();
+    let now_ms = clock::system_ms();
     let mut body = Vec::with_capacity(messages.iter().map(bytes).sum());
     let broker_index = request.broker_index().unwrap_or(0);
     let broker = broker_name(&request.service().config().broker_group, broker_index);
@@ -213,7 +213,7 @@ pub(super) async fn change_invisible(request: &ClientRequest<'_>) -> Result<Fram
         suspend: false,
     };
     request.call(&change).await?;
-    Ok(with_pop_fields(request.response(codes::SUCCESS), clock::now_ms(), invisible_ms))
+    Ok(with_pop_fields(request.response(codes::SUCCESS), clock::system_ms(), invisible_ms))
 }
 
 /// Returns the topic and receipt handle of the delivery that a request refers to. The topic comes

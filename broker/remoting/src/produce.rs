@@ -26,10 +26,11 @@ use crate::session::Session;
 use crate::{codes, members, message};
 use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exceeded};
 use raftmq_core::clients::notification::{Notification, Recipient};
-use raftmq_core::log::{Record, clock};
+use raftmq_core::log::Record;
 use raftmq_core::produce::{EndTransaction, Recall, SendMessages, SendOptions, Stored};
 use raftmq_core::request::{AuthContext, InvalidMessage, RequestContext, RequestError, Resources};
 use raftmq_core::service::validate_names;
+use raftmq_raft_store::clock;
 use raftmq_state::NO_OFFSET;
 
 /// The `commitOrRollback` value for a commit (`MessageSysFlag.TRANSACTION_COMMIT_TYPE`).
@@ -517,7 +518,7 @@ pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, Remoting
     request.service().measure_compressed(request.caller, &reply_topic, replies).await?;
     let client = reply.properties.get(REPLY_TO_CLIENT).cloned();
     let client = client.ok_or_else(|| bad_request("the reply has no REPLY_TO_CLIENT property"))?;
-    let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::now_ms() };
+    let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::system_ms() };
     let recipient = match ClientKey::user_of(&client) {
         Some(_) => Recipient::Client(client.clone()),
         None => Recipient::WithId { id: client.clone(), group: None },

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use raftmq_core::compat::sent_back::sent_back_id;
 use raftmq_core::consume::{count_dead_letter, ensure_internal_topic};
-use raftmq_core::log::{Record, clock};
+use raftmq_core::log::Record;
 use raftmq_core::node::Node;
 use raftmq_core::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state::command;
@@ -98,7 +98,7 @@ impl BrokerRequest for SendBack {
             None => names::dead_letter_topic(&self.group),
         };
         let target_topic_id = ensure_internal_topic(node, &target_topic).await?;
-        let now_ms = clock::not_before(node.state.read().time_ms);
+        let now_ms = node.now_ms();
         let visibility = delay.map_or(Visibility::Immediate, |delay| {
             Visibility::Delayed(now_ms + delay.as_millis() as u64)
         });

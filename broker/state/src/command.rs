@@ -3,14 +3,15 @@
 //! One entry holds a batch of commands that were proposed at about the same time. All integers are
 //! little-endian. `docs/internals/formats.md` also documents these layouts.
 //!
-//! An entry body is a 16-byte header followed by the commands:
+//! An entry body is a 24-byte header followed by the commands:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | version, 3 |
+//! | 0 | 1 | version, 4 |
 //! | 1 | 3 | zero |
 //! | 4 | 4 | number of commands |
-//! | 8 | 8 | leader's timestamp, Unix time in milliseconds |
+//! | 8 | 8 | log time in milliseconds |
+//! | 16 | 8 | wall time minus log time in milliseconds, signed |
 //!
 //! A command is an 8-byte header followed by its body. The header holds the kind (1 byte), zeros
 //! (3) and the body length (4). Send commands and relocate commands, which copy records to the tail
@@ -25,7 +26,7 @@
 //! | 4 | 4 | record length |
 //! | 8 | 8 | tag hash, or 0 |
 //! | 16 | 8 | message group hash, or 0; in a compacted topic, the first key hash |
-//! | 24 | 8 | due time or first check time (Unix ms); in a compacted topic, the second key hash |
+//! | 24 | 8 | due time or first check time; in a compacted topic, the second key hash |
 //! | 32 | 2 | message ID length |
 //! | 34 | 1 | visibility: 0 immediate, 1 delayed, 2 on commit, 3 compacted, 4 tombstone |
 //! | 35 | 1 | number of key hashes |
@@ -48,12 +49,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
+pub use raftmq_raft_store::clock::Time;
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 /// The highest command kind of each feature level (format version), starting with level 1. A
 /// release that adds kinds adds a level. The leader refuses to propose a command until the broker
 /// group has reached the command's level (docs/internals/formats.md).
-const LAST_KINDS: [u8; 1] = [41];
+const LAST_KINDS: [u8; 1] = [42];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
 /// A level without features, which tests use to simulate the next release. Only builds with debug
@@ -73,7 +75,7 @@ const END_TRANSACTION: u8 = 18;
 const REDRIVE: u8 = 19;
 const LOCK_QUEUES: u8 = 27;
 const COMMIT_OFFSETS: u8 = 32;
-const ENTRY_HEADER_BYTES: usize = 16;
+const ENTRY_HEADER_BYTES: usize = 24;
 const COMMAND_HEADER_BYTES: usize = 8;
 const MESSAGE_HEADER_BYTES: usize = 36;
 /// The bits of a message's visibility byte that encode its [`IdRule`].
@@ -141,6 +143,7 @@ pub enum Command {
     AcceptLoss(wire::AcceptLoss),
     UpdateCatalog(Box<wire::UpdateCatalog>),
     ReopenTopic(wire::ReopenTopic),
+    Tick(wire::Tick),
     UndeleteTopic(wire::UndeleteTopic),
     PurgeTopic(wire::PurgeTopic),
     CountChecks(wire::CountChecks),
@@ -247,10 +250,10 @@ pub enum Visibility {
     /// The message is visible as soon as it is stored.
     #[default]
     Immediate,
-    /// The message becomes visible at the given Unix time in milliseconds.
+    /// The message becomes visible at the given due time; see [`crate::TimeScale`].
     Delayed(u64),
     /// The message becomes visible when its transaction commits. The value is the time of the first
-    /// transaction check, as Unix time in milliseconds.
+    /// transaction check, as log time.
     OnCommit(u64),
     /// The message is visible immediately and replaces the previous message with the same key. Only
     /// valid for compacted topics.
@@ -443,6 +446,7 @@ pub fn encode(command: &Command) -> EncodedCommand {
         Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
         Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
         Command::CountChecks(message) => (40, message.encode_to_vec().into()),
+        Command::Tick(message) => (42, message.encode_to_vec().into()),
     };
     EncodedCommand { kind, body, changes: estimate_changes(command) }
 }
@@ -563,14 +567,15 @@ fn encode_relocate(relocate: &Relocate) -> Bytes {
 ///
 /// # Panics
 /// Panics if there are more than [`COMMANDS_MAX`] commands.
-pub fn encode_entry(time_ms: u64, commands: &[EncodedCommand]) -> Bytes {
+pub fn encode_entry(time: Time, commands: &[EncodedCommand]) -> Bytes {
     assert!(commands.len() <= COMMANDS_MAX, "too many commands in one entry: {}", commands.len());
     let length: usize = commands.iter().map(EncodedCommand::size).sum();
     let mut bytes = BytesMut::with_capacity(ENTRY_HEADER_BYTES + length);
     bytes.put_u8(VERSION);
     bytes.put_slice(&[0; 3]);
     bytes.put_u32_le(commands.len() as u32);
-    bytes.put_u64_le(time_ms);
+    bytes.put_u64_le(time.log_ms);
+    bytes.put_i64_le(time.offset_ms);
     for EncodedCommand { kind, body, .. } in commands {
         bytes.put_u8(*kind);
         bytes.put_slice(&[0; 3]);
@@ -580,12 +585,12 @@ pub fn encode_entry(time_ms: u64, commands: &[EncodedCommand]) -> Bytes {
     bytes.freeze()
 }
 
-/// Returns the leader's timestamp in an entry body, as Unix time in milliseconds, without decoding
-/// the commands. Returns `None` if the header is truncated or has another version.
-pub fn entry_time_ms(body: &[u8]) -> Option<u64> {
+/// Returns the leader's timestamp in an entry body, without decoding the commands. Returns `None` if
+/// the header is truncated or has another version.
+pub fn entry_time(body: &[u8]) -> Option<Time> {
     let header = body.first_chunk::<ENTRY_HEADER_BYTES>()?;
-    let (_, time_ms) = header.split_last_chunk::<8>()?;
-    (header[0] == VERSION).then(|| u64::from_le_bytes(*time_ms))
+    let mut time = &header[8..];
+    (header[0] == VERSION).then(|| Time { log_ms: time.get_u64_le(), offset_ms: time.get_i64_le() })
 }
 
 /// Returns whether an entry body has only the frequent commands that send and consume messages.
@@ -612,7 +617,7 @@ pub(crate) fn has_only_message_commands(body: &[u8]) -> bool {
     true
 }
 
-/// Decodes an entry body into the leader's timestamp and the commands.
+/// Decodes an entry body into its log time and its commands.
 ///
 /// # Errors
 /// Returns [`DecodeError`] if the body is truncated or malformed, or uses a format version or
@@ -644,6 +649,7 @@ pub fn decode_entry_filtered(
     rest.advance(3);
     let count = rest.get_u32_le() as usize;
     let time_ms = rest.get_u64_le();
+    rest.advance(8);
     let mut commands = Vec::with_capacity(count.min(COMMANDS_MAX));
     for ordinal in 0..count {
         if rest.len() < COMMAND_HEADER_BYTES {
@@ -711,6 +717,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         39 => Command::PurgeTopic(message(body)?),
         40 => Command::CountChecks(message(body)?),
         41 => Command::ReopenTopic(message(body)?),
+        42 => Command::Tick(message(body)?),
         other => {
             let text = format!(
                 "command kind {other} is not known to {THIS_VERSION}; \
@@ -850,7 +857,8 @@ mod tests {
             messages: vec![message(QueueId(0), "a", b"one"), message(QueueId(1), "bc", b"two!")],
         };
         let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
-        let entry = encode_entry(77, &[encode(&ack), encode(&Command::Send(send))]);
+        let entry =
+            encode_entry(Time::unstepped(77), &[encode(&ack), encode(&Command::Send(send))]);
         let (time_ms, commands) = decode_entry(&entry).unwrap();
         assert_eq!((time_ms, entry_time_ms(&entry)), (77, Some(77)));
         assert_eq!(commands[0], ack);
@@ -887,7 +895,7 @@ mod tests {
                 levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [(1..=41).collect::<Vec<_>>()]);
+        assert_eq!(levels, [(1..=42).collect::<Vec<_>>()]);
     }
 
     #[test]
@@ -902,7 +910,8 @@ mod tests {
     fn filtered_decoding_skips_other_command_kinds() {
         let send = Send { topic_id: TopicId(3), messages: vec![message(QueueId(0), "a", b"one")] };
         let ack = Command::Ack(wire::Ack { receipt: None, filtered: false });
-        let entry = encode_entry(77, &[encode(&Command::Send(send)), encode(&ack)]);
+        let entry =
+            encode_entry(Time::unstepped(77), &[encode(&Command::Send(send)), encode(&ack)]);
         let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();
         assert_eq!(commands, [(1, ack)]);
     }
@@ -916,7 +925,7 @@ mod tests {
             record_offset: 0,
         };
         let relocate = Relocate { records: vec![relocated(b"one"), relocated(b"two!")] };
-        let entry = encode_entry(77, &[encode(&Command::Relocate(relocate))]);
+        let entry = encode_entry(Time::unstepped(77), &[encode(&Command::Relocate(relocate))]);
         let (_, commands) = decode_entry(&entry).unwrap();
         let Command::Relocate(relocate) = &commands[0] else {
             panic!("expected a relocate command")

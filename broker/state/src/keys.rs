@@ -19,7 +19,7 @@
 //! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero or after a reset; log index (8), offset (8) and pending flag (1) of the last reset, if any |
 //! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
 //! | 7 message ID | hour stored (4), generation (4), shard (4), spill (4) | rows; see `lookup_table` |
-//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, `CatalogRecord` |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, `CatalogRecord`, `ClockRecord` |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
 //! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |
@@ -45,7 +45,7 @@
 //!
 //! In table 8, the key without a selector holds the next IDs, the revision (the log index of the
 //! last change to a topic or consumer group) and the trim index (below which retention has deleted
-//! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2 to 6 hold the
+//! all messages). Selector 1 holds the timestamp and the message totals. Selectors 2 to 7 hold the
 //! remaining values in the order listed, where the backup is the last complete one.
 //!
 //! Tables 5, 6, 14 and 18 to 20 may temporarily contain keys of deleted topics and consumer groups;

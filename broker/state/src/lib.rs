@@ -45,6 +45,7 @@ mod queue_index;
 mod route_changes;
 mod shared;
 mod splits;
+mod time;
 mod view;
 
 use std::any::Any;
@@ -84,6 +85,7 @@ pub use self::queue_index::{IndexEntry, first_index_entry, index_entries, index_
 pub use self::route_changes::RouteChanges;
 pub use self::shared::{LONG_READS, SharedState, StateGuard};
 pub use self::splits::Splits;
+pub use self::time::{ClockHistory, NextDue, TimeScale};
 pub use self::view::{ConsumerStateView, LiteView, QueueCursorView, QueueView, View};
 
 /// The time for which the broker deduplicates sends by message ID. It affects the result of a send,
@@ -153,9 +155,10 @@ pub struct State {
     next_group_id: GroupId,
     /// The most recently assigned lite topic queue ID across all parent topics, or 0 if none.
     last_lite_id: QueueId,
-    /// The leader's timestamp in the last applied entry, as Unix time in milliseconds. Never
-    /// decreases.
+    /// The log time of the last applied entry, in milliseconds. Never decreases.
     pub time_ms: u64,
+    /// Converts between log time and wall time.
+    pub clock: Arc<ClockHistory>,
     /// The number of messages sent by producers, as of `time_ms`.
     messages_in: MessageCounter,
     /// The number of messages delivered to consumers, as of `time_ms`.
@@ -164,8 +167,8 @@ pub struct State {
     pub revision: u64,
     /// Retention has deleted all messages that were enqueued before this log index.
     pub trimmed_before: LogIndex,
-    /// A lower bound on the due time of the next timer, or `u64::MAX` if there are no timers.
-    pub next_due_ms: u64,
+    /// Lower bounds on the due times of the timers.
+    pub next_due: NextDue,
     /// The most recently recorded complete backup.
     pub backup: wire::RecordBackup,
     /// The number of messages removed since the broker group was created because an operator
@@ -376,7 +379,23 @@ impl State {
 
     /// Returns the counters of sent and delivered messages, in that order, as of `now_ms`.
     pub fn totals(&self, now_ms: u64) -> [MessageCounter; 2] {
-        [self.messages_in, self.messages_out].map(|total| total.advanced(self.time_ms, now_ms))
+        [self.messages_in, self.messages_out].map(|total| {
+            let [updated_ms, now_ms] =
+                [self.time_ms, now_ms].map(|time_ms| self.clock.to_wall(time_ms));
+            total.advanced(updated_ms, now_ms)
+        })
+    }
+
+    /// Returns the timestamp of the last applied entry.
+    pub fn time(&self) -> command::Time {
+        command::Time { log_ms: self.time_ms, offset_ms: self.clock.offset_ms() }
+    }
+
+    /// Returns a lower bound on the log time at which the next timer fires, or `u64::MAX` if none does.
+    pub fn next_due_ms(&self) -> u64 {
+        let [log_ms, wall_ms] =
+            TimeScale::ALL.map(|scale| self.clock.fires_at(self.next_due.get(scale)));
+        log_ms.min(wall_ms)
     }
 
     /// Returns the delivery at the queue and offset in `receipt`, without checking whether the
@@ -542,12 +561,8 @@ impl State {
 
     /// Loads the in-memory state from the state store.
     pub fn load(store: &StateStore) -> Self {
-        let mut state = Self {
-            next_topic_id: TopicId(1),
-            next_group_id: GroupId(1),
-            next_due_ms: u64::MAX,
-            ..Self::default()
-        };
+        let mut state =
+            Self { next_topic_id: TopicId(1), next_group_id: GroupId(1), ..Self::default() };
         state.load_counters(store);
         state.message_id_index = LookupTable::load(store, Kind::MessageId, state.time_ms);
         state.key_index = LookupTable::load(store, Kind::Key, state.time_ms);
@@ -618,10 +633,13 @@ impl State {
         for topic_id in deleted.map(|topic| topic.id()).collect::<Vec<_>>() {
             state.hide_topic(topic_id);
         }
-        store.scan(&[table::TIMER], &[table::TIMER + 1], |key, _| {
-            state.next_due_ms = keys::timer_at(key, 1).due_ms;
-            false
-        });
+        for scale in TimeScale::ALL {
+            let first = wire::Timer { due_ms: scale.due_at(0), ..Default::default() };
+            timers_starting_at(store, &first, |timer, _, _| {
+                state.next_due.include(timer.due_ms);
+                false
+            });
+        }
         state
     }
 
@@ -643,6 +661,9 @@ impl State {
         }
         if let Some(value) = store.get(&[table::COUNTERS, 2]) {
             self.last_lite_id = keys::queue_id_at(&value, 0);
+        }
+        if let Some(value) = store.get(&[table::COUNTERS, 7]) {
+            self.clock = Arc::new(ClockHistory(decode(&value)));
         }
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
@@ -855,7 +876,8 @@ pub fn search_queue(
     low
 }
 
-/// Returns the first offset in a queue whose message was stored at or after `timestamp_ms`.
+/// Returns the first offset in a queue whose message was stored at or after the log time
+/// `timestamp_ms`.
 pub fn offset_at(
     store: &StateStore,
     topic_id: TopicId,
@@ -897,27 +919,34 @@ pub fn timer(store: &StateStore, timer: &wire::Timer) -> Option<(wire::TimerReco
     store.get(&keys::timer_key(timer)).map(|value| decode_timer_record(&value))
 }
 
-/// Calls `visit`, in due time order, for each timer that is due at or after `from_ms`, until it
+/// Calls `visit`, ordered by scale and due time, for each timer from `next_due` on, until it
 /// returns `false`. Skips timers that never fire. Each live message of a compacted topic has a
 /// timer, because retention copies messages with timers to the log's tail instead of deleting them.
 pub fn timers_from(
     store: &StateStore,
-    from_ms: u64,
-    visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
+    next_due: NextDue,
+    mut visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
 ) {
-    timers_starting_at(store, &wire::Timer { due_ms: from_ms, ..Default::default() }, visit);
+    let mut continues = true;
+    for scale in TimeScale::ALL {
+        let first = wire::Timer { due_ms: next_due.get(scale), ..Default::default() };
+        timers_starting_at(store, &first, |timer, record, entry| {
+            continues = continues && visit(timer, record, entry);
+            continues
+        });
+    }
 }
 
-/// Like `timers_from`, but starts at a specific timer, because very many timers may be due in the
-/// same millisecond.
+/// Like `timers_from`, but visits only the scale of `from`. It starts at a specific timer, because
+/// very many timers may be due in the same millisecond.
 pub fn timers_starting_at(
     store: &StateStore,
     from: &wire::Timer,
     mut visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
 ) {
-    let from = keys::timer_key(from);
-    let never = keys::timer_key(&wire::Timer { due_ms: u64::MAX, ..Default::default() });
-    store.scan(&from, &never, |key, value| {
+    let end =
+        wire::Timer { due_ms: TimeScale::of(from.due_ms).due_times().end, ..Default::default() };
+    store.scan(&keys::timer_key(from), &keys::timer_key(&end), |key, value| {
         let (record, entry) = decode_timer_record(value);
         visit(keys::timer_at(key, 1), record, entry)
     });

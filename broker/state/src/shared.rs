@@ -42,6 +42,8 @@ pub struct SharedState {
     lock: RwLock<State>,
     /// A copy of `State::time_ms` that can be read without the lock.
     time_ms: AtomicU64,
+    /// A copy of `State::clock`, which can be read with or without the lock.
+    clock: raftmq_env::sync::RwLock<Arc<crate::ClockHistory>>,
     /// The number of times that a writer held the lock for too long, in debug builds. It is not
     /// global, because some tests apply huge log entries and would fail the other tests in the same
     /// process.
@@ -62,14 +64,24 @@ impl SharedState {
         StateGuard::new(self.lock.write(), Some(self.long_lock_hold_count.clone()))
     }
 
-    /// Returns the timestamp of the last applied batch of entries, as Unix time in milliseconds. It
-    /// never blocks.
+    /// Returns the log time of the last applied batch of entries. It never blocks.
     pub fn time_ms(&self) -> u64 {
         self.time_ms.load(Ordering::Acquire)
     }
 
     pub(crate) fn publish_time_ms(&self, time_ms: u64) {
         self.time_ms.store(time_ms, Ordering::Release);
+    }
+
+    /// Returns the steps of the wall time. The caller may hold the state lock.
+    pub fn clock_history(&self) -> Arc<crate::ClockHistory> {
+        self.clock.read().clone()
+    }
+
+    pub(crate) fn publish_clock_history(&self, history: &Arc<crate::ClockHistory>) {
+        if !Arc::ptr_eq(&self.clock.read(), history) {
+            *self.clock.write() = history.clone();
+        }
     }
 
     /// Collects the results of `map` for all topics, in ID order. The lock is released

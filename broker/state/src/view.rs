@@ -104,7 +104,7 @@ impl View<'_> {
     /// Returns a lower bound on the due time of the next timer, or `u64::MAX` if there are no
     /// timers. Timers schedule work such as enqueuing a delayed message.
     pub fn next_due_ms(&self) -> u64 {
-        self.state.next_due_ms
+        self.state.next_due_ms()
     }
 
     /// Returns all topics, ordered by ID.

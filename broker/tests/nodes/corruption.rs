@@ -64,7 +64,7 @@ fn remove(path: &Path) {
 }
 
 /// Flips a bit in the middle of a file.
-fn flip_bit(path: &Path) {
+pub(super) fn flip_bit(path: &Path) {
     flip_bit_at(path, 2);
 }
 

@@ -14,7 +14,7 @@ use raftmq_proto::{raftmq as wire, v2};
 
 use crate::cluster;
 use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource, wait_for};
-use crate::corruption::accept_losses;
+use crate::corruption::{accept_losses, flip_bit, segments};
 
 const MESSAGES: usize = 60;
 const BODY_BYTES: usize = 10_000;
@@ -327,4 +327,28 @@ async fn retention_deletes_remote_segments_but_keeps_compacted_messages() {
     wait_for("the old objects are deleted", async || objects(&store).is_disjoint(&old)).await;
     let rows = cluster::receive(&mut client, "table", "g", Duration::from_secs(5)).await;
     assert_eq!(rows.len(), 1, "{rows:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_segment_stays_local_and_later_ones_are_offloaded() {
+    let store = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_with(1, |config| config.segment_bytes = 64 << 10).await;
+    cluster.create_topic_and_group("damaged", "other").await;
+    cluster.create_topic_and_group("t", "g").await;
+    send(&cluster, "damaged", 20).await;
+    send(&cluster, "t", MESSAGES).await;
+    cluster.stop_all().await;
+    let damaged = segments(cluster.data_dir(0)).swap_remove(1);
+    flip_bit(&damaged);
+    enable_tiering(&mut cluster.configs[0], store.path());
+    cluster.start_node(0).await;
+    wait_for("only two segments are local", async || segments(cluster.data_dir(0)).len() == 2)
+        .await;
+    assert!(damaged.exists());
+
+    cluster.stop_all().await;
+    cluster.start_node(0).await;
+    receive_all(&cluster, "t", "g", MESSAGES).await;
+    accept_losses(&cluster).await;
+    wait_for("the damaged segment is offloaded", async || has_offloaded_all(&cluster, 0)).await;
 }

@@ -19,7 +19,8 @@ use crate::check::{Checker, Expectations};
 use crate::cluster::ClusterSize;
 use crate::driver::Client;
 use crate::fault::{
-    ClockFault, Corruption, DiskFault, Fault, Interruption, LinkFault, PartitionKind, Port, Target,
+    ClockFault, Corruption, DiskFault, Fault, GrayFault, Interruption, LinkFault, PartitionKind,
+    Port, Target,
 };
 use crate::load::{Churn, Fifo, Flood, Official, Queue, Redelivery, Retried};
 
@@ -413,6 +414,62 @@ pub const PLANS: &[Drill] = &[
             clocks.map(|clock| step(Fault::ClockSkew(clock), 5.0, 2.0)).into()
         },
         expect: available,
+        ..BASELINE
+    },
+    Drill {
+        name: "clock-steps",
+        description: "All wall clocks jump four days ahead and back: nothing is deleted or \
+                redelivered early.",
+        needs: &[Requirement::Shim],
+        broker_options: &["--segment-size=256KiB", "--retention-check-interval=1s"],
+        plan: |_| vec![step(Fault::ClockSkew(ClockFault::AllDaysAhead), 25.0, 25.0)],
+        expect: available,
+        ..BASELINE
+    },
+    Drill {
+        name: "large-packets",
+        description: "The leader's links drop large packets: it is replaced.",
+        needs: &[Requirement::Namespaces],
+        workloads: consumed_queue,
+        plan: |_| vec![step(Fault::Gray(GrayFault::LargePackets), 20.0, 5.0)],
+        expect: || Expectations { failover_max_ms: Some(10_000), ..available() },
+        ..BASELINE
+    },
+    Drill {
+        name: "large-inbound-packets",
+        description: "Large packets from the followers do not reach the leader: it is replaced.",
+        needs: &[Requirement::Namespaces],
+        workloads: consumed_queue,
+        plan: |_| vec![step(Fault::Gray(GrayFault::LargeInboundPackets), 20.0, 5.0)],
+        expect: || Expectations { failover_max_ms: Some(10_000), ..available() },
+        ..BASELINE
+    },
+    Drill {
+        name: "one-way-packets",
+        description: "No packet from a follower reaches the leader: it steps down.",
+        needs: &[Requirement::Namespaces],
+        workloads: consumed_queue,
+        plan: |_| vec![step(Fault::Gray(GrayFault::OneWay), 20.0, 5.0)],
+        expect: || Expectations { failover_max_ms: Some(10_000), ..available() },
+        ..BASELINE
+    },
+    Drill {
+        name: "partial-partition",
+        description: "The leader reaches only one of four followers: it steps down.",
+        size: FIVE_BROKERS,
+        needs: &[Requirement::Namespaces],
+        workloads: consumed_queue,
+        plan: |_| vec![step(Fault::Gray(GrayFault::Partial), 20.0, 5.0)],
+        expect: || Expectations { failover_max_ms: Some(10_000), ..available() },
+        ..BASELINE
+    },
+    Drill {
+        name: "stuttering-disk",
+        description: "The leader's disk hangs for 1.5 s after each 50 ms of work: it is replaced.",
+        needs: &[Requirement::Shim],
+        workloads: consumed_queue,
+        plan: |_| vec![step(Fault::Gray(GrayFault::StutteringDisk), 20.0, 5.0)],
+        expect: || Expectations { failover_max_ms: Some(10_000), ..available() },
         ..BASELINE
     },
     Drill {

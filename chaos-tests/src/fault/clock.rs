@@ -21,6 +21,8 @@ pub enum ClockFault {
     /// The wall clock and all timers run at half speed, so the leader's Raft lease expires later on
     /// the leader than on the followers.
     SlowTimers,
+    /// The wall clocks of all brokers jump ahead by more than the retention time.
+    AllDaysAhead,
 }
 
 impl ClockFault {
@@ -28,6 +30,7 @@ impl ClockFault {
         match self {
             Self::JumpAhead => "clock-ahead",
             Self::JumpBack => "clock-back",
+            Self::AllDaysAhead => "all-clocks-ahead",
             Self::Fast => "clock-fast",
             Self::Slow => "clock-slow",
             Self::SlowTimers => "timers-slow",
@@ -39,6 +42,7 @@ impl ClockFault {
         match self {
             Self::JumpAhead => Clocks { realtime_offset_ns: HOUR_NS, ..accurate },
             Self::JumpBack => Clocks { realtime_offset_ns: -HOUR_NS, ..accurate },
+            Self::AllDaysAhead => Clocks { realtime_offset_ns: 96 * HOUR_NS, ..accurate },
             Self::Fast => Clocks { drift_ppm: 1_000_000, ..accurate },
             Self::Slow => Clocks { drift_ppm: -500_000, ..accurate },
             Self::SlowTimers => Clocks { drift_ppm: -500_000, drift_monotonic: true, ..accurate },
@@ -52,12 +56,17 @@ pub(super) async fn skew(
     duration: Duration,
 ) -> anyhow::Result<Effect> {
     let leader = testbed.cluster.wait_for_leader().await?;
-    testbed.record_start([leader]);
-    let shim = &mut testbed.shims[leader];
-    let before = shim.counters()?.clock_reads;
-    shim.set(&Settings { clocks: clock.clocks(), ..Settings::default() })?;
+    let targets =
+        if clock == ClockFault::AllDaysAhead { 0..testbed.shims.len() } else { leader..leader + 1 };
+    testbed.record_start(targets.clone());
+    let before = testbed.shims[leader].counters()?.clock_reads;
+    for shim in &mut testbed.shims[targets.clone()] {
+        shim.set(&Settings { clocks: clock.clocks(), ..Settings::default() })?;
+    }
     tokio::time::sleep(duration).await;
-    let reads = shim.counters()?.clock_reads - before;
-    shim.reset()?;
+    let reads = testbed.shims[leader].counters()?.clock_reads - before;
+    for shim in &mut testbed.shims[targets] {
+        shim.reset()?;
+    }
     Ok(Effect { observed: reads > 0, evidence: format!("the skewed clock was read {reads} times") })
 }

@@ -12,6 +12,7 @@ mod clock;
 mod counter;
 mod disk;
 mod full_disks;
+mod gray;
 mod kernel;
 mod late_leader;
 mod name_server;
@@ -30,6 +31,7 @@ use std::time::Duration;
 
 pub use self::clock::ClockFault;
 pub use self::disk::{Corruption, DiskFault};
+pub use self::gray::GrayFault;
 pub use self::network::{LinkFault, PartitionKind};
 pub use self::poison::Port;
 pub use self::process::Target;
@@ -98,6 +100,8 @@ pub enum Fault {
     InterruptedSnapshot(Interruption),
     /// Skews the leader's clock.
     ClockSkew(ClockFault),
+    /// Impairs the leader without stopping it.
+    Gray(GrayFault),
     /// Sends malformed and invalid input to one kind of port on every server.
     Poison(Port),
     /// Sends messages at many times the normal rate.
@@ -136,6 +140,7 @@ impl Fault {
             Self::LateLeader => "late-leader",
             Self::InterruptedSnapshot(interruption) => interruption.name(),
             Self::ClockSkew(clock) => clock.name(),
+            Self::Gray(fault) => fault.name(),
             Self::Poison(port) => port.name(),
             Self::Overload => "overload",
             Self::StarvedCpu => "starved-processor",
@@ -179,6 +184,7 @@ impl Fault {
                 snapshot::interrupted(testbed, interruption, duration).await
             }
             Self::ClockSkew(clock) => clock::skew(testbed, clock, duration).await,
+            Self::Gray(fault) => gray::inject(testbed, fault, duration).await,
             Self::Poison(port) => poison::poison(testbed, port, duration).await,
             Self::Overload => overload::overload(testbed, duration).await,
             Self::StarvedCpu => starve::cpu(testbed, duration).await,

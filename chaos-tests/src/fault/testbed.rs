@@ -17,6 +17,7 @@ use crate::driver::Client;
 use crate::history::{Action, FaultStage, Recorder};
 use crate::load::Surge;
 use crate::net::Proxy;
+use crate::net::namespaces::Namespaces;
 use crate::site::ServerPlacement;
 
 /// The size of a volume (a broker's own file system): large enough for a drill (chaos test), and
@@ -52,6 +53,8 @@ pub struct Step {
 pub enum Requirement {
     /// A proxied network whose links can fail.
     Network,
+    /// A network namespace per server, with a packet filter.
+    Namespaces,
     /// A file system per broker that can lose power.
     Volumes,
     /// The preloaded library that injects disk faults and clock skew.
@@ -67,6 +70,7 @@ impl Requirement {
     pub fn name(self) -> &'static str {
         match self {
             Self::Network => "network",
+            Self::Namespaces => "namespaces",
             Self::Volumes => "volumes",
             Self::Shim => "shim",
             Self::Client(client) => client.name(),
@@ -87,6 +91,8 @@ pub struct Testbed {
     pub volumes: Vec<Volume>,
     /// The proxied network, if the drill requires it. Each host has the name of its server.
     pub network: Option<Proxy>,
+    /// The network namespaces of the servers, if the drill requires them.
+    pub namespaces: Option<Namespaces>,
     /// The switch for the workload that floods the brokers with sends.
     pub surge: Arc<Surge>,
     /// The only source of randomness for faults.
@@ -129,6 +135,8 @@ impl Testbed {
         } else {
             None
         };
+        let namespaces =
+            needs(Requirement::Namespaces).then(|| Namespaces::create(&hosts)).transpose()?;
         let mut volumes = Vec::new();
         let mut shims = Vec::new();
         for broker in &brokers {
@@ -142,6 +150,12 @@ impl Testbed {
 
         let site_for = |host: &str| {
             let mut site = ServerPlacement::loopback(directory, host);
+            if let Some((pid, address)) =
+                namespaces.as_ref().map(|namespaces| namespaces.locate(host))
+            {
+                site.namespace_pid = Some(pid);
+                site.host = address;
+            }
             site.proxy = network.as_ref().map(|network| network.host_proxy(host));
             if let Some(number) = brokers.iter().position(|broker| broker == host) {
                 site.environment.clone_from(&options.environment);
@@ -158,7 +172,17 @@ impl Testbed {
         let random = ChaCha8Rng::seed_from_u64(options.seed.rotate_left(32));
         let surge = Arc::default();
         let current_fault = FaultRecord::default();
-        Ok(Self { cluster, shims, volumes, network, surge, random, recorder, current_fault })
+        Ok(Self {
+            cluster,
+            shims,
+            volumes,
+            network,
+            namespaces,
+            surge,
+            random,
+            recorder,
+            current_fault,
+        })
     }
 
     /// Injects the fault of `step`, and records its start, end and effect in the history.
@@ -205,6 +229,7 @@ impl Testbed {
         if let Some(network) = &self.network {
             network.links().heal();
         }
+        self.namespaces.as_ref().map(Namespaces::heal).transpose()?;
         for shim in &mut self.shims {
             shim.reset()?;
         }

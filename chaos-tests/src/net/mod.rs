@@ -11,6 +11,7 @@
 //! [`crate::fault`] decides which links fail and when.
 
 mod link;
+pub mod namespaces;
 pub mod preset;
 mod proxy;
 mod socket_owner;

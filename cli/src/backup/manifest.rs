@@ -254,7 +254,7 @@ pub fn written_ms(frame: &Frame) -> Option<u64> {
     if frame.kind != FrameKind::Normal {
         return None;
     }
-    command::entry_time_ms(&frame.body)
+    command::entry_time(&frame.body).map(command::Time::wall_ms)
 }
 
 #[cfg(test)]

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::{
-    AddNodeRequest, AddNodeResponse, ClusterStatusRequest, ClusterStatusResponse,
-    RemoveNodeRequest, RemoveNodeResponse, TransferLeaderCommand, TransferLeaderResult,
-    TriggerSnapshotRequest, TriggerSnapshotResponse,
+    AcceptClockJumpRequest, AcceptClockJumpResponse, AddNodeRequest, AddNodeResponse,
+    ClusterStatusRequest, ClusterStatusResponse, RemoveNodeRequest, RemoveNodeResponse,
+    TransferLeaderCommand, TransferLeaderResult, TriggerSnapshotRequest, TriggerSnapshotResponse,
 };
 use raftmq_proto::rpc;
 
@@ -138,6 +138,11 @@ pub enum ClusterCommand {
     /// This cannot be undone. The leader rejects the request if a copy of an entry may still exist,
     /// for example on a member that is down.
     AcceptLoss(losses::AcceptLossArgs),
+    /// Count a jump of the clock as elapsed time, so that retention deletes the expired messages
+    ///
+    /// Use it after a long downtime of a single node, when `cluster status` reports the jump.
+    /// Otherwise the messages expire later, by the size of the jump.
+    AcceptClockJump(ConfirmArgs),
 }
 
 pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
@@ -198,9 +203,37 @@ pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
             report(ResponseJson::new(&built).with("node_id", node_id), text)
         }
         ClusterCommand::Recover(args) => Box::pin(recover::run(args, output)).await,
+        ClusterCommand::AcceptClockJump(confirm) => {
+            let accepted = accept_clock_jump(&admin, output, confirm).await?;
+            let text = if accepted.executed {
+                "retention counts the jump as elapsed time"
+            } else {
+                "no jump of the clock delays retention"
+            };
+            report(ResponseJson::new(&accepted), text.to_owned())
+        }
         ClusterCommand::Losses => losses::list(&admin, output).await,
         ClusterCommand::AcceptLoss(args) => losses::accept(args, &admin, output).await,
     }
+}
+
+async fn accept_clock_jump(
+    admin: &Admin,
+    output: OutputArgs,
+    confirm: ConfirmArgs,
+) -> Result<AcceptClockJumpResponse, Failure> {
+    let request = |execute| admin.call(AcceptClockJumpRequest { execute }, rpc::ACCEPT_CLOCK_JUMP);
+    let preview = request(false).await?;
+    if preview.jump_ms == 0 {
+        return Ok(preview);
+    }
+    let text = format!(
+        "the time of the broker group is {}; if that is right, all messages up to {} have expired",
+        crate::output::time_ms(preview.time_ms),
+        crate::output::time_ms(preview.expired_until_ms)
+    );
+    confirm.confirm_response(output, &preview, text, "Delete these messages?")?;
+    Ok(request(true).await?)
 }
 
 /// Builds a snapshot on the node `only`, or on the first that responds. Returns the node's ID and

@@ -335,6 +335,35 @@ impl Cluster {
         self.status_of_member(self.leader(), id).is_some()
     }
 
+    /// Sets the clock offset and flush delay of the shim, a library that injects faults through
+    /// `LD_PRELOAD`. Returns the environment variables that load it. The new values also affect
+    /// running processes that have loaded it.
+    ///
+    /// `chaos-tests/src/disk/shim.rs` defines the layout of the control file. A process exits if
+    /// the layout does not match.
+    pub fn shim(
+        &self,
+        clock_ahead_seconds: i64,
+        flush_delay_ms: u64,
+    ) -> Vec<(&'static str, String)> {
+        let [library, control] = ["shim.so", "shim"].map(|name| self.dir.path().join(name));
+        if !library.exists() {
+            let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/shim/shim.c");
+            let mut compile = Command::new("cc");
+            compile.arg("-o").arg(&library).args([source, "-fPIC", "-shared", "-pthread", "-ldl"]);
+            assert!(compile.status().unwrap().success());
+        }
+        let mut bytes = vec![0_u8; 8192];
+        bytes[..8].copy_from_slice(b"RMQSHIM4");
+        bytes[16..24].copy_from_slice(&(clock_ahead_seconds * 1_000_000_000).to_le_bytes());
+        bytes[56..64].copy_from_slice(&flush_delay_ms.to_le_bytes());
+        // Overwrite without truncating, because running processes have the file memory-mapped.
+        let file = std::fs::File::options().create(true).truncate(false).write(true).open(&control);
+        file.unwrap().write_all(&bytes).unwrap();
+        let variables = [("LD_PRELOAD", library), ("RAFTMQ_SHIM_CONTROL", control)];
+        variables.map(|(name, path)| (name, path.display().to_string())).into()
+    }
+
     /// Sends a message to topic `t` through `node`, retrying until the send succeeds.
     pub fn send(&self, node: usize) {
         let client = self.nodes[node].client();

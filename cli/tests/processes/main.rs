@@ -8,6 +8,7 @@ mod backup;
 mod binary;
 mod catalog;
 mod client;
+mod clocks;
 mod cluster;
 mod conventions;
 mod definitions;

@@ -64,6 +64,10 @@ pub struct Faults {
     pub size_bytes: Option<u64>,
     /// Whether flushes block until this flag is cleared.
     pub hangs: bool,
+    /// Whether flushes complete only during 50 ms of every 1.5 s.
+    pub stutters: bool,
+    /// Whether writes to the state store block until this flag is cleared.
+    pub state_store_hangs: bool,
 }
 
 type Directory = Arc<Mutex<Entries>>;
@@ -241,7 +245,16 @@ impl Disk {
         if high > 0 {
             thread::sleep(draw().micros(low, high));
         }
-        while self.0.lock().faults.hangs {
+        let is_stalled = || super::clock::elapsed().as_millis() % 1500 > 50;
+        while self.faults().hangs || self.faults().stutters && is_stalled() {
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    pub(super) fn wait_for_state_store(&self) {
+        // Other threads run meanwhile, and read the changes that a checkpoint is writing.
+        thread::sleep(draw().micros(100, 20_000));
+        while self.faults().state_store_hangs {
             thread::sleep(Duration::from_millis(50));
         }
     }

@@ -154,6 +154,7 @@ impl KvStore {
         if writes.0.is_empty() {
             return Ok(());
         }
+        Process::current().disk().wait_for_state_store();
         {
             let mut memory = self.0.memory.write();
             for change in &writes.0 {

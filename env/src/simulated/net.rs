@@ -64,6 +64,8 @@ struct Network {
 #[derive(Default)]
 struct Link {
     cut: bool,
+    /// The size above which a write stalls its stream, as in a path MTU black hole.
+    packet_bytes_max: Option<usize>,
     quality: LinkQuality,
     /// The readers that wait for the link to be restored.
     waiting: Vec<Waker>,
@@ -101,9 +103,15 @@ pub fn set_cut(from: u64, to: u64, cut: bool) {
         let mut network = NETWORK.lock();
         let link = network.links.entry((from, to)).or_default();
         link.cut = cut;
+        link.packet_bytes_max = None;
         if cut { Vec::new() } else { std::mem::take(&mut link.waiting) }
     };
     waiting.into_iter().for_each(Waker::wake);
+}
+
+/// Makes the link from node `from` to node `to` drop larger packets, until [`set_cut`] restores it.
+pub fn set_packet_bytes_max(from: u64, to: u64, bytes: usize) {
+    NETWORK.lock().links.entry((from, to)).or_default().packet_bytes_max = Some(bytes);
 }
 
 /// Powers a host off or on. Power it off before killing its process, so that peers receive no
@@ -184,15 +192,17 @@ impl Pipe {
         link.map(|link| link.quality).unwrap_or_default()
     }
 
-    /// Returns whether the link is cut. If so, registers the reader to be woken when the link is
-    /// restored.
+    /// Returns whether the link drops the next chunk. If so, registers the reader to be woken when
+    /// the link is restored.
     fn is_cut(&self, context: &Context<'_>) -> bool {
+        let bytes = self.flow.lock().chunks.front().map_or(0, |(_, chunk)| chunk.len());
         let mut network = NETWORK.lock();
         let link = network.links.entry((self.from.node_id(), self.to.node_id())).or_default();
-        if link.cut {
+        let is_cut = link.cut || link.packet_bytes_max.is_some_and(|max| bytes > max);
+        if is_cut {
             link.waiting.push(context.waker().clone());
         }
-        link.cut
+        is_cut
     }
 
     fn close(&self, end: End) {

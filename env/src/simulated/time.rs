@@ -7,8 +7,14 @@ pub use tokio::time::Instant;
 pub use super::clock::elapsed;
 use super::process::Process;
 
-/// The wall-clock time at the start of a run, as Unix time in seconds.
-const START_S: u64 = 1_790_000_000;
+/// The wall-clock time at the start of a run, as Unix time in seconds. A new hour starts 25 s later,
+/// because several tables are partitioned by hour.
+const START_S: u64 = 1_790_002_775;
+
+/// Returns the wall-clock time without any skew, as Unix time in milliseconds.
+pub fn true_wall_ms() -> u64 {
+    START_S * 1000 + elapsed().as_millis() as u64
+}
 
 /// Returns the current node's wall-clock time, including any injected clock skew.
 pub fn wall() -> SystemTime {

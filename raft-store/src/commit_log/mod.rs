@@ -19,7 +19,6 @@
 //! manifest lists the segments that should exist, and `segments` fetches the missing ones.
 
 mod flush_checkpoint;
-mod flush_latency;
 pub mod format;
 mod frames;
 pub mod inspect;
@@ -46,7 +45,6 @@ use raftmq_env::sync::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use self::flush_checkpoint::CheckpointFile;
-use self::flush_latency::FlushLatency;
 use self::format::SegmentHeader;
 use self::meta::Meta;
 use self::preallocate::Spare;
@@ -58,6 +56,7 @@ use self::view::View;
 use self::writer::{Completion, Operation, Writer};
 use crate::VERSION;
 use crate::files::{retry_on_disk_full, with_path};
+use crate::latency::Latencies;
 use raftmq_env::time::Instant;
 
 /// Appends wait while this many bytes are pending. This bounds memory use if the disk hangs.
@@ -226,7 +225,7 @@ struct Shared {
     written_next: AtomicU64,
     /// The index after the last entry whose append has completed.
     flushed_next: watch::Sender<u64>,
-    flush_latency: Mutex<FlushLatency>,
+    flushes: Latencies,
     spare: Mutex<Spare>,
     /// Recently read closed segments, keyed by first index.
     open_segments: Mutex<LruCache<u64, Arc<Segment>>>,
@@ -257,7 +256,7 @@ impl CommitLog {
             view: RwLock::new(view),
             written_next: AtomicU64::new(written_next),
             flushed_next: watch::Sender::new(0),
-            flush_latency: Mutex::default(),
+            flushes: Latencies::default(),
             spare: Mutex::default(),
             open_segments: Mutex::new(LruCache::new(OPEN_SEGMENTS_MAX)),
             without_footer: Mutex::default(),
@@ -403,6 +402,11 @@ impl CommitLog {
         self.shared.view.read().closed_ranges().collect()
     }
 
+    /// Returns the time that appends wait for the disk.
+    pub(crate) fn flushes(&self) -> &Latencies {
+        &self.shared.flushes
+    }
+
     /// Persists `vote`, so that the node never votes twice in a term (Raft thesis, section 3.8).
     pub async fn store_vote(&self, vote: VoteRecord) -> io::Result<()> {
         self.change_meta(|meta| meta.vote = Some(vote)).await
@@ -443,7 +447,7 @@ impl CommitLog {
             }
             view.trim_tail(self.shared.written_next.load(Ordering::Acquire));
         }
-        self.shared.flush_latency.lock().pending.push_back(Instant::now());
+        self.shared.flushes.start(0);
         let completion = Completion { done: Box::new(done), permits };
         self.submit(Operation::Append { frames, completion })
     }
@@ -581,6 +585,15 @@ impl CommitLog {
             self.perform(move |writer| writer.delete_before(index)).await?;
         }
         Ok(())
+    }
+
+    /// Deletes the closed segments that start in `entries`, which must be purged. This leaves a gap.
+    pub(crate) async fn delete_range(&self, entries: Range<u64>) -> io::Result<()> {
+        assert!(
+            entries.end <= self.first_unpurged_index(),
+            "the entries {entries:?} are not purged yet"
+        );
+        self.perform(move |writer| writer.delete(entries)).await
     }
 
     async fn change_meta(&self, change: impl FnOnce(&mut Meta)) -> io::Result<()> {

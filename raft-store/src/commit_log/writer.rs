@@ -295,7 +295,7 @@ impl Writer {
         // Complete the newest first, so that openraft ignores the older notifications. In append
         // order, it would wait for a 1 ms timer between the first and the second.
         for Completion { done, permits } in self.waiting.drain(..).rev() {
-            self.shared.flush_latency.lock().complete_oldest(now);
+            self.shared.flushes.end_oldest(now);
             drop(permits);
             done(result());
         }
@@ -405,7 +405,7 @@ impl Writer {
 
     /// Deletes the closed segments whose first index is in `first_indexes`. A suffix of the log is
     /// deleted newest first, so that a crash cannot leave a gap.
-    fn delete(&mut self, first_indexes: Range<u64>) -> io::Result<()> {
+    pub(super) fn delete(&mut self, first_indexes: Range<u64>) -> io::Result<()> {
         let backwards = first_indexes.end == u64::MAX;
         let mut view = self.shared.view.write();
         let mut deleted: Vec<_> = view.closed.extract_if(first_indexes, |_, _| true).collect();

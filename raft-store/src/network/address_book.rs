@@ -35,6 +35,8 @@ struct Entries {
     /// The time of each member's last response, and whether its host has refused a connection
     /// since.
     last_response: BTreeMap<NodeId, (Instant, bool)>,
+    /// The members that respond to this leader, but cannot forward requests to it.
+    cut_off: BTreeSet<NodeId>,
     /// The unreachable members according to the leader's last heartbeat.
     reported_unreachable: BTreeSet<NodeId>,
     /// The draining node, and the time of the last report about it.
@@ -114,6 +116,20 @@ impl AddressBook {
         self.0.write().record_response(node_id);
     }
 
+    /// Records whether a member cannot reach this leader. It then counts as unreachable, so that
+    /// routes lead clients to other nodes.
+    pub(crate) fn set_cut_off(&self, node_id: NodeId, is_cut_off: bool) {
+        let mut entries = self.0.write();
+        let has_changed = if is_cut_off {
+            entries.cut_off.insert(node_id)
+        } else {
+            entries.cut_off.remove(&node_id)
+        };
+        if has_changed {
+            entries.changes.send_replace(());
+        }
+    }
+
     /// Records that a member's host refused a connection. No process listens there, so the member
     /// is unreachable without waiting for `UNREACHABLE_TIMEOUT`.
     pub(crate) fn record_refusal(&self, node_id: NodeId) {
@@ -148,12 +164,12 @@ impl AddressBook {
     /// Returns the members that have not responded recently, including this node.
     pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
         let entries = self.0.read();
-        let is_reachable = |node_id: &NodeId| {
-            entries
-                .last_response
-                .get(node_id)
-                .is_some_and(|(at, is_refused)| !is_refused && at.elapsed() <= UNREACHABLE_TIMEOUT)
-        };
+        let is_reachable =
+            |node_id: &NodeId| {
+                entries.last_response.get(node_id).is_some_and(|(at, is_refused)| {
+                    !is_refused && at.elapsed() <= UNREACHABLE_TIMEOUT
+                }) && !entries.cut_off.contains(node_id)
+            };
         entries.current.keys().copied().filter(|node_id| !is_reachable(node_id)).collect()
     }
 

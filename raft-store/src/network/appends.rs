@@ -70,8 +70,13 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
     ) -> Poll<io::Result<Option<wire::AppendResponse>>> {
         let Some(stream) = &mut self.stream else { return Poll::Ready(Ok(None)) };
         let unreadable_index = &self.connection.network.unreadable_index;
+        let mut has_stepped_down = false;
         stream.write_from(context, |queue, context| {
             let Poll::Ready(Some(rpc)) = self.input.poll_next_unpin(context) else { return false };
+            has_stepped_down = self.connection.network.health.has_stepped_down(&rpc.vote);
+            if has_stepped_down {
+                return false;
+            }
             let next = rpc.prev_log_id.map_or(0, |id| id.index + 1);
             self.is_stuck |= rpc.entries.is_empty()
                 && unreadable_index
@@ -85,6 +90,9 @@ impl<'a, S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'a
             queue.push_with_payload(&request, &entries);
             true
         })?;
+        if has_stepped_down {
+            return Poll::Ready(Err(io::Error::other(super::STEPPED_DOWN)));
+        }
         if self.in_flight == 0 && self.input.is_done() {
             return Poll::Ready(Ok(None));
         }

@@ -16,10 +16,10 @@ use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::{
-    Connection, RpcResult, append_result, append_to_wire, broken_connection, is_refused,
+    Connection, Network, RpcResult, append_result, append_to_wire, broken_connection, is_refused,
     status_text,
 };
-use crate::types::TypeConfig;
+use crate::types::{NodeId, TypeConfig};
 
 /// The heartbeat connection to one follower.
 #[derive(Default)]
@@ -38,9 +38,14 @@ impl Connection {
         self.follow_address_change();
         self.heartbeats.last_number += 1;
         let (append, entries) = append_to_wire(&rpc);
+        let time = self.network.clock.synchronized().unwrap_or_default();
         let mut heartbeat = wire::Heartbeat {
             number: self.heartbeats.last_number,
             append: Some(append),
+            log_time_ms: time.log_ms,
+            wall_offset_ms: time.offset_ms,
+            sent_us: crate::clock::monotonic_us(),
+            trial_bytes: self.network.health.trial_bytes.load(Ordering::Relaxed),
             recovery_bytes_per_second: self
                 .network
                 .recovery_bytes_per_second
@@ -68,7 +73,8 @@ impl Connection {
         heartbeat: &wire::Heartbeat,
         entries: &[Bytes],
     ) -> Result<wire::HeartbeatResponse, Status> {
-        if let Ok(response) = self.heartbeats.exchange(heartbeat, entries).await {
+        let on_report = |report| self.network.record_report(self.node_id, report);
+        if let Ok(response) = self.heartbeats.exchange(heartbeat, entries, on_report).await {
             return Ok(response);
         }
         let connect = self.connect(Purpose::Heartbeat);
@@ -76,23 +82,39 @@ impl Connection {
         let connected = heartbeats.connecting.get_or_insert_with(|| task::spawn(connect)).await;
         heartbeats.connecting = None;
         heartbeats.stream = Some(connected.map_err(|error| Status::internal(error.to_string()))??);
-        heartbeats.exchange(heartbeat, entries).await.map_err(broken_connection)
+        heartbeats.exchange(heartbeat, entries, on_report).await.map_err(broken_connection)
+    }
+}
+
+impl Network {
+    fn record_report(&self, node_id: NodeId, report: wire::FollowerReport) {
+        self.clock.record_sample(node_id, report.system_us, report.heartbeat_sent_us);
+        self.address_book.set_cut_off(node_id, report.cannot_reach_leader);
+        self.health.reports.lock().insert(node_id, (report, raftmq_env::time::Instant::now()));
     }
 }
 
 impl Heartbeats {
-    /// Sends `heartbeat` and returns its response. Closes the connection on an error.
+    /// Sends `heartbeat` and returns its response. Closes the connection on an error. `on_report`
+    /// also gets the reports of late responses.
     async fn exchange(
         &mut self,
         heartbeat: &wire::Heartbeat,
         entries: &[Bytes],
+        on_report: impl Fn(wire::FollowerReport),
     ) -> io::Result<wire::HeartbeatResponse> {
         let stream = self.stream.as_mut().ok_or(io::ErrorKind::NotConnected)?;
         stream.queue().push_with_payload(heartbeat, entries);
         loop {
             match stream.receive::<wire::HeartbeatResponse>().await {
-                Ok((response, _)) if response.number == heartbeat.number => return Ok(response),
-                Ok(_) => (),
+                Ok((response, _)) => {
+                    if let Some(report) = response.report {
+                        on_report(report);
+                    }
+                    if response.number == heartbeat.number {
+                        return Ok(response);
+                    }
+                }
                 Err(error) => {
                     self.stream = None;
                     return Err(error);
@@ -114,10 +136,12 @@ mod tests {
         let mut follower = FramedStream::new(far);
         let heartbeat = |number| wire::Heartbeat { number, ..Default::default() };
         for abandoned in [heartbeat(1), heartbeat(2)] {
-            assert!(futures::poll!(Box::pin(heartbeats.exchange(&abandoned, &[]))).is_pending());
+            assert!(
+                futures::poll!(Box::pin(heartbeats.exchange(&abandoned, &[], drop))).is_pending()
+            );
         }
         let third = heartbeat(3);
-        let (response, ()) = tokio::join!(heartbeats.exchange(&third, &[]), async {
+        let (response, ()) = tokio::join!(heartbeats.exchange(&third, &[], drop), async {
             while follower.receive::<wire::Heartbeat>().await.unwrap().0 != third {}
             for number in [2, 3] {
                 follower.queue().push(&wire::HeartbeatResponse { number, ..Default::default() });

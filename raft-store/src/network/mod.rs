@@ -11,6 +11,7 @@
 pub(crate) mod address_book;
 mod appends;
 mod framed;
+mod health;
 mod heartbeats;
 pub(crate) mod probe;
 mod target_identity;
@@ -46,8 +47,10 @@ pub(crate) use self::address_book::AddressBook;
 use self::appends::Pipeline;
 pub(crate) use self::framed::HELLO_TIMEOUT;
 pub use self::framed::{broken_connection, connect_for_forwarding};
+pub(crate) use self::health::LeaderHealth;
 use self::heartbeats::Heartbeats;
 pub(crate) use self::target_identity::TargetIdentity;
+use crate::clock::Clock;
 use crate::commit_log::CommitLog;
 use crate::snapshot::SnapshotFiles;
 use crate::types::{self, LogId, Node, NodeId, TypeConfig, Vote};
@@ -71,11 +74,16 @@ const LARGE_APPEND_BYTES: usize = 32 << 10;
 /// part of the election timeout.
 const RESERVATION_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// The error of a request that a former leader does not send, because it would renew a lease.
+const STEPPED_DOWN: &str = "this node has stepped down as leader";
+
 /// The factory for connections to peers.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) log: CommitLog,
     pub(crate) address_book: AddressBook,
+    pub(crate) health: Arc<LeaderHealth>,
+    pub(crate) clock: Arc<Clock>,
     pub(crate) local_address: String,
     pub(crate) recovery_bytes_per_second: Arc<AtomicU64>,
     /// Reports corruption of the local state store. The value is empty until corruption is found.
@@ -175,6 +183,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendResult<TypeConfig>> {
+        if self.network.health.has_stepped_down(&rpc.vote) {
+            return Err(unreachable(STEPPED_DOWN));
+        }
         // openraft sends no further heartbeat until this one has ended, and does not time it out.
         let response = tokio::time::timeout(option.hard_ttl(), self.send_heartbeat(rpc)).await;
         response.map_err(|_| unreachable("heartbeat response timed out"))?
@@ -220,6 +231,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        if self.network.health.has_stepped_down(&vote) {
+            return Err(unreachable(STEPPED_DOWN).into());
+        }
         let send = self.offer(vote, snapshot.snapshot);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),

@@ -36,7 +36,6 @@ use crate::group_id::new_group_id;
 use crate::network::probe::{fetch_statuses, is_empty_node, node_from_status};
 use crate::network::{TargetIdentity, peer_client};
 use crate::problems::Problem;
-use crate::start_clock::StartClock;
 use crate::timer::until_aligned;
 use crate::types::{self, Node, NodeId};
 use raftmq_env::time::Instant;
@@ -62,10 +61,9 @@ const JOIN_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Joins the group, then keeps this node's membership record up to date until shutdown.
 pub(super) async fn maintain_membership(member: Arc<Member>) {
-    let mut clock = StartClock::read();
     // A sole voter may be a copy from before its group grew, so it asks its peers before it leads.
     if member.is_member() && !member.log.identity().has_peers {
-        join_or_create(&member, &mut clock).await;
+        join_or_create(&member).await;
     }
     let started = Instant::now();
     // A restarted member increments its epoch once the leader has checked it against the record.
@@ -85,15 +83,12 @@ pub(super) async fn maintain_membership(member: Arc<Member>) {
                 let _ = member.log.increment_epoch().await;
                 continue;
             }
-            if !clock.is_compared {
-                compare_clocks(&member, &mut clock, &fetch_peer_statuses(&member).await);
-            }
             until_aligned(POLL_INTERVAL)
         } else if !member.is_member() && member.is_admitted() && member.has_leader_contact() {
             // This node is catching up as a learner.
             FAST_POLL_INTERVAL
         } else {
-            let leadership = join_or_create(&member, &mut clock).await;
+            let leadership = join_or_create(&member).await;
             *member.reported_leadership.lock() = leadership;
             member.leadership_notify.notify_one();
             if started.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
@@ -128,9 +123,8 @@ async fn fetch_peer_statuses(member: &Member) -> BTreeMap<String, wire::NodeStat
 }
 
 /// Makes one attempt to join or create a group. Returns the leader that the peers report.
-async fn join_or_create(member: &Member, clock: &mut StartClock) -> Leadership {
+async fn join_or_create(member: &Member) -> Leadership {
     let statuses = fetch_peer_statuses(member).await;
-    compare_clocks(member, clock, &statuses);
     let own_group = member.bound_group_id();
     let is_contact = |status: &wire::NodeStatusResponse| {
         status.is_member && (own_group == 0 || own_group == status.broker_group_id)
@@ -149,47 +143,6 @@ async fn join_or_create(member: &Member, clock: &mut StartClock) -> Leadership {
         create_if_all_are_empty(member, &statuses).await;
     }
     Leadership::None
-}
-
-/// Makes this node use its peers' time if its clock is far ahead. The check should precede leading,
-/// because a leader writes its time to the log, but it is final only once enough voters respond.
-fn compare_clocks(
-    member: &Member,
-    clock: &mut StartClock,
-    statuses: &BTreeMap<String, wire::NodeStatusResponse>,
-) {
-    let config = &member.config;
-    let own_group = member.bound_group_id();
-    let others = statuses
-        .values()
-        .filter(|status| status.node_id != config.node_id && has_voter_clock(status, own_group));
-    // Deduplicate by node id, because a node may respond at two addresses.
-    let clocks: BTreeMap<NodeId, u64> =
-        others.map(|status| (status.node_id, status.clock_ms)).collect();
-    let voters = match member.server_metrics().membership_config.voter_ids().count() {
-        // Without a log, this node knows only the initial members.
-        0 => config.members.len(),
-        voters => voters,
-    };
-    if let Some(ahead_ms) = clock.compare(clocks.into_values().collect(), voters) {
-        let text = format!(
-            "this node's clock was {} s ahead of its peers at startup, so it uses their time; \
-             correct the system clock and restart the node",
-            ahead_ms / 1000
-        );
-        member.problems.set(Problem::ClockAhead, text);
-    }
-}
-
-/// Returns whether `status` has the clock of a voter of group `group_id`. If the id is unknown (0),
-/// voters of any group and empty nodes count.
-fn has_voter_clock(status: &wire::NodeStatusResponse, group_id: u64) -> bool {
-    let is_voter = status.is_member && status.is_voter();
-    let counts = match group_id {
-        0 => is_voter || is_empty_node(status),
-        _ => is_voter && status.broker_group_id == group_id,
-    };
-    counts && status.clock_ms > 0
 }
 
 /// Creates a group if all initial members are reachable and empty, and this node has the lowest id.
@@ -444,7 +397,7 @@ impl Member {
             let broker_group_id = format!("{group_id:016x}");
             tracing::info!(node_id, broker_group_id, "node joined the broker group");
             self.problems.clear(Problem::Membership);
-            self.raft.runtime_config().elect(self.may_lead());
+            self.update_election_timer();
         }
     }
 
@@ -531,33 +484,5 @@ impl Member {
     pub(crate) fn target_identity(&self) -> TargetIdentity {
         let identity = self.log.identity();
         TargetIdentity::new(identity.group_id, self.config.node_id, &identity.volume())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use raftmq_proto::raftmq::node_status_response::Membership;
-
-    /// The comparison cannot wait, because the first leader writes its time to the log immediately.
-    #[test]
-    fn initial_members_compare_clocks_before_the_group_exists() {
-        let initial_member = wire::NodeStatusResponse { clock_ms: 1, ..Default::default() };
-        assert!(has_voter_clock(&initial_member, 0));
-        assert!(!has_voter_clock(&initial_member, 7), "an empty node is not a voter of group 7");
-        let membership = Membership::Voter.into();
-        let group_id = 7;
-        let term = 1;
-        let voter = wire::NodeStatusResponse {
-            membership,
-            broker_group_id: group_id,
-            term,
-            is_member: true,
-            ..initial_member
-        };
-        assert!(has_voter_clock(&voter, 0) && has_voter_clock(&voter, 7));
-        assert!(!has_voter_clock(&voter, 8));
-        let learner = wire::NodeStatusResponse { membership: Membership::Learner.into(), ..voter };
-        assert!(!has_voter_clock(&learner, 7));
     }
 }

@@ -118,6 +118,10 @@ async fn current(member: &Member, published: &Leadership) -> Leadership {
                 tracing::debug!(%error, "leadership is not confirmed yet");
                 return Leadership::None;
             }
+            let applied = member.replica.lock().await.machine.applied_time();
+            if !member.clock.start_term(applied, &member.other_voters()) {
+                return Leadership::None;
+            }
             let bytes = member.applied().open_segment.bytes;
             member.unsealed_bytes.store(bytes, std::sync::atomic::Ordering::Relaxed);
             Leadership::Local { term }
@@ -161,10 +165,12 @@ impl Member {
                 target
             }
             // The unreachable set includes this node, so it is never chosen.
-            None => choose_successor(&voters, &self.address_book.unreachable(), |id| {
-                match_index(&metrics, id)
-            })
-            .ok_or(MemberError::NoSuccessor)?,
+            None => {
+                let demoted = super::progress::demoted_followers(self);
+                let rank = |id| (!demoted.contains(&id), match_index(&metrics, id));
+                choose_successor(&voters, &self.address_book.unreachable(), rank)
+                    .ok_or(MemberError::NoSuccessor)?
+            }
         };
         self.raft.trigger().transfer_leader(target).await.map_err(MemberError::raft)?;
         let wait = self.raft.wait(Some(TRANSFER_TIMEOUT));
@@ -202,18 +208,18 @@ impl Member {
     }
 }
 
-/// Returns the reachable voter with the longest log. A dead node's log can be just as long in an
+/// Returns the reachable voter with the highest rank. A dead node's log can be just as long in an
 /// idle group, and choosing it would leave the group leaderless until the next election.
-fn choose_successor(
+fn choose_successor<R: Ord>(
     voters: &BTreeSet<NodeId>,
     unreachable: &BTreeSet<NodeId>,
-    matched: impl Fn(NodeId) -> Option<u64>,
+    rank: impl Fn(NodeId) -> R,
 ) -> Option<NodeId> {
-    voters.difference(unreachable).copied().max_by_key(|node_id| matched(*node_id))
+    voters.difference(unreachable).copied().max_by_key(|node_id| rank(*node_id))
 }
 
 /// Announces a transfer to the application's subscriber, if any, and waits for its last log writes.
-async fn prepare(member: &Member) {
+pub(super) async fn prepare(member: &Member) {
     let is_leader = member.metrics().state == ServerState::Leader;
     let subscriber = member.transfer_subscriber.lock().clone();
     let Some(subscriber) = subscriber.filter(|_| is_leader) else { return };
@@ -237,6 +243,7 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     let voters: BTreeSet<NodeId> = before.membership_config.voter_ids().collect();
     let rank = voters.iter().filter(|id| **id != leader).position(|id| *id == own_id);
     let Some(rank) = rank else { return };
+    let rank = if member.is_demoted() { rank + voters.len() } else { rank };
 
     if !refuses_connections(&node.peer_address).await {
         return;

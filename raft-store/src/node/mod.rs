@@ -18,10 +18,12 @@
 
 mod backup;
 mod bootstrap;
+mod free_space;
 mod install;
 mod leadership;
 mod membership;
 mod monitor;
+mod progress;
 mod propose;
 mod read;
 mod reclaim;
@@ -30,7 +32,7 @@ mod server;
 pub(crate) mod start;
 mod status;
 mod tiering;
-mod watchdog;
+mod timekeeping;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,7 +46,7 @@ use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::metrics::RaftServerMetrics;
-use openraft::{Raft, ReadPolicy, SnapshotPolicy};
+use openraft::{Raft, ReadPolicy, ServerState, SnapshotPolicy};
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq::peer_server::PeerServer;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -59,17 +61,18 @@ use self::recovery::{rebuild, unverified_tail};
 use self::server::PeerService;
 pub use self::server::framed::ForwardingServer;
 pub use self::status::MemberInfo;
+use crate::clock::Clock;
 use crate::commit_log::{CommitLog, LogPosition, OpenError};
 use crate::config::RaftConfig;
 use crate::error::MemberError;
 use crate::log_store::LogStore;
-use crate::network::{AddressBook, Network, PEER_MESSAGE_BYTES_MAX};
+use crate::network::{AddressBook, LeaderHealth, Network, PEER_MESSAGE_BYTES_MAX};
 use crate::problems::Problems;
 use crate::segments::{Segments, Throttle};
 use crate::snapshot::{Incoming, SnapshotDirectory};
 use crate::state::{Applied, StateStore};
 use crate::state_machine::{Apply, Replica, SharedState, StateMachine};
-use crate::types::{NodeId, TypeConfig};
+use crate::types::{NodeId, TypeConfig, Vote};
 use crate::{feature_level, files, segments};
 use raftmq_env::task::DedicatedRuntime;
 
@@ -170,6 +173,8 @@ pub struct Member {
     segment_bytes: u64,
     /// On the leader, the bytes proposed since the last segment was sealed.
     unsealed_bytes: AtomicU64,
+    /// The end of the last segment whose file was deleted while an older, damaged one remains.
+    tiered_end: AtomicU64,
     /// On the leader, each follower's match index and the time of its last change.
     followers: Mutex<BTreeMap<NodeId, (u64, raftmq_env::time::Instant)>>,
     /// The commit index when this learner began to catch up. Entries up to it are rate-limited.
@@ -207,8 +212,11 @@ pub struct Member {
     /// Wakes the task that publishes leadership on changes that Raft's metrics do not show. The
     /// metrics of a removed node, for example, no longer change.
     leadership_notify: tokio::sync::Notify,
-    /// Wakes the task that transfers leadership away from a slow disk.
-    slow_disk_notify: tokio::sync::Notify,
+    /// Wakes the task that looks for the successor of a slow leader.
+    slow_leader_notify: tokio::sync::Notify,
+    health: Arc<LeaderHealth>,
+    follower: progress::follower::FollowerHealth,
+    clock: Arc<Clock>,
     /// The problems shown in the node status.
     pub problems: Problems,
     /// The reason why the group rejected this node, which must then exit.
@@ -294,7 +302,12 @@ impl RaftGroup {
         let [maintenance, peer, runtime] = threads.each_ref().map(|thread| thread.handle().clone());
         let openraft_config = Arc::new(openraft_config(&config)?);
         let address_book = AddressBook::default();
+        let health = Arc::<LeaderHealth>::default();
+        let clock = Arc::<Clock>::default();
+        clock.resume(replica.lock().await.machine.applied_time());
         let network = Network {
+            health: health.clone(),
+            clock: clock.clone(),
             log: log.clone(),
             address_book: address_book.clone(),
             local_address: config.local_peer_address(),
@@ -329,6 +342,7 @@ impl RaftGroup {
             replica,
             segment_bytes,
             unsealed_bytes: AtomicU64::new(0),
+            tiered_end: AtomicU64::new(0),
             followers: Mutex::default(),
             backlog_end: OnceLock::new(),
             backlog_throttle: Throttle::new(Arc::new(AtomicU64::new(rate))),
@@ -348,23 +362,29 @@ impl RaftGroup {
             max_peer_position: Mutex::default(),
             reported_leadership: Mutex::default(),
             leadership_notify: tokio::sync::Notify::new(),
-            slow_disk_notify: tokio::sync::Notify::new(),
+            slow_leader_notify: tokio::sync::Notify::new(),
+            health,
+            follower: Default::default(),
+            clock,
             problems: Problems::default(),
             exit_reason,
             transfer_subscriber: Mutex::default(),
             stopping: Mutex::default(),
         });
-        member.runtime.spawn(watchdog::watch_flush_latency(member.clone()));
         let leadership = leadership::watch(member.clone());
         peer.spawn(bootstrap::maintain_membership(member.clone()));
         peer.spawn(unverified_tail::verify_tail(member.clone()));
         peer.spawn(membership::reconcile(member.clone()));
         peer.spawn(monitor::log_outages(member.clone()));
-        segments.request_scan();
+        maintenance.spawn(segments.clone().scan_after_replay());
         maintenance.spawn(segments::repair_forever(segments.clone()));
         maintenance.spawn(segments::scrub_forever(segments, member.config.scrub_interval));
-        peer.spawn(watchdog::watch_disk(member.clone()));
-        maintenance.spawn(watchdog::watch_free_space(member.clone()));
+        member.runtime.spawn(progress::check_leader(member.clone(), leadership.clone()));
+        peer.spawn(progress::replace_slow_leader(member.clone()));
+        peer.spawn(progress::follower::run_trials(member.clone()));
+        peer.spawn(progress::follower::ping_leader(member.clone()));
+        peer.spawn(timekeeping::run(member.clone(), leadership.clone()));
+        maintenance.spawn(free_space::watch_free_space(member.clone()));
         maintenance.spawn(install::remove_obsolete_snapshots(member.clone()));
         maintenance.spawn(rebuild::verify_forever(member.clone(), corruption));
         Ok(Self { member, leadership, threads, _lock: lock })
@@ -448,12 +468,24 @@ pub type RaftHandle = Arc<Member>;
 
 impl Member {
     fn metrics(&self) -> Metrics {
-        self.raft.metrics().borrow_watched().clone()
+        let mut metrics = self.raft.metrics().borrow_watched().clone();
+        self.correct_role(&metrics.vote, &mut metrics.state, &mut metrics.current_leader);
+        metrics
     }
 
     /// Returns the subset of Raft's metrics that describes the role, the vote and the membership.
     fn server_metrics(&self) -> RaftServerMetrics<TypeConfig> {
-        self.raft.server_metrics().borrow_watched().clone()
+        let mut metrics = self.raft.server_metrics().borrow_watched().clone();
+        self.correct_role(&metrics.vote, &mut metrics.state, &mut metrics.current_leader);
+        metrics
+    }
+
+    /// Hides the leader role after a step-down, because openraft keeps it until the next election.
+    fn correct_role(&self, vote: &Vote, state: &mut ServerState, leader: &mut Option<NodeId>) {
+        if *state == ServerState::Leader && self.health.has_stepped_down(vote) {
+            *state = ServerState::Candidate;
+            *leader = None;
+        }
     }
 
     /// Returns whether the group relies on the data on this node's volume. Until it does, the node
@@ -488,14 +520,14 @@ impl Member {
 
     fn set_quarantined(&self, is_quarantined: bool) {
         self.is_quarantined.store(is_quarantined, Ordering::Release);
-        self.raft.runtime_config().elect(self.may_lead());
+        self.update_election_timer();
         self.leadership_notify.notify_one();
     }
 
     /// Marks this process as confirmed, which lets a member take part in elections.
     fn confirm(&self) {
         self.confirmed.store(true, Ordering::Release);
-        self.raft.runtime_config().elect(self.may_lead());
+        self.update_election_timer();
     }
 
     /// Stops Raft and flushes everything, so that the next start replays no entries.

@@ -63,12 +63,14 @@ impl Member {
         // Skip the commit notification, which would wake a client thread once more per entry.
         let (responder, applied) = ProgressResponder::<TypeConfig, _>::complete_only();
         let submitted = raftmq_env::time::Instant::now();
+        let commit = self.health.commits.track(body.len());
         let raft = &self.raft;
         let seals = self.seals_after((FRAME_HEADER_BYTES + body.len()) as u64);
         raft.client_write_ff(Body::new(body, seals), Some(responder))
             .await
             .map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
         Ok(async move {
+            let _commit = commit;
             match applied.await {
                 Ok(Ok(response)) => {
                     let elapsed = submitted.elapsed().as_secs_f64();

@@ -40,9 +40,10 @@ pub struct RecordLocation {
 }
 
 impl Member {
-    /// Returns the index of the first entry on the local disk. Earlier records must be fetched.
+    /// Returns the index from which all entries are on the local disk.
     pub fn log_start_index(&self) -> LogIndex {
-        LogIndex(self.log.log_start_index())
+        let tiered_end = self.tiered_end.load(std::sync::atomic::Ordering::Relaxed);
+        LogIndex(self.log.log_start_index().max(tiered_end))
     }
 
     /// Reads the records at `locations`, in order. Uncached records are read on a blocking thread,
@@ -124,7 +125,7 @@ impl Member {
         let segments = &self.segments;
         let index = entries.start;
         let (timeout, timeout_message) =
-            if self.config.tiered_storage_url.is_some() && index < segments.log.log_start_index() {
+            if self.config.tiered_storage_url.is_some() && index < self.log_start_index().get() {
                 (OBJECT_TIMEOUT, segments.objects.timeout_message())
             } else {
                 (PEER_TIMEOUT, format!("timed out reading log entry {index} from peers"))

@@ -2,6 +2,7 @@
 //! (the manifest) no longer marks as local, after building a snapshot that covers them.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
@@ -142,7 +143,47 @@ impl Member {
                 break;
             }
         }
-        self.delete_files_before(end, is_low_on_space).await
+        self.delete_files_before(end, is_low_on_space).await?;
+        if self.config.tiered_storage_url.is_some() {
+            self.delete_uploaded_after(end, is_low_on_space).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the files of the uploaded segments that follow the local segment at `index`. They
+    /// exist only if tiering has skipped that segment.
+    async fn delete_uploaded_after(
+        &self,
+        index: u64,
+        is_low_on_space: bool,
+    ) -> Result<(), MemberError> {
+        let from = index.max(self.tiered_end.load(Ordering::Relaxed));
+        let uploaded = self.query_state(move |store| {
+            let mut uploaded = Vec::new();
+            store.manifest().scan(from, |segment| {
+                uploaded.extend(Some(segment).filter(|segment| segment.state() == State::Remote));
+                true
+            });
+            uploaded
+        });
+        for segment in uploaded.await {
+            if self.log.has_file(segment.first_index) {
+                // Recovery finds the end of the log in the newest file, which must not precede a gap.
+                let later_file = self.log.file_after(segment.next_index - 1);
+                let is_followed =
+                    later_file.is_some_and(|first| first < self.applied().next_index());
+                if !is_followed || self.check_uploaded(&segment).await.is_err() {
+                    break;
+                }
+                self.purge_before(segment.next_index, is_low_on_space).await?;
+                if self.log.first_unpurged_index() < segment.next_index {
+                    break;
+                }
+                self.log.delete_range(segment.first_index..segment.next_index).await?;
+            }
+            self.tiered_end.fetch_max(segment.next_index, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Purges past unavailable entries, which Raft cannot replicate, so that a follower that needs

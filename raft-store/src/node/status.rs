@@ -1,7 +1,6 @@
 //! Reports the status of this node and its view of the other members.
 
 use std::sync::atomic::Ordering;
-use std::time::UNIX_EPOCH;
 
 use openraft::ServerState;
 use raftmq_proto::raftmq as wire;
@@ -117,7 +116,6 @@ impl Member {
             raftmq_env::fs::space(&self.config.directory).unwrap_or_default();
         let (certificate, certificate_ends_ms) =
             raftmq_env::net::earliest_certificate_expiry().unwrap_or_default();
-        let clock = raftmq_env::time::wall().duration_since(UNIX_EPOCH);
         let progress = &self.segments.peers.progress;
         let fetched_bytes = progress.bytes.load(Ordering::Relaxed);
         let fetch_total_bytes = progress.total_bytes.load(Ordering::Relaxed);
@@ -162,8 +160,7 @@ impl Member {
             snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
             matched_index: matched.map(|(node, id)| (*node, id.map_or(0, |id| id.index))).collect(),
             membership: if is_listed { listed_as } else { Membership::None }.into(),
-            disk_wait_ms: self.effective_flush_latency(self.log.max_flush_latency()).as_millis()
-                as u64,
+            disk_wait_ms: self.log.flushes().max().as_millis() as u64,
             broker_group_id: self.broker_group_id(),
             is_member: self.is_member(),
             run_id: self.run_id,
@@ -173,7 +170,7 @@ impl Member {
             disk_free_bytes,
             disk_total_bytes,
             data_dir: self.config.directory.display().to_string(),
-            clock_ms: clock.map_or(0, |elapsed| elapsed.as_millis() as u64),
+            clock_ms: crate::clock::system_ms(),
             settings: self.config.settings.clone(),
             feature_level: self.config.feature_level,
             not_ready: self.not_ready_reason(&metrics),

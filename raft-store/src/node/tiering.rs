@@ -41,8 +41,24 @@ impl Member {
     /// # Errors
     /// Fails if an entry is unavailable or an object store request fails.
     pub async fn upload(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
-        self.check_mounted(segment.first_index.saturating_sub(1)).await?;
+        let mut end = segment.first_index;
+        // The previous segments are still local if they are damaged.
+        let previous = self.query_state(move |store| {
+            while let Some(skipped) =
+                end.checked_sub(1).and_then(|index| store.manifest().segment(index))
+                && skipped.state() == State::Local
+            {
+                end = skipped.first_index;
+            }
+            end.saturating_sub(1)
+        });
+        self.check_mounted(previous.await).await?;
         self.write_objects(segment).await
+    }
+
+    /// Returns whether `segment` has an entry that the last repair could not get from any source.
+    pub fn is_damaged(&self, segment: &SegmentRecord) -> bool {
+        self.segments.is_damaged(segment.first_index..segment.next_index)
     }
 
     /// Uploads `segment` like [`Self::upload`], once the store is known to be mounted.

@@ -278,14 +278,16 @@ impl Recovery {
             format::decode_frames(format::encode_recovery_end(last.term, last.index, &body));
         let frame = frames.map_err(io::Error::other)?.remove(0);
         writer.append(frame.clone(), manifest.segment_range(last.index))?;
-        report.last_written_ms = replica.machine.time_ms(&body);
+        let last_written = replica.machine.entry_time(&body);
+        report.last_written_ms = last_written.wall_ms();
         replica.apply(types::entry_from_frame(frame)?)?;
         report.losses = replica.machine.losses(&shared.store, last.index);
         let mut batch = shared.batch();
         manifest.scan(0, |segment| {
-            if let Some(time_ms) = self.retention_start_ms
+            if let Some(start_ms) = self.retention_start_ms
                 && segment.state() != State::Expired
             {
+                let time_ms = last_written.log_ms + last_written.downtime_ms(start_ms, 1);
                 batch.manifest_changes.push(Change::Put(SegmentRecord { time_ms, ..segment }));
             }
             true
@@ -330,7 +332,8 @@ impl Recovery {
             let frame = &entry.0;
             let applied_next = shared.applied().next_index();
             let is_late = |until_ms| {
-                frame.kind == FrameKind::Normal && replica.machine.time_ms(&frame.body) > until_ms
+                frame.kind == FrameKind::Normal
+                    && replica.machine.entry_time(&frame.body).wall_ms() > until_ms
             };
             if frame.index >= applied_next && self.until_ms.is_some_and(is_late) {
                 self.expected_end = frame.index;

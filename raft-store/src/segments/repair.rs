@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
@@ -27,6 +27,7 @@ use crate::state::manifest::State;
 /// The initial backoff after a failed repair. It doubles up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of repairs that readers can queue. Later reads rediscover the rest.
 const SCHEDULED_MAX: usize = 1024;
 /// The bounds of the pause between scrub reads. The pause is computed once per segment from the
@@ -42,6 +43,8 @@ pub(crate) struct Repairs {
     /// The numbers of requested and completed comparisons of the files with the manifest.
     scans_requested: AtomicU64,
     scans_done: AtomicU64,
+    /// Whether scans wait, because the manifest may be older than the files.
+    is_replaying: AtomicBool,
     wake: Notify,
 }
 
@@ -128,6 +131,27 @@ impl Segments {
         let pending = self.repairs.pending.lock();
         let last_ranges = pending.values().filter_map(|repair| repair.missing.last());
         last_ranges.map(|missing| missing.entries.end).max().unwrap_or(0)
+    }
+
+    /// Returns whether the last repair has left any of `entries` unreadable.
+    pub(crate) fn is_damaged(&self, entries: Range<u64>) -> bool {
+        let pending = self.repairs.pending.lock();
+        pending.range(entries).any(|(_, repair)| repair.failed.is_some())
+    }
+
+    /// Requests the first scan once the log has been replayed. After a crash, the manifest in the last
+    /// checkpoint still lists segments that have since expired, and that no node has any longer.
+    pub(crate) fn scan_after_replay(self: Arc<Self>) -> impl Future<Output = ()> + use<> {
+        self.repairs.is_replaying.store(true, Ordering::Release);
+        self.request_scan();
+        let end = self.log.next_index();
+        async move {
+            while self.applied_next() < end.min(self.log.next_index()) {
+                tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
+            }
+            self.repairs.is_replaying.store(false, Ordering::Release);
+            self.repairs.wake.notify_one();
+        }
     }
 
     /// Describes failed repairs for the node status.
@@ -306,7 +330,9 @@ pub(crate) async fn repair_forever(segments: Arc<Segments>) {
     let repairs = &segments.repairs;
     loop {
         let requested = repairs.scans_requested.load(Ordering::Acquire);
-        if repairs.scans_done.load(Ordering::Acquire) < requested {
+        if repairs.scans_done.load(Ordering::Acquire) < requested
+            && !repairs.is_replaying.load(Ordering::Acquire)
+        {
             segments.scan().await;
             repairs.scans_done.store(requested, Ordering::Release);
         }

@@ -90,10 +90,9 @@ impl Manifest<'_> {
             .map_or(open, |segment| segment.first_index)
     }
 
-    /// Returns whether any segment is `Remote`. Segments move to the object store oldest first.
+    /// Returns whether any segment is `Remote`. A damaged segment stays `Local` while later ones move.
     pub fn has_remote(self) -> bool {
-        let first = self.find(0, |segment| matches!(segment.state(), State::Local | State::Remote));
-        first.is_some_and(|segment| segment.state() == State::Remote)
+        self.find(0, |segment| segment.state() == State::Remote).is_some()
     }
 
     /// Returns whether `entries` overlaps an accepted loss.

@@ -43,9 +43,9 @@ const MEMBERSHIP_KEY: &[u8] = &[0, 1];
 const CHECKPOINT_ENTRIES: u64 = 4096;
 const CHECKPOINT_LOG_BYTES: u64 = 32 << 20;
 /// The memory usage of new changes that starts a checkpoint.
-const CHECKPOINT_DIRTY_BYTES: usize = 8 << 20;
+const CHECKPOINT_DIRTY_BYTES: usize = raftmq_env::buffer_bytes(8 << 20);
 /// The memory usage of the cache at which applying waits for a checkpoint (backpressure).
-const DIRTY_BYTES_MAX: usize = 32 << 20;
+const DIRTY_BYTES_MAX: usize = raftmq_env::buffer_bytes(32 << 20);
 /// The extension of an unusable state directory that awaits deletion.
 const DISCARDED_EXTENSION: &str = "discarded";
 

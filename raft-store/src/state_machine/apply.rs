@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::clock::Time;
 use crate::commit_log::LogPosition;
 use crate::state::{Batch, StateStore};
 use crate::types::Reply;
@@ -31,10 +32,15 @@ pub trait Apply: Send + Sync + 'static {
     /// snapshot is installed.
     fn load(&mut self, store: &StateStore);
 
-    /// Returns the leader's timestamp in `body`, as Unix time in milliseconds. A log segment is
-    /// dated by the timestamp of its last entry.
-    fn time_ms(&self, _body: &Bytes) -> u64 {
-        0
+    /// Returns the leader's timestamp in `body`. A log segment is dated by the log time of its last
+    /// entry.
+    fn entry_time(&self, _body: &Bytes) -> Time {
+        Time::default()
+    }
+
+    /// Returns the timestamp of the last applied entry, from which a new leader continues.
+    fn applied_time(&self) -> Time {
+        Time::default()
     }
 
     /// Returns whether applying `body` may read the disk or take long. Such an entry is applied on

@@ -82,7 +82,7 @@ impl<M: Apply + ?Sized> Replica<M> {
             EntryPayload::Normal(Body { commands, seals, .. }) => {
                 let bytes = (FRAME_HEADER_BYTES + commands.len()) as u64;
                 shared.store.record_entry(bytes);
-                let seals_at_ms = seals.then(|| self.machine.time_ms(&commands));
+                let seals_at_ms = seals.then(|| self.machine.entry_time(&commands).log_ms);
                 batch.add_entry(position.index, bytes, seals_at_ms);
                 let mut write = |batch| written = Some(shared.write(batch, position));
                 self.machine.apply(position, &commands, &shared.store, batch, &mut write)
@@ -173,6 +173,7 @@ impl StateMachine {
             log.wait_flushed(last.log_id.index).await;
         }
         let mut replica = self.replica.clone().lock_owned().await;
+        let _applying = self.shared.applies.track(0);
         let mut busy = Duration::ZERO;
         for (entry, responder) in entries {
             if busy >= APPLY_TIME_SLICE {

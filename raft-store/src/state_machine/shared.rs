@@ -9,6 +9,7 @@ use raftmq_env::sync::RwLock;
 
 use super::entry_cache::EntryCache;
 use crate::commit_log::LogPosition;
+use crate::latency::Latencies;
 use crate::snapshot::{SnapshotDirectory, SnapshotFiles};
 use crate::state::{Applied, Batch, StateStore};
 
@@ -20,6 +21,8 @@ pub struct SharedState {
     /// The state store.
     pub store: Arc<StateStore>,
     pub(crate) entry_cache: EntryCache,
+    /// The time that committed entries wait for the state store.
+    pub(crate) applies: Arc<Latencies>,
     /// The applied position, and the state hashes of the most recent entries up to it.
     applied: RwLock<(Applied, VecDeque<u64>)>,
     pub(super) directory: PathBuf,
@@ -32,7 +35,7 @@ impl SharedState {
         let entry_cache = EntryCache::new();
         let applied = RwLock::default();
         let directory = directory.to_owned();
-        let shared = Self { store, entry_cache, applied, directory };
+        let shared = Self { store, entry_cache, applies: Arc::default(), applied, directory };
         shared.reload();
         Ok(shared)
     }

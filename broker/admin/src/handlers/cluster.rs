@@ -272,6 +272,29 @@ pub async fn snapshot(
     Ok(wire::TriggerSnapshotResponse { snapshot_index })
 }
 
+pub async fn accept_clock_jump(
+    node: &Node,
+    request: wire::AcceptClockJumpRequest,
+) -> Result<wire::AcceptClockJumpResponse, Status> {
+    let now_ms = node.now_ms();
+    let jump_ms = raftmq_core::tasks::clock::unconfirmed_jump_ms(node);
+    let mut accepted = raftmq_state::ClockHistory::clone(&node.state.clock_history());
+    accepted.accept(now_ms);
+    let cutoff_ms = accepted.cutoff_ms(now_ms, node.settings().retention_ms());
+    let expired_until_ms = if jump_ms > 0 { accepted.to_wall(cutoff_ms) } else { 0 };
+    let executed = request.execute && jump_ms > 0;
+    if executed {
+        let tick = wire::Tick { accepted_until_ms: now_ms };
+        super::propose(node, &raftmq_state::command::Command::Tick(tick)).await?;
+    }
+    Ok(wire::AcceptClockJumpResponse {
+        jump_ms,
+        time_ms: node.wall_ms(),
+        expired_until_ms,
+        executed,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use raftmq_proto::raftmq::node_status_response::Membership;

@@ -58,8 +58,8 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
         let Queue { min, max, .. } = *queue;
         let mut add = |count: u64, entry: IndexEntry| {
             status.count += count;
-            status.oldest_stored_ms = status.oldest_stored_ms.min(entry.stored_ms);
-            status.newest_stored_ms = status.newest_stored_ms.max(entry.stored_ms);
+            status.oldest_stored_ms = status.oldest_stored_ms.min(node.to_wall(entry.stored_ms));
+            status.newest_stored_ms = status.newest_stored_ms.max(node.to_wall(entry.stored_ms));
         };
         if !queue.is_contiguous() {
             state::index_entries(store, topic_id, queue_id, min, max, |_, entry| {

@@ -157,10 +157,10 @@ fn is_closed(node: &Node, topic_id: TopicId) -> bool {
 /// group, so they would never be consumed after a move. Returns `None` if there are too many timers
 /// to scan.
 fn topics_with_timers(node: &Node) -> Option<HashSet<TopicId>> {
-    let next_due_ms = node.state.read().next_due_ms;
+    let next_due = node.state.read().next_due;
     let mut topic_ids = HashSet::new();
     let mut count = 0;
-    state::timers_from(node.raft.store(), next_due_ms, |_, timer, _| {
+    state::timers_from(node.raft.store(), next_due, |_, timer, _| {
         topic_ids.insert(timer.topic_id());
         count += 1;
         count < TIMER_SCAN_MAX
@@ -319,15 +319,15 @@ fn unread_count(node: &Node, topic_id: TopicId, group_id: Option<GroupId>) -> u6
 /// Returns the due time of the next timer, such as a delayed message or transaction check, or 0 if
 /// there is none. Timers of deleted topics do not delay a drain, unless there are too many to scan.
 fn first_due_ms(node: &Node) -> u64 {
-    let from_ms = node.state.read().next_due_ms;
+    let next_due = node.state.read().next_due;
     let mut due_ms = 0;
     let mut count = 0;
-    state::timers_from(node.raft.store(), from_ms, |timer, record, _| {
+    state::timers_from(node.raft.store(), next_due, |timer, record, _| {
         count += 1;
         let is_relevant =
             count >= TIMER_SCAN_MAX || node.state.read().topics.contains_key(&record.topic_id());
         if is_relevant {
-            due_ms = timer.due_ms;
+            due_ms = node.to_wall(timer.due_ms);
         }
         !is_relevant
     });
@@ -401,7 +401,6 @@ mod tests {
     use raftmq_proto::raftmq::MessageType;
 
     use super::*;
-    use raftmq_core::log::clock;
     use raftmq_core::node::test_util::single_node_fixture;
     use raftmq_state::command::{NewMessage, Send, Visibility};
     use raftmq_state::{ApplyError, CommandReply};
@@ -482,7 +481,7 @@ mod tests {
         propose(&node, &fifo_topic("t")).await.unwrap();
         let topics = movable_topics(&node, false);
         assert_eq!(topics.len(), 1);
-        let release = Visibility::Delayed(clock::now_ms() + 3_600_000);
+        let release = Visibility::Delayed(node.now_ms() + 3_600_000);
         let messages = vec![NewMessage { visibility: release, ..NewMessage::default() }];
         propose(&node, &Command::Send(Send { topic_id: TopicId(1), messages })).await.unwrap();
         // The delayed message arrived after the topic was selected.

@@ -27,7 +27,7 @@ use super::{
 use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::api_types;
 use raftmq_core::consume::QueuedMessage;
-use raftmq_core::log::{Record, clock};
+use raftmq_core::log::Record;
 use raftmq_core::node::Node;
 use raftmq_core::request::compression::Conversion;
 use raftmq_state as state;
@@ -56,7 +56,7 @@ pub async fn find(
         } else {
             lite::select_queues(topic, &request.lite_topic, queue_id)?
         };
-        let now_ms = clock::now_ms().max(state.time_ms);
+        let now_ms = node.wall_ms();
         (topic.record.clone(), topic.is_dead_letter_topic(), queues, now_ms)
     };
     let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
@@ -95,7 +95,8 @@ pub async fn find(
                 .map(|(found, is_truncated, _)| (found, is_truncated, None)),
         }
     };
-    let (found, is_truncated, scan) = run_blocking(node, search).await?;
+    let (mut found, is_truncated, scan) = run_blocking(node, search).await?;
+    found.iter_mut().for_each(|found| found.convert_times(node));
     let records = found.iter().flat_map(|found| &found.message).map(|queued| &queued.message);
     let conversion = Conversion::new(api_types::CODECS, records);
     let topic = request.topic;
@@ -120,6 +121,15 @@ struct Found {
 }
 
 impl Found {
+    /// Converts the log times of the details to wall times.
+    fn convert_times(&mut self, node: &Node) {
+        let wire::FoundMessage { since_ms, next_ms, groups, copies, .. } = &mut self.details;
+        let groups = groups.iter_mut().chain(copies.iter_mut().flat_map(|copy| &mut copy.groups));
+        for time_ms in groups.map(|group| &mut group.until_ms).chain([since_ms, next_ms]) {
+            *time_ms = node.to_wall(*time_ms);
+        }
+    }
+
     fn into_wire(self, topic: &str) -> wire::FoundMessage {
         let message = self.message.map(|queued| match self.details.queue_id {
             Some(_) => api_types::queued(queued, &api_types::resource(topic)),
@@ -318,7 +328,9 @@ impl Search<'_> {
         entry: &IndexEntry,
     ) -> Result<Option<Found>, Status> {
         let Some(message) = self.read(entry)? else { return Ok(None) };
-        Ok(Some(self.describe(QueuedMessage::new(message, queue_id, offset, entry), entry)))
+        Ok(Some(
+            self.describe(QueuedMessage::new(self.node, message, queue_id, offset, entry), entry),
+        ))
     }
 
     fn describe(&self, message: QueuedMessage, entry: &IndexEntry) -> Found {
@@ -340,7 +352,8 @@ impl Search<'_> {
 
     /// Reads a delayed or half message, unless it was deleted or lost.
     fn read_pending(&self, entry: &IndexEntry) -> Result<Option<QueuedMessage>, Status> {
-        let unqueued = |message| QueuedMessage::new(message, QueueId(0), QueueOffset(0), entry);
+        let unqueued =
+            |message| QueuedMessage::new(self.node, message, QueueId(0), QueueOffset(0), entry);
         Ok(self.read(entry)?.map(unqueued))
     }
 

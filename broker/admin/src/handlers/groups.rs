@@ -11,7 +11,7 @@ use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
 use super::{
-    create_item, delete_item, group_not_found, impact, invalid_argument, log_time_ms, run_blocking,
+    create_item, delete_item, group_not_found, impact, invalid_argument, run_blocking,
     validate_limit,
 };
 use crate::shared_ids::shared_client_ids;
@@ -76,11 +76,14 @@ pub async fn update(
 
 fn entry_to_wire(node: &Node, entry: &wire::CatalogEntry) -> wire::ConsumerGroup {
     let local = node.state.read().group(&entry.name).cloned().unwrap_or_default();
-    to_wire(&wire::GroupRecord {
-        name: entry.name.clone(),
-        settings: entry.consumer_group().cloned(),
-        ..local
-    })
+    to_wire(
+        node,
+        &wire::GroupRecord {
+            name: entry.name.clone(),
+            settings: entry.consumer_group().cloned(),
+            ..local
+        },
+    )
 }
 
 /// Rejects an update that changes an immutable setting of an existing consumer group.
@@ -216,7 +219,7 @@ pub async fn describe(
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| group_not_found(name))?;
         let consumed: Vec<_> = state.consumer_states.ids_for_group(group.id()).collect();
-        (group.id(), Some(to_wire(group)), consumed)
+        (group.id(), Some(to_wire(node, group)), consumed)
     };
     consumed.extend(node.unstarted_ids(|ids| ids.group == group_id));
     let filters = node.state.flat_map_in_steps(&consumed, |state, ids| {
@@ -230,7 +233,7 @@ pub async fn describe(
         let topic = &state.topics.get(&ids.topic)?.record;
         (!topic.settings().permission().is_readable()).then(|| topic.name.clone())
     });
-    let now_ms = log_time_ms(node);
+    let now_ms = node.now_ms();
     let term = node.leading_term().unwrap_or_default();
     let expired = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let consumer_state = state.consumer_states.get(ids)?;
@@ -375,10 +378,10 @@ fn with_lag(
     (progress, has_remote_backlog)
 }
 
-fn to_wire(group: &wire::GroupRecord) -> wire::ConsumerGroup {
+fn to_wire(node: &Node, group: &wire::GroupRecord) -> wire::ConsumerGroup {
     wire::ConsumerGroup {
         name: group.name.clone(),
-        created_ms: group.created_ms,
+        created_ms: node.to_wall(group.created_ms),
         settings: group.settings.clone(),
     }
 }

@@ -58,7 +58,13 @@ pub async fn history(
         let _permits = (permit, node.memory.working_permit(PEER_MESSAGE_BYTES_MAX));
         read(node, topic_id, names, &request)
     };
-    run_blocking(node, read).await
+    let mut response = run_blocking(node, read).await?;
+    let times =
+        response.events.iter_mut().flat_map(|event| [&mut event.time_ms, &mut event.until_ms]);
+    for time_ms in times.chain([&mut response.read_until_ms]) {
+        *time_ms = node.to_wall(*time_ms);
+    }
+    Ok(response)
 }
 
 fn read(

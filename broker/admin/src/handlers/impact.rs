@@ -8,7 +8,7 @@ use raftmq_state as state;
 use raftmq_state::{FIRST_LITE_QUEUE_ID, Queue, QueueCursor, State, Topic};
 use tonic::Status;
 
-use super::{find_topic, group_not_found, log_time_ms};
+use super::{find_topic, group_not_found};
 use raftmq_core::node::Node;
 
 /// The maximum number of timers that one preview scans. The timers of all topics share one index.
@@ -54,7 +54,7 @@ pub(super) fn of_topic_update(
     update: &wire::UpdateTopic,
 ) -> Option<wire::Impact> {
     let topic_id = topic.id();
-    let now_ms = log_time_ms(node);
+    let now_ms = node.now_ms();
     // A time of 0 is unlimited.
     let shorter =
         |new: Option<u64>, old: u64| new.filter(|&new| new > 0 && (old == 0 || new < old));
@@ -171,9 +171,9 @@ fn unconsumed(queue: &Queue, cursor: Option<&QueueCursor>, end: QueueOffset) -> 
 
 /// Counts the delayed messages and the open transactions of a topic. Each has one timer.
 fn add_timers(node: &Node, topic_id: TopicId, impact: &mut wire::Impact) {
-    let next_due_ms = node.state.read().next_due_ms;
+    let next_due = node.state.read().next_due;
     let mut scanned = 0;
-    state::timers_from(node.raft.store(), next_due_ms, |_, record, _| {
+    state::timers_from(node.raft.store(), next_due, |_, record, _| {
         if record.topic_id() == topic_id && record.newest.is_none() {
             impact.transaction_count += u64::from(record.check);
             impact.delayed_count += u64::from(!record.check);

@@ -108,7 +108,7 @@ fn describe(state: &State, topic: &Topic, queue_id: QueueId, lite: &LiteTopic) -
         queue_id: queue_id.get(),
         min_offset: lite.queue.min.get(),
         max_offset: lite.queue.max.get(),
-        touched_ms: lite.touched_ms,
+        touched_ms: state.clock.to_wall(lite.touched_ms),
         groups: groups.collect(),
         ..Default::default()
     }

@@ -79,7 +79,7 @@ fn read(
                 bytes += entry.decoded_bytes();
                 check_response_size(bytes)?;
                 remaining -= 1;
-                messages.push(QueuedMessage::new(message, queue_id, offset, &entry));
+                messages.push(QueuedMessage::new(node, message, queue_id, offset, &entry));
             }
             // Unreadable messages were skipped, so a peek from an offset continues until it has
             // enough. A peek at the end of the queue makes only one pass.

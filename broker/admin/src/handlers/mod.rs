@@ -35,7 +35,7 @@ use tonic::Status;
 
 pub use self::groups::ATTEMPTS_MAX;
 pub use self::topics::topic_to_wire;
-use raftmq_core::log::{Record, clock};
+use raftmq_core::log::Record;
 use raftmq_core::node::Node;
 use raftmq_core::request::RequestError;
 use raftmq_state::command::Command;
@@ -167,11 +167,6 @@ fn check_lost(lost: usize) -> Result<(), Status> {
     }
     let text = format!("more than {LOST_MAX} messages in this range are lost; start later");
     Err(Status::data_loss(text))
-}
-
-/// Returns the timestamp that a log entry would get if it were proposed now.
-fn log_time_ms(node: &Node) -> u64 {
-    clock::not_before(node.state.read().time_ms)
 }
 
 /// Validates the numeric request field `name` against `max`. A value of 0 selects `default`.

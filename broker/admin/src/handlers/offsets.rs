@@ -196,9 +196,13 @@ fn resolve_target(
         To::Position(start) => match Kind::try_from(start.kind) {
             Ok(Kind::Earliest) => queue.min,
             Ok(Kind::Latest) => queue.max,
-            Ok(Kind::Timestamp) => {
-                state::offset_at(node.raft.store(), ids.topic, queue_id, queue, start.timestamp_ms)
-            }
+            Ok(Kind::Timestamp) => state::offset_at(
+                node.raft.store(),
+                ids.topic,
+                queue_id,
+                queue,
+                node.to_log(start.timestamp_ms),
+            ),
             Err(_) => {
                 let text = format!("invalid position kind {}", start.kind);
                 return Err(Status::invalid_argument(text));

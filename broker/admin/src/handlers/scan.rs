@@ -212,7 +212,7 @@ impl Scan {
                     scanned_bytes,
                     remaining_count: merge.remaining,
                     deleted_count: if merge.is_forward { deleted } else { 0 },
-                    next_ms: next.map_or(0, |(_, entry)| entry.stored_ms),
+                    next_ms: next.map_or(0, |(_, entry)| node.to_wall(entry.stored_ms)),
                     ..Default::default()
                 }
             };
@@ -240,7 +240,7 @@ impl Scan {
                     if page_bytes > PAGE_BYTES_MAX && !matches.is_empty() {
                         break (progress(self.cursor.clone()), false);
                     }
-                    let message = QueuedMessage::new(message, queue_id, offset, &entry);
+                    let message = QueuedMessage::new(node, message, queue_id, offset, &entry);
                     matches.push((message, entry, progress(Cursor::default())));
                 }
             }
@@ -332,7 +332,10 @@ impl<'a> Merge<'a> {
                     |from, to| state::first_index_entry(store, topic_id, queue_id, from, to);
                 state::search_queue(queue, first, is_reached)
             };
-            let at_time = |time_ms| search(&|entry| entry.stored_ms >= time_ms);
+            let at_time = |wall_ms| {
+                let time_ms = node.to_log(wall_ms);
+                search(&|entry| entry.stored_ms >= time_ms)
+            };
             let mut from = if from_ms == 0 { queue.min } else { at_time(from_ms) };
             let mut to = if request.to_ms == 0 { queue.max } else { at_time(request.to_ms) };
             if let Some(Position { key: (log_index, at_queue, offset), .. }) = start {

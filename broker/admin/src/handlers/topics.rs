@@ -42,7 +42,7 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     let settings = Some(settings.completed());
     if !is_catalog_topic(&name) {
         let create = wire::CreateTopic { name, queue_count, settings, ..Default::default() };
-        return Ok(to_wire(&execute(node, create).await?, 0));
+        return Ok(to_wire(node, &execute(node, create).await?, 0));
     }
     let topic = wire::TopicDefinition { queue_count, settings, consumers: Vec::new() };
     let entry = create_item(node, &name, Definition::Topic(topic)).await?;
@@ -335,8 +335,9 @@ pub async fn list(
     _: wire::ListTopicsRequest,
 ) -> Result<wire::ListTopicsResponse, Status> {
     run_blocking(node, |node| {
-        let mut topics =
-            node.state.filter_map_topics(|topic| topic.is_local().then(|| topic_to_wire(topic)));
+        let mut topics = node
+            .state
+            .filter_map_topics(|topic| topic.is_local().then(|| topic_to_wire(node, topic)));
         topics.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(wire::ListTopicsResponse { topics, ..Default::default() })
     })
@@ -362,7 +363,7 @@ pub async fn describe(
         ..Default::default()
     });
     Ok(wire::DescribeTopicResponse {
-        topic: Some(topic_to_wire(topic)),
+        topic: Some(topic_to_wire(node, topic)),
         queues: queues.collect(),
         groups: groups.into_iter().collect(),
         block_reason: node.disk_budget.send_block_reason().unwrap_or_default(),
@@ -374,16 +375,16 @@ pub async fn describe(
 fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic {
     let state = node.state.read();
     let local = state.topic(&topic.name);
-    let created_ms = local.map_or(0, |local| local.record.created_ms);
-    wire::Topic { created_ms, ..to_wire(topic, local.map_or(0, |local| local.lite.len())) }
+    let created_ms = local.map_or(0, |local| node.to_wall(local.record.created_ms));
+    wire::Topic { created_ms, ..to_wire(node, topic, local.map_or(0, |local| local.lite.len())) }
 }
 
 /// Converts a topic to its form in the admin API.
-pub fn topic_to_wire(topic: &Topic) -> wire::Topic {
-    to_wire(&topic.record, topic.lite.len())
+pub fn topic_to_wire(node: &Node, topic: &Topic) -> wire::Topic {
+    to_wire(node, &topic.record, topic.lite.len())
 }
 
-fn to_wire(topic: &wire::TopicRecord, lite_topic_count: usize) -> wire::Topic {
+fn to_wire(node: &Node, topic: &wire::TopicRecord, lite_topic_count: usize) -> wire::Topic {
     let mut settings = topic.settings().clone();
     if settings.message_types.contains(&MessageType::Lite.into()) {
         // Report the effective limit instead of the 0 that selects the default.
@@ -394,7 +395,7 @@ fn to_wire(topic: &wire::TopicRecord, lite_topic_count: usize) -> wire::Topic {
         queue_count: topic.queue_count,
         total_queue_count: topic.queue_count,
         settings: Some(settings),
-        created_ms: topic.created_ms,
+        created_ms: node.to_wall(topic.created_ms),
         lite_topic_count: lite_topic_count as u64,
     }
 }

@@ -7,7 +7,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::resolve_transaction_request::Resolution;
 use tonic::Status;
 
-use super::{find_topic, log_time_ms, propose_error_status, run_blocking, validate_limit};
+use super::{find_topic, propose_error_status, run_blocking, validate_limit};
 use raftmq_core::node::Node;
 use raftmq_core::produce::EndTransaction;
 use raftmq_core::request::HandleError;
@@ -29,7 +29,7 @@ pub async fn list(
         "" => None,
         name => Some(find_topic(&node.state.read(), name)?.id()),
     };
-    let now_ms = log_time_ms(node);
+    let now_ms = node.now_ms();
     run_blocking(node, move |node| {
         let (oldest, total_count) = oldest_half_messages(node, topic_id, count);
         let transactions =
@@ -106,10 +106,10 @@ fn transaction(
     wire::Transaction {
         topic: topic.unwrap_or_default(),
         transaction_id: String::from_utf8_lossy(transaction_id).into_owned(),
-        stored_ms: *stored_ms,
+        stored_ms: node.to_wall(*stored_ms),
         pending_ms: now_ms.saturating_sub(*stored_ms),
         checks: half.checks,
-        next_check_ms: half.timer.map_or(0, |timer| timer.due_ms),
+        next_check_ms: half.timer.map_or(0, |timer| node.to_wall(timer.due_ms)),
         born_host: born_host(node, half).unwrap_or_default(),
         ..Default::default()
     }

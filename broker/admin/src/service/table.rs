@@ -247,6 +247,8 @@ admin_methods! {
     ADD_NODE: add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
     REMOVE_NODE: remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader, previews if |asked| (!asked.execute) }
     TRIGGER_SNAPSHOT: trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse { cluster::snapshot, Here }
+    ACCEPT_CLOCK_JUMP: accept_clock_jump(AcceptClockJumpRequest) -> AcceptClockJumpResponse
+        { cluster::accept_clock_jump, ConfirmedLeader, previews if |asked| (!asked.execute) }
     LIST_LOSSES: list_losses(ListLossesRequest) -> ListLossesResponse
         { losses::list, ConfirmedLeader, across all by losses }
     ACCEPT_LOSS: accept_loss(AcceptLossRequest) -> AcceptLossResponse { losses::accept, ConfirmedLeader, previews if |asked| (!asked.execute) }

@@ -113,36 +113,50 @@ fn add_rates(sum: Option<f64>, part: Option<f64>) -> Option<f64> {
     Some(sum? + part?)
 }
 
-/// Returns the first `count` delayed messages. The cursor is a timer, and orders the messages of
-/// all broker groups. The page therefore ends where the first broker group has stopped, and does
-/// not separate equal timers.
+/// Returns the first `count` delayed messages of all broker groups.
 pub(super) fn delayed(
     parts: Parts<wire::ListDelayedResponse>,
     count: usize,
 ) -> wire::ListDelayedResponse {
-    let position = |handle: &str| {
-        let (_, timer) = handle::decode_recall(handle)?;
-        Some((timer.due_ms, timer.log_index, timer.offset))
-    };
-    let stopped_at = parts.found.iter().filter_map(|(_, part)| position(&part.next)).min();
     let parts = parts.label(|part, name| {
         for message in &mut part.messages {
             name.clone_into(&mut message.broker_group);
         }
     });
-    let (merged, missing_broker_groups) =
-        parts.reduce(|sum, part| sum.messages.extend(part.messages));
-    let mut messages = merged.messages;
-    messages.sort_by_cached_key(|message| position(&message.recall_handle));
-    let last = messages.get(count - 1).filter(|_| messages.len() > count);
-    let end =
-        last.and_then(|last| position(&last.recall_handle)).into_iter().chain(stopped_at).min();
-    messages.retain(|message| end.is_none() || position(&message.recall_handle) <= end);
+    let merged = delayed_pages(parts.found.into_iter().map(|(_, page)| page), count);
+    wire::ListDelayedResponse { missing_broker_groups: parts.missing, ..merged }
+}
+
+/// Returns the first `count` delayed messages of several pages. The cursor is a timer with a Unix
+/// time, and orders all messages. The result therefore ends where the first page has stopped, and
+/// does not separate equal timers.
+pub(super) fn delayed_pages(
+    pages: impl IntoIterator<Item = wire::ListDelayedResponse>,
+    count: usize,
+) -> wire::ListDelayedResponse {
+    let decode = |handle: &str| {
+        let (_, timer) = handle::decode_recall(handle)?;
+        Some((timer.due_ms, timer.log_index, timer.offset))
+    };
+    let position = |message: &wire::DelayedMessage| {
+        decode(&message.recall_handle)
+            .map(|(_, log_index, offset)| (message.due_ms, log_index, offset))
+    };
+    let mut messages = Vec::new();
+    let mut ends = Vec::new();
+    for page in pages {
+        ends.extend(decode(&page.next));
+        messages.extend(page.messages);
+    }
+    messages.sort_by_cached_key(position);
+    ends.extend(messages.get(count - 1).filter(|_| messages.len() > count).and_then(position));
+    let end = ends.into_iter().min();
+    messages.retain(|message| end.is_none() || position(message) <= end);
     let end = end.map(|(due_ms, log_index, offset)| wire::Timer { due_ms, log_index, offset });
     wire::ListDelayedResponse {
         messages,
         stopped_at_ms: end.map(|timer| timer.due_ms),
         next: end.map(|timer| handle::encode_recall(TopicId(0), &timer)).unwrap_or_default(),
-        missing_broker_groups,
+        missing_broker_groups: Vec::new(),
     }
 }

@@ -20,12 +20,12 @@ mod snapshot;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 use raftmq_core::request::RequestContext;
 use raftmq_core::service::Service;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::get_series_request::Subject;
+use raftmq_raft_store::clock::system_ms;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -213,7 +213,7 @@ impl Statistics {
             )));
         }
         let broker_groups = self.broker_groups(method).await;
-        let to_ms = now_ms();
+        let to_ms = system_ms();
         let from_ms = to_ms.saturating_sub(range_ms);
         let request = wire::GetSeriesRequest { subject, from_ms };
         let parts = self.local.all::<wire::Series>(&broker_groups, &request).await?;

@@ -20,7 +20,6 @@ use crate::handlers as admin;
 use crate::handlers::run_blocking;
 use crate::service::{AdminOrigin, AdminService, fan_out};
 use raftmq_core::gauges::Lag;
-use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
 use raftmq_core::produce::Recall;
 use raftmq_core::remote::{Destination, Protobuf};
@@ -30,6 +29,7 @@ use raftmq_core::request::{
 use raftmq_core::service::throughput::{GetSendLatency, GetThroughput};
 use raftmq_core::service::{RequestRegistry, Service};
 use raftmq_state as state;
+use raftmq_state::TimeScale;
 
 /// The maximum number of timers to scan for one page of delayed messages. Each delayed message has
 /// a timer in the state store, but the scan also passes timers of other kinds and other topics.
@@ -219,7 +219,7 @@ impl PartHandler {
             let state = node.state.read();
             (state.oldest_message_ms(), state.topics.len(), state.groups.len() as u64)
         };
-        let log_age_ms = if oldest_ms == 0 { 0 } else { now_ms().saturating_sub(oldest_ms) };
+        let log_age_ms = if oldest_ms == 0 { 0 } else { node.now_ms().saturating_sub(oldest_ms) };
         let retention = (node.settings().retention_ms(), node.config.retention_bytes);
         let time_to_full = |member: &wire::MemberStatus| {
             let full_after_ms = disk_full_after_ms(member, log_age_ms, retention)?;
@@ -314,7 +314,7 @@ impl PartHandler {
         let wire::ListDelayedRequest { topic, count, after } = request;
         self.catch_up().await?;
         let count = listing::page_size(count)? as usize;
-        let (topic_id, next_due_ms) = {
+        let (topic_id, next_due) = {
             let state = self.node().state.read();
             let topic_id = match topic.as_str() {
                 "" => None,
@@ -322,41 +322,13 @@ impl PartHandler {
                     Some(state.topic(name).ok_or_else(|| admin::topic_not_found(name))?.record.id())
                 }
             };
-            (topic_id, state.next_due_ms)
+            (topic_id, state.next_due)
         };
-        let from = first_timer(&after, next_due_ms)?;
+        let after = decode_delayed_cursor(&after)?;
         let listed = run_blocking(self.node(), move |node| {
-            let mut found = Vec::new();
-            let mut scanned = 0;
-            let mut stopped_at = None;
-            state::timers_starting_at(node.raft.store(), &from, |timer, record, entry| {
-                // Skip the timers that are not for delayed messages: those that trigger transaction
-                // checks, and those that track the newest message of a key in a compacted topic.
-                let is_delayed = !record.check && record.newest.is_none();
-                if is_delayed && topic_id.is_none_or(|topic_id| topic_id == record.topic_id()) {
-                    found.push((timer, record, entry.stored_ms));
-                }
-                scanned += 1;
-                let should_continue = found.len() < count && scanned < TIMERS_MAX;
-                stopped_at = (!should_continue).then_some(timer);
-                should_continue
-            });
-            let messages =
-                node.state.flat_map_in_steps(&found, |state, (timer, record, stored_ms)| {
-                    Some(wire::DelayedMessage {
-                        topic: state.topics.get(&record.topic_id())?.record.name.clone(),
-                        message_id: String::from_utf8_lossy(&record.message_id).into_owned(),
-                        stored_ms: *stored_ms,
-                        due_ms: timer.due_ms,
-                        recall_handle: handle::encode_recall(record.topic_id(), timer),
-                        broker_group: String::new(),
-                    })
-                });
-            let stopped_at_ms = stopped_at.map(|timer| timer.due_ms);
-            let next = stopped_at
-                .map(|timer| handle::encode_recall(TopicId(0), &timer))
-                .unwrap_or_default();
-            Ok(wire::ListDelayedResponse { messages, stopped_at_ms, next, ..Default::default() })
+            let pages = TimeScale::ALL
+                .map(|scale| scan_delayed(node, topic_id, (scale, next_due), after, count));
+            Ok(super::merge::delayed_pages(pages, count))
         });
         listed.await
     }
@@ -382,7 +354,7 @@ fn topic_consumers(node: &Node, topic_id: TopicId) -> Vec<wire::TopicConsumer> {
     all.extend(node.unstarted_ids(|ids| ids.topic == topic_id));
     let consumer = |ids: GroupTopic| {
         let lag = Lag::compute(node, ids)?;
-        let lag_ms = lag.oldest_age_ms(node, topic_id, now_ms());
+        let lag_ms = lag.oldest_age_ms(node, topic_id, node.now_ms());
         let state = node.state.read();
         let group = state.groups.get(&ids.group)?;
         Some(wire::TopicConsumer {
@@ -396,21 +368,66 @@ fn topic_consumers(node: &Node, topic_id: TopicId) -> Vec<wire::TopicConsumer> {
     all.into_iter().filter_map(consumer).collect()
 }
 
-/// Returns the timer at which a page of delayed messages starts. `after` encodes the last timer
-/// that the previous page scanned, and is empty for the first page. No timer is due before
-/// `next_due_ms`, so the page never starts earlier.
-fn first_timer(after: &str, next_due_ms: u64) -> Result<wire::Timer, Status> {
-    let first = wire::Timer { due_ms: next_due_ms, ..Default::default() };
+/// Returns the timer at which a page of delayed messages starts, with its due time as Unix time.
+/// `after` encodes the last timer that the previous page scanned, and is empty for the first page.
+fn decode_delayed_cursor(after: &str) -> Result<wire::Timer, Status> {
     if after.is_empty() {
-        return Ok(first);
+        return Ok(wire::Timer::default());
     }
     let Some((_, last)) =
         handle::decode_recall(after).filter(|decoded| decoded.1.due_ms < u64::MAX)
     else {
         return Err(Status::invalid_argument("`after` must be the `next` of the previous page"));
     };
-    let next = wire::Timer { offset: last.offset.saturating_add(1), ..last };
-    Ok(if next.due_ms < next_due_ms { first } else { next })
+    Ok(wire::Timer { offset: last.offset.saturating_add(1), ..last })
+}
+
+/// Returns a page of the delayed messages on one time scale. Blocks on the state store.
+fn scan_delayed(
+    node: &Node,
+    topic_id: Option<TopicId>,
+    (scale, next_due): (TimeScale, state::NextDue),
+    cursor: wire::Timer,
+    count: usize,
+) -> wire::ListDelayedResponse {
+    let clock = node.state.clock_history();
+    let due_ms = scale.due_at(if scale == TimeScale::Log {
+        clock.to_log(cursor.due_ms)
+    } else {
+        cursor.due_ms
+    });
+    let first = wire::Timer { due_ms: next_due.get(scale), ..Default::default() };
+    let from = if due_ms < first.due_ms { first } else { wire::Timer { due_ms, ..cursor } };
+    let mut found = Vec::new();
+    let mut scanned = 0;
+    let mut next = String::new();
+    state::timers_starting_at(node.raft.store(), &from, |timer, record, entry| {
+        // Skip the timers that are not for delayed messages: those that trigger transaction
+        // checks, and those that track the newest message of a key in a compacted topic.
+        let is_delayed = !record.check && record.newest.is_none();
+        if is_delayed && topic_id.is_none_or(|topic_id| topic_id == record.topic_id()) {
+            found.push((timer, record, entry.stored_ms));
+        }
+        scanned += 1;
+        if found.len() >= count || scanned >= TIMERS_MAX {
+            next = handle::encode_recall(
+                TopicId(0),
+                &wire::Timer { due_ms: clock.to_wall(timer.due_ms), ..timer },
+            );
+        }
+        next.is_empty()
+    });
+    let messages = node.state.flat_map_in_steps(&found, |state, (timer, record, stored_ms)| {
+        Some(wire::DelayedMessage {
+            topic: state.topics.get(&record.topic_id())?.record.name.clone(),
+            message_id: String::from_utf8_lossy(&record.message_id).into_owned(),
+            stored_ms: clock.to_wall(*stored_ms),
+            due_ms: clock.to_wall(timer.due_ms),
+            recall_handle: handle::encode_recall(record.topic_id(), timer),
+            broker_group: String::new(),
+        })
+    });
+    wire::ListDelayedResponse { messages, next, ..Default::default() }
 }
 
 fn shutting_down() -> Status {

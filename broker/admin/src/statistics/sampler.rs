@@ -18,8 +18,8 @@ use raftmq_raft_store::timer::sleep_aligned;
 
 use super::series::{self, Kind};
 use raftmq_core::gauges::Lag;
-use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
+use raftmq_raft_store::clock::system_ms;
 
 /// The time between two readings.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -156,11 +156,11 @@ impl Sampler {
         loop {
             sleep_aligned(INTERVAL).await;
             // After a late wake-up, the next one can be too close for a meaningful rate.
-            if now_ms().abs_diff(woke_ms) < INTERVAL.as_millis() as u64 / 2 {
+            if system_ms().abs_diff(woke_ms) < INTERVAL.as_millis() as u64 / 2 {
                 continue;
             }
             let status = node.raft.status();
-            let time_ms = now_ms();
+            let time_ms = system_ms();
             let has_stalled = time_ms.abs_diff(std::mem::replace(&mut woke_ms, time_ms)) > STALL_MS;
             // A node that is cut off would report no traffic, and one that catches up too much.
             if has_stalled || !status.not_ready.is_empty() {
@@ -180,7 +180,7 @@ impl Sampler {
             let read_all = move |node: &Node| {
                 let started_at = Instant::now();
                 let unstarted = node.unstarted_ids(|_| true);
-                let read = |subject| (subject, now_ms(), read(node, subject, &unstarted));
+                let read = |subject| (subject, system_ms(), read(node, subject, &unstarted));
                 (subjects.into_iter().map(read).collect(), started_at.elapsed())
             };
             if let Some((readings, duration)) = node.spawn_blocking(read_all).await {
@@ -257,7 +257,8 @@ impl Sampler {
 
     /// Returns the current send and receive rates of a topic, and samples it from now on.
     pub(super) fn rates(&self, topic_id: TopicId) -> Option<[f64; 2]> {
-        let spans = self.spans(Subject::Topic(topic_id), now_ms().saturating_sub(RATE_AGE_MAX_MS));
+        let spans =
+            self.spans(Subject::Topic(topic_id), system_ms().saturating_sub(RATE_AGE_MAX_MS));
         let to_ms = spans.last()?.to_ms;
         series::over(&spans, to_ms.saturating_sub(RATE_WINDOW_MS), to_ms, Kind::Rates)
     }
@@ -287,13 +288,13 @@ fn read(node: &Node, subject: Subject, unstarted: &[GroupTopic]) -> Option<Readi
                 state.consumer_states.ids_for_group(group_id).collect()
             };
             all.extend(unstarted.iter().filter(|ids| ids.group == group_id));
-            let time_ms = now_ms();
+            let time_ms = system_ms();
             let mut count = 0;
             let mut age_ms = 0;
             for ids in all {
                 let Some(lag) = Lag::compute(node, ids) else { continue };
                 count += lag.ready + lag.inflight;
-                age_ms = lag.oldest_age_ms(node, ids.topic, time_ms).max(age_ms);
+                age_ms = lag.oldest_age_ms(node, ids.topic, node.now_ms()).max(age_ms);
             }
             Some(Reading::Lag { count, oldest_ms: (age_ms > 0).then(|| time_ms - age_ms) })
         }

@@ -17,8 +17,8 @@ use raftmq_raft_store::Leadership;
 
 use super::sampler::{BUSY_MAX, Sampler, Subject};
 use raftmq_core::gauges::Lag;
-use raftmq_core::log::clock::now_ms;
 use raftmq_core::node::Node;
+use raftmq_raft_store::clock::system_ms;
 
 /// The maximum age of the snapshot for the overview and the samples.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(2);
@@ -89,7 +89,7 @@ impl Stats {
         let mut minutes = tokio::time::interval(MINUTE);
         loop {
             let has_leader = *leadership.borrow_and_update() != Leadership::None;
-            self.history.lock().leader_since_ms = if has_leader { now_ms() } else { 0 };
+            self.history.lock().leader_since_ms = if has_leader { system_ms() } else { 0 };
             loop {
                 tokio::select! {
                     changed = leadership.changed() => match changed {
@@ -237,7 +237,7 @@ fn group_rows(
         };
         (group.id(), Row { id: group.id(), total: 0, stats })
     }));
-    let now_ms = now_ms();
+    let now_ms = node.now_ms();
     let mut passed = HashMap::new();
     for ids in node.consumed_ids() {
         let Some(lag) = Lag::compute(node, ids) else { continue };

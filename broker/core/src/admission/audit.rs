@@ -12,7 +12,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 use prost_types::FileDescriptorSet;
 use raftmq_env::sync::Mutex;
 
-use crate::log::clock;
+use raftmq_raft_store::clock;
 
 /// The maximum number of lines about denials and other events per second and user. Unauthenticated
 /// clients count as one user.
@@ -103,13 +103,13 @@ impl AuditLimiter {
     /// Waits until `user` may make another change.
     pub(crate) async fn admit_change(&self, user: &str) {
         while self.count(user, |usage| &mut usage.changes) > CHANGES_PER_SECOND_MAX {
-            tokio::time::sleep(Duration::from_millis(1000 - clock::now_ms() % 1000)).await;
+            tokio::time::sleep(Duration::from_millis(1000 - clock::system_ms() % 1000)).await;
         }
     }
 
     /// Increments a counter of `user` in the current second, and returns its new value.
     fn count(&self, user: &str, counter: fn(&mut Usage) -> &mut u64) -> u64 {
-        let second = clock::now_ms() / 1000;
+        let second = clock::system_ms() / 1000;
         let mut window = self.0.lock();
         if window.second != second {
             window.second = second;

@@ -44,7 +44,7 @@ pub use self::profile::{TestClient, test_profile};
 use self::sources::{HeartbeatSource, HeartbeatSources};
 use crate::admission::memory::MemoryBudget;
 use crate::error::{Limit, RequestError};
-use crate::log::clock;
+use raftmq_raft_store::clock;
 
 /// The idle time after which a client is evicted from the registry.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -175,7 +175,7 @@ impl ClientRegistry {
         let previous = index.by_id.peek(id);
         for (group, member) in &mut profile.groups {
             if member.since_ms == 0 {
-                member.since_ms = clock::now_ms();
+                member.since_ms = clock::system_ms();
             }
             if let Some(existing) = previous.and_then(|client| client.profile.groups.get(group)) {
                 // `receives` means that the client uses pop. Only the node that got a pop request
@@ -438,7 +438,7 @@ impl ClientRegistry {
 
     /// Returns the start time of this node as Unix time in milliseconds.
     pub fn started_ms(&self) -> u64 {
-        clock::now_ms().saturating_sub(self.uptime().as_millis() as u64)
+        clock::system_ms().saturating_sub(self.uptime().as_millis() as u64)
     }
 
     /// Returns the IDs of the clients that are alive only because they are connected to this node.

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{ClientRegistry, Profile};
 use crate::admission::memory::ResponsePermit;
 use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
-use crate::log::clock;
+use raftmq_raft_store::clock;
 
 /// The timeout for a client's response to a query. Admin tools time out after 5 s.
 pub(crate) const CLIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -184,7 +184,7 @@ impl ClientRegistry {
         let mut index = self.index.lock();
         let client = index.by_id.get_mut(id)?;
         if client.streams.is_empty() {
-            client.connected_ms = clock::now_ms();
+            client.connected_ms = clock::system_ms();
         }
         client.streams.push((number, stream));
         Some(number)

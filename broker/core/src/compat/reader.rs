@@ -15,7 +15,6 @@ use raftmq_raft_store::LogIndex;
 use raftmq_state::CursorReset;
 use serde::{Deserialize, Serialize};
 
-use crate::log::clock;
 use crate::node::Node;
 use crate::request::queue::ResolvedQueue;
 
@@ -183,7 +182,7 @@ impl GroupPosition {
         let found = state.topics.get(&self.ids.topic).zip(state.groups.get(&self.ids.group));
         let Some((topic, group)) = found else { return false };
         let name = &topic.record.name;
-        let age_ms = clock::not_before(state.time_ms).saturating_sub(topic.record.created_ms);
+        let age_ms = node.now_ms().saturating_sub(topic.record.created_ms);
         state.has_consumed_deleted(self.ids.group, name)
             || age_ms < RECREATION_WINDOW_MS
                 && state.last_deleted(|deleted| deleted.name == *name).is_some()

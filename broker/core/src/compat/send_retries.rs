@@ -19,7 +19,7 @@ use raftmq_env::time::Instant;
 use raftmq_proto::ids::TopicId;
 use raftmq_raft_store::state::StateStore;
 
-use crate::log::{Record, clock};
+use crate::log::Record;
 use crate::node::Node;
 use crate::request::HandleError;
 use crate::request::store::store;
@@ -156,7 +156,7 @@ async fn examine(
             None => first,
         };
         let Some(stored) = stored.filter(is_equal) else { continue };
-        let age_ms = clock::not_before(log_time_ms).saturating_sub(stored.applied_ms);
+        let age_ms = node.now_ms().saturating_sub(stored.applied_ms);
         let age = Duration::from_millis(age_ms);
         if age < RETRY_WINDOW
             && stored.responder_node_id != 0

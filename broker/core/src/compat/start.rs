@@ -14,7 +14,6 @@ use raftmq_state::Queue;
 use serde::{Deserialize, Serialize};
 
 use crate::clients::ConsumeFrom;
-use crate::log::clock;
 use crate::node::Node;
 use crate::request::queue::{ResolvedQueue, find_queue};
 use crate::request::{BrokerRequest, HandleError, RequestContext, Resources};
@@ -53,7 +52,7 @@ pub(crate) async fn starts_at_first(
             return vec![true; queues.len()];
         }
         let is_all_new = state.has_consumed_deleted(ids.group, name);
-        (is_all_new, topic.record.created_ms >= group.created_ms, clock::not_before(state.time_ms))
+        (is_all_new, topic.record.created_ms >= group.created_ms, node.now_ms())
     };
     // An explicit start time takes precedence, unlike in RocketMQ.
     if start == Some(ConsumeFrom::Timestamp) {
@@ -90,10 +89,10 @@ impl BrokerRequest for GetFirstStoreTime {
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Option<u64>, HandleError> {
         let ResolvedQueue { topic_id, queue_id, queue } =
             find_queue(node, &self.topic, self.queue_id)?;
-        let now_ms = clock::not_before(node.state.read().time_ms);
+        let now_ms = node.now_ms();
         let look_up =
             move |store: &StateStore| young_since_ms(store, topic_id, (queue_id, queue), now_ms);
-        Ok(node.raft.query_state(look_up).await)
+        Ok(node.raft.query_state(look_up).await.map(|stored_ms| node.to_wall(stored_ms)))
     }
 }
 
@@ -156,7 +155,7 @@ mod tests {
         let ResolvedQueue { topic_id, queue_id, queue } = find_queue(&node, "t", 0).unwrap();
         let since =
             |queue, now_ms| young_since_ms(node.raft.store(), topic_id, (queue_id, queue), now_ms);
-        let stored_ms = since(queue, clock::now_ms()).unwrap();
+        let stored_ms = since(queue, node.now_ms()).unwrap();
         assert_eq!(since(queue, stored_ms + YOUNG_QUEUE_MS - 1), Some(stored_ms));
         assert_eq!(since(queue, stored_ms + YOUNG_QUEUE_MS), None);
         assert_eq!(since(Queue { min: QueueOffset(1), ..queue }, stored_ms), None);

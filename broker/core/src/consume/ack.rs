@@ -10,7 +10,6 @@ use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::{names, raftmq as wire};
 use serde::{Deserialize, Serialize};
 
-use crate::log::clock;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
@@ -122,7 +121,7 @@ impl BrokerRequest for ChangeInvisible {
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<String, HandleError> {
         let ids = resolve_ids(node, &self.group, &self.topic)?;
         let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
-        let now_ms = clock::not_before(node.state.read().time_ms);
+        let now_ms = node.now_ms();
         let command = wire::ChangeInvisible {
             receipt: Some(receipt),
             visible_at_ms: now_ms + self.invisible.as_millis() as u64,
@@ -184,7 +183,7 @@ impl BrokerRequest for ClientTermination {
         node.clients.remove(client_id);
         let command = Command::ReleaseClient(wire::ReleaseClient {
             client_id: client_id.to_string(),
-            visible_at_ms: clock::now_ms(),
+            visible_at_ms: node.now_ms(),
         });
         loop {
             // Avoid a log entry if the client has no delivery or subscription to release. That is

@@ -22,7 +22,6 @@ use crate::admission::state::{
     CLIENT_RECORD_BYTES, CURSOR_BYTES, Item, LITE_TOPIC_BYTES, fits_share,
 };
 use crate::clients::notification::{Notification, Recipient};
-use crate::log::clock;
 use crate::node::Node;
 use crate::request::{
     BrokerRequest, HandleError, InvalidMessage, Limit, RequestContext, RequestError, Resources,
@@ -408,7 +407,7 @@ fn find_idle_in_topic(node: &Node, topic_id: TopicId) -> Vec<QueueId> {
     loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { return idle };
-        let now_ms = clock::not_before(state.time_ms);
+        let now_ms = node.now_ms();
         let is_done = state.step(topic.lite.iter_from(from), |(queue_id, _)| {
             idle.extend(state.is_idle_lite(topic, queue_id, now_ms).then_some(queue_id));
             from = queue_id.next();

@@ -71,12 +71,13 @@ pub struct QueuedMessage {
 impl QueuedMessage {
     /// Combines a message with the index entry that is stored at `offset` of the queue.
     pub fn new(
+        node: &crate::node::Node,
         message: Record,
         queue_id: QueueId,
         offset: QueueOffset,
         entry: &IndexEntry,
     ) -> Self {
-        let stored_ms = entry.stored_ms;
+        let stored_ms = node.to_wall(entry.stored_ms);
         let is_dead_letter = entry.dead_letter;
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
     }

@@ -12,7 +12,6 @@ use crate::clients::ConsumeFrom;
 use crate::compat::reader::{GroupPosition, Reader};
 use crate::compat::start::starts_at_first;
 use crate::dispatch::pulls::BufferedOffsets;
-use crate::log::clock;
 use crate::node::Node;
 use crate::request::queue::{ResolvedQueue, find_consumer, find_queue};
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
@@ -215,7 +214,7 @@ impl CommitOffset {
         let consumer = find_consumer(&state, &self.group, &self.topic);
         let lock = consumer.and_then(|consumer| consumer.locks.get(&QueueId(self.queue_id as u32)));
         let is_locked = |lock: &wire::LockRecord| {
-            lock.client_id != *caller.client_key && lock.until_ms > clock::not_before(state.time_ms)
+            lock.client_id != *caller.client_key && lock.until_ms > node.now_ms()
         };
         if node.clients.is_member(&caller.client_key, &self.group) {
             return lock.is_some_and(is_locked);
@@ -396,7 +395,8 @@ impl BrokerRequest for QueryOffset {
         confirm_leadership(node).await?;
         let ResolvedQueue { topic_id, queue_id, queue } =
             find_queue(node, &self.topic, self.queue_id)?;
-        let first_since = |time_ms| {
+        let first_since = |wall_ms| {
+            let time_ms = node.to_log(wall_ms);
             node.raft.query_state(move |store: &StateStore| {
                 state::offset_at(store, topic_id, queue_id, queue, time_ms)
             })

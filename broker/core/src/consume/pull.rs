@@ -630,7 +630,7 @@ impl Pull {
         for ((offset, entry), (is_match, message)) in entries.iter().zip(evaluated) {
             match message {
                 Ok(message) if is_match => {
-                    messages.push(QueuedMessage::new(message, queue_id, *offset, entry));
+                    messages.push(QueuedMessage::new(node, message, queue_id, *offset, entry));
                 }
                 Ok(_) => (),
                 Err(error) => {

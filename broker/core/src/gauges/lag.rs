@@ -3,7 +3,6 @@
 //! A consumer group has a cursor in each queue, which marks the offset at which it reads new
 //! messages.
 
-use crate::log::clock::now_ms;
 use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
@@ -109,7 +108,7 @@ fn max_age_ms(
 /// Writes the lag gauges for at most [`SERIES_MAX`] group and topic pairs. If there are more pairs,
 /// all those without lag are omitted.
 pub(super) fn write(node: &Node, page: &mut MetricsPage) {
-    let now_ms = now_ms();
+    let now_ms = node.now_ms();
     let all = node.consumed_ids();
     let is_within_limit = all.len() <= SERIES_MAX;
     let mut written = 0;

@@ -14,7 +14,6 @@ use raftmq_proto::raftmq as wire;
 pub use self::lag::Lag;
 pub use self::timers::TimerCache;
 use crate::admission::disk;
-use crate::log::clock::now_ms;
 use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 
@@ -42,7 +41,7 @@ pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
 fn write_process(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {
     page.add_gauge("raftmq_build_info", &[("version", &status.version)], 1);
     page.add_gauge("raftmq_uptime_seconds", &[], node.clients.uptime().as_secs());
-    page.add_gauge("raftmq_time_seconds", &[], now_ms() / 1000);
+    page.add_gauge("raftmq_time_seconds", &[], raftmq_raft_store::clock::system_ms() / 1000);
     page.add_gauge("raftmq_healthy", &[], status.warnings.is_empty().into());
     let components = [
         ("requests", node.memory.request_bytes() as u64),
@@ -119,7 +118,7 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     // A broker group that was restored from a backup has a new ID, and the backups of the original
     // broker group do not count for it.
     if backup.begun_ms > 0 && backup.broker_group_id == node.raft.broker_group_id() {
-        let age_s = now_ms().saturating_sub(backup.begun_ms) / 1000;
+        let age_s = node.wall_ms().saturating_sub(backup.begun_ms) / 1000;
         page.add_gauge("raftmq_backup_age_seconds", &[], age_s);
     }
     page.add_gauge("rocketmq_topic_number", &[], topic_count as u64);
@@ -127,7 +126,12 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     let log = node.raft.log();
     let local = [("storage_type", "local"), ("storage_medium", "disk")];
     let unapplied_bytes = log.bytes_after(status.applied_index) as u64;
-    let age_ms = if oldest_ms > 0 { now_ms().saturating_sub(oldest_ms) } else { 0 };
+    page.add_gauge(
+        "raftmq_clock_jump_seconds",
+        &[],
+        crate::tasks::clock::unconfirmed_jump_ms(node) / 1000,
+    );
+    let age_ms = if oldest_ms > 0 { node.now_ms().saturating_sub(oldest_ms) } else { 0 };
     page.add_gauge("rocketmq_storage_size_bytes", &local, status.log_bytes);
     page.add_gauge("rocketmq_storage_flush_behind_bytes", &local, log.unflushed_bytes() as u64);
     page.add_gauge("rocketmq_storage_dispatch_behind_bytes", &local, unapplied_bytes);

@@ -9,7 +9,6 @@ use std::time::Duration;
 use raftmq_env::time::Instant;
 use raftmq_proto::ids::TopicId;
 
-use crate::log::clock::now_ms;
 use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 use raftmq_state as state;
@@ -44,11 +43,12 @@ struct PendingCounts {
 }
 
 pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage) {
-    let now_ms = now_ms();
-    let next_due_ms = node.state.read().next_due_ms;
+    let now_ms = node.now_ms();
+    let next_due_ms = node.state.read().next_due_ms();
+    let next_due = node.state.read().next_due;
     page.add_gauge("raftmq_timer_lag_seconds", &[], now_ms.saturating_sub(next_due_ms) / 1000);
     let cached = timers.0.take().filter(|counts| Instant::now() < counts.valid_until);
-    let counts = timers.0.insert(cached.unwrap_or_else(|| scan_timers(node, next_due_ms)));
+    let counts = timers.0.insert(cached.unwrap_or_else(|| scan_timers(node, next_due)));
     for metric in ["rocketmq_timing_messages", "rocketmq_half_messages"] {
         page.set_truncated(metric, counts.is_truncated);
     }
@@ -64,11 +64,11 @@ pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage
     }
 }
 
-fn scan_timers(node: &Node, next_due_ms: u64) -> Counts {
+fn scan_timers(node: &Node, next_due: state::NextDue) -> Counts {
     let started = Instant::now();
     let mut topics = BTreeMap::<TopicId, PendingCounts>::new();
     let mut count = 0;
-    state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
+    state::timers_from(node.raft.store(), next_due, |_, timer, entry| {
         count += 1;
         if timer.newest.is_some() {
             // This timer only protects a message of a compacted topic from retention. The message

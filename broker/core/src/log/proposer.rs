@@ -38,8 +38,7 @@ use raftmq_raft_store::{ProposeError, RaftHandle, Reply};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::log::clock;
-use raftmq_state::command::{COMMANDS_MAX, Command, EncodedCommand};
+use raftmq_state::command::{COMMANDS_MAX, Command, EncodedCommand, Time};
 use raftmq_state::{ApplyError, CommandReply, Proposal, SharedState, command};
 
 /// The maximum total size of the commands in one entry.
@@ -347,7 +346,6 @@ async fn run(
     let mut inflight = Vec::new();
     // Whether the oldest entry in flight is a minor batch, which does not count towards the limit.
     let mut is_oldest_minor = false;
-    let mut last_ms = 0;
     // The number of urgent commands in all entries, and in the last one unless it was pipelined.
     let mut proposed = 0;
     let mut last_count = 0;
@@ -381,13 +379,9 @@ async fn run(
         last_count = if batcher.inflight_max == 1 { batch.urgent_count } else { 0 };
         is_oldest_minor |= inflight.is_empty() && batch.is_minor();
         let extend = (counted == 0 && batch.has_sends && !batch.is_large()).then_some(&extend);
-        let earliest_ms = state.time_ms().max(last_ms);
-        last_ms = clock::not_before(earliest_ms);
-        assert!(
-            last_ms >= earliest_ms,
-            "entry timestamps must not decrease from {earliest_ms} to {last_ms}"
-        );
-        inflight.push(Box::pin(propose(&raft, last_ms, batch, extend, clients.clone()).await));
+        let now = raft.clock().now();
+        let time = Time { log_ms: now.log_ms.max(state.time_ms()), ..now };
+        inflight.push(Box::pin(propose(&raft, time, batch, extend, clients.clone()).await));
     }
     join_all(inflight).await;
 }
@@ -643,7 +637,7 @@ impl Batcher {
 /// from the runtime `clients`.
 async fn propose(
     raft: &RaftHandle,
-    time_ms: u64,
+    time: Time,
     batch: Batch,
     extend: Option<&ExtendFn>,
     clients: task::Handle,
@@ -653,7 +647,7 @@ async fn propose(
         proposals.map(|Queued { command, reply, .. }| (command, reply)).unzip();
     if let Some(extend) = extend {
         let mut changes = batch.changes;
-        for (command, reply) in extend(&commands, time_ms, ENTRY_CHANGES_MAX - batch.changes) {
+        for (command, reply) in extend(&commands, time.log_ms, ENTRY_CHANGES_MAX - batch.changes) {
             changes += command.changes;
             assert!(
                 changes <= ENTRY_CHANGES_MAX,
@@ -665,7 +659,7 @@ async fn propose(
     }
     metrics::histogram!("raftmq_commands_per_entry").record(commands.len() as f64);
     // Submit before the next batch is formed, so that the log preserves the order.
-    let entry = raft.submit(command::encode_entry(time_ms, &commands)).await;
+    let entry = raft.submit(command::encode_entry(time, &commands)).await;
     async move {
         let outcome = match entry {
             Ok(applied) => applied.await,

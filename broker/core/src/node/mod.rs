@@ -16,6 +16,7 @@ pub(crate) mod remote_consumers;
 mod reservations;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
+mod time;
 
 pub use self::assemble::assemble;
 use std::collections::BTreeSet;
@@ -52,11 +53,12 @@ use crate::config::Config;
 use crate::dispatch::Dispatchers;
 use crate::dispatch::pulls::{PullCommitBuffer, UnnoticedResets, WaitingPulls};
 use crate::error::{HandleError, RequestError};
+use crate::log::Record;
 use crate::log::proposer::Proposer;
-use crate::log::{Record, clock};
 use crate::metrics::throughput::Throughput;
 use crate::metrics::{Counters, RequestLatencies};
 use crate::peers::PeerPool;
+use raftmq_raft_store::clock;
 use raftmq_state as state;
 use raftmq_state::acl::AccessControl;
 use raftmq_state::catalog::Kind;
@@ -245,7 +247,7 @@ impl Node {
     /// Records that the client at `address` requested a topic that does not exist, and logs the
     /// request subject to a rate limit.
     pub fn record_missing_topic(&self, topic: &str, address: &str) {
-        let should_log = self.missing_topics.lock().record(topic, clock::now_ms());
+        let should_log = self.missing_topics.lock().record(topic, clock::system_ms());
         if should_log {
             tracing::warn!(topic, from = address, "a client requested a topic that does not exist");
         }
@@ -254,8 +256,8 @@ impl Node {
     /// Returns the topics and consumer groups that clients have recently requested from this node
     /// and that still do not exist.
     pub fn missing_resources(&self) -> wire::ListMissingTopicsResponse {
-        let mut topics = self.missing_topics.lock().recent(clock::now_ms());
-        let mut consumer_groups = self.missing_consumer_groups.lock().recent(clock::now_ms());
+        let mut topics = self.missing_topics.lock().recent(clock::system_ms());
+        let mut consumer_groups = self.missing_consumer_groups.lock().recent(clock::system_ms());
         let state = self.state.read();
         topics.retain(|topic| state.topic(&topic.name).is_none());
         consumer_groups.retain(|group| state.group(&group.name).is_none());
@@ -266,7 +268,7 @@ impl Node {
     /// and logs the rejection subject to a rate limit.
     pub(crate) fn record_missing_consumer_group(&self, group: &str, address: &str) {
         let should_log =
-            self.missing_consumer_groups.lock().record_consumer_group(group, clock::now_ms());
+            self.missing_consumer_groups.lock().record_consumer_group(group, clock::system_ms());
         if should_log {
             tracing::warn!(
                 group,

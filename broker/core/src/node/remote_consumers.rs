@@ -72,7 +72,13 @@ impl Node {
                 StartKind::Latest => queue.max,
                 StartKind::Timestamp => {
                     let store = self.raft.store();
-                    raftmq_state::offset_at(store, ids.topic, queue_id, queue, start.timestamp_ms)
+                    raftmq_state::offset_at(
+                        store,
+                        ids.topic,
+                        queue_id,
+                        queue,
+                        self.to_log(start.timestamp_ms),
+                    )
                 }
             };
             (queue_id, queue, cursor)

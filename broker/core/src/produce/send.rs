@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::message;
 use crate::compat::send_retries;
 use crate::consume::lite_topics;
-use crate::log::{Record, clock};
+use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::store::store;
@@ -147,7 +147,7 @@ impl BrokerRequest for SendMessages {
     }
 
     fn validate(&self, node: &Node) -> Result<(), RequestError> {
-        let now_ms = lazy_now_ms(node);
+        let now_ms = LazyCell::new(|| node.wall_ms());
         let keys =
             self.messages.iter().map(|message| command::indexed_key_count(&message.keys)).sum();
         if keys > KEYS_MAX {
@@ -246,7 +246,7 @@ async fn choose_queues(
     let names: BTreeSet<String> =
         send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
     let lite_ids = lite_topics::queue_ids(node, &caller.client_key, topic.id(), &names).await?;
-    let now_ms = lazy_now_ms(node);
+    let now_ms = LazyCell::new(|| node.now_ms());
     let messages = send.messages.iter().enumerate().map(|(index, record)| {
         let key = record.keys.iter().find(|key| topic.settings().compacted() && !key.is_empty());
         // Messages are also ordered within a lite topic, and per key in a compacted topic.
@@ -287,12 +287,6 @@ async fn choose_queues(
     Ok(messages.collect())
 }
 
-/// Returns the current Unix time in milliseconds, which is read on first use. Only delayed and half
-/// messages need it, and reading it takes the state lock.
-fn lazy_now_ms(node: &Node) -> LazyCell<u64, impl FnOnce() -> u64> {
-    LazyCell::new(move || clock::not_before(node.state.read().time_ms))
-}
-
 /// Returns when the message becomes visible to consumers.
 fn visibility(node: &Node, record: &Record, now_ms: impl FnOnce() -> u64) -> Visibility {
     if record.message_type() == MessageType::Transaction {
@@ -303,7 +297,9 @@ fn visibility(node: &Node, record: &Record, now_ms: impl FnOnce() -> u64) -> Vis
         return Visibility::OnCommit(now_ms() + check_after_ms);
     }
     match record.deliver_after_ms {
-        0 => record.deliver_at_ms.map_or(Visibility::Immediate, Visibility::Delayed),
+        0 => record.deliver_at_ms.map_or(Visibility::Immediate, |at_ms| {
+            Visibility::Delayed(raftmq_state::TimeScale::Wall.due_at(at_ms))
+        }),
         after_ms => Visibility::Delayed(now_ms().saturating_add(after_ms)),
     }
 }
@@ -390,8 +386,15 @@ fn check_message(
     if message.born_ms.is_some_and(|born_ms| born_ms > TIME_MS_MAX) {
         return Err(InvalidMessage::CreationTime);
     }
-    let latest_ms = || now_ms().saturating_add(delay_max.as_millis() as u64).min(TIME_MS_MAX);
-    if message.deliver_at_ms.is_some_and(|due_ms| due_ms > latest_ms()) {
+    // The delivery time of a relative delay comes from the clock of whichever node received it.
+    let delay_ms = |at_ms: u64| match message.deliver_after_ms {
+        0 => at_ms.saturating_sub(now_ms()),
+        after_ms => after_ms,
+    };
+    if message
+        .deliver_at_ms
+        .is_some_and(|at_ms| at_ms > TIME_MS_MAX || delay_ms(at_ms) > delay_max.as_millis() as u64)
+    {
         return Err(InvalidMessage::DeliveryTime(delay_max.as_secs()));
     }
     let validate = |label: &Option<String>| label.as_deref().map_or(Ok(()), validate_label);

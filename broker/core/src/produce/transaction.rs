@@ -79,7 +79,12 @@ impl EndTransaction {
         };
         let transaction_id = self.transaction_id.clone();
         let how = how.to_owned();
-        Err(RequestError::TransactionEnded { transaction_id, how, ended_ms: ended.ended_ms }.into())
+        Err(RequestError::TransactionEnded {
+            transaction_id,
+            how,
+            ended_ms: node.to_wall(ended.ended_ms),
+        }
+        .into())
     }
 }
 

@@ -24,7 +24,6 @@ use super::permissions::RequiredPermission;
 use super::read_index;
 use crate::admission::audit;
 use crate::clients::{Profile, key_hash};
-use crate::log::clock;
 use crate::node::Node;
 use crate::request::{AuthContext, RequestContext, RequestError, RequestName, Resources};
 use raftmq_state::acl::{Action, Resource, is_authorized, may_consume};
@@ -115,7 +114,7 @@ impl Node {
             };
         let age_max = Duration::from_millis(self.settings().signature_age_max_ms());
         signed
-            .check_date(clock::now_ms(), age_max)
+            .check_date(self.wall_ms(), age_max)
             .map_err(|error| RequestError::SignatureDate(error.to_string()))?;
         if let Some(connection) = unverified {
             connection.record_user(user_id);

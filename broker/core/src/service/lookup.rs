@@ -18,6 +18,11 @@ use crate::node::{Node, route_topic};
 use crate::request::RequestError;
 
 impl Service {
+    /// Returns the wall time of the broker group, as Unix time in milliseconds.
+    pub fn wall_ms(&self) -> u64 {
+        self.node.wall_ms()
+    }
+
     /// Returns the settings with which the node was started.
     pub fn config(&self) -> &Config {
         &self.node.config

@@ -111,7 +111,7 @@ impl RequestName {
             // These can disable access control, discard revocations or delete messages.
             "update_cluster_settings" | "promote_catalog" | "admit_broker_group" => SUPER_USER,
             // Gives up on log entries that no replica has, which deletes messages of any topic.
-            "accept_loss" => SUPER_USER,
+            "accept_loss" | "accept_clock_jump" => SUPER_USER,
             // Backups expose all data, including the secret keys of all users.
             "begin_backup" | "read_backup_file" | "read_backup_log" | "record_backup" => SUPER_USER,
 

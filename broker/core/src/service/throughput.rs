@@ -3,7 +3,6 @@
 use raftmq_proto::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
-use crate::log::clock;
 use crate::metrics::throughput::ConsumedVolume;
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, Resources};
@@ -38,7 +37,7 @@ impl BrokerRequest for GetThroughput {
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<[FlowStats; 2], HandleError> {
         let [inbound, outbound] = {
             let state = node.state.read();
-            state.totals(clock::not_before(state.time_ms))
+            state.totals(node.now_ms())
         };
         let rates = node.throughput.rates();
         let flow = |MessageCounter { current: total, at_day_start: day_begins }, per_second| {

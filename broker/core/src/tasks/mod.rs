@@ -1,5 +1,6 @@
 //! The background tasks of a node. Each runs on the Tokio runtime until it is cancelled.
 //!
+//! - `clock`, which `timers` runs, writes the time to an idle log.
 //! - `disk` monitors free disk space.
 //! - `registrar` registers routes with the name servers.
 //! - `retention` deletes old messages.
@@ -13,6 +14,7 @@
 //! The tasks run on every node, but only the leader makes decisions. They change the replicated
 //! state only by proposing commands.
 
+pub mod clock;
 pub mod disk;
 pub mod redelivery;
 pub mod registrar;

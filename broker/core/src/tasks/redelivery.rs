@@ -23,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::consume::{ack, flush_buffered_commits, lite_topics};
 use crate::dispatch::DeliveryProgress;
-use crate::log::clock;
 use crate::node::Node;
 use raftmq_state::command::Command;
 use raftmq_state::{
@@ -124,7 +123,7 @@ async fn wait_for_work(node: &Node) {
     let next_index = node.raft.applied().next_index();
     let has_work = {
         let state = node.state.read();
-        let until_ms = clock::not_before(state.time_ms) + IDLE_INTERVAL.as_millis() as u64;
+        let until_ms = node.now_ms() + IDLE_INTERVAL.as_millis() as u64;
         state.has_garbage() || state.consumer_states.ids_due_in(0..until_ms + 1).next().is_some()
     };
     if has_work || node.dispatchers.has_unrenewed() {
@@ -147,7 +146,7 @@ async fn renew_before_leader_transfers(node: &Node) {
         };
         let confirmed = node.spawn_blocking(take).await.unwrap_or_default();
         // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
-        let visible_at_ms = clock::not_before(node.state.read().time_ms) + RENEWAL_MS + 1;
+        let visible_at_ms = node.now_ms() + RENEWAL_MS + 1;
         renew(node, &confirmed, visible_at_ms, &[]).await;
         flush_buffered_commits(node).await;
     }
@@ -210,7 +209,7 @@ async fn sweep(node: &Node) {
                 let _ = node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await;
             }
             lite_topics::sweep(node, since.elapsed()).await;
-            purge_topics(node, clock::now_ms()).await;
+            purge_topics(node, node.now_ms()).await;
         }
     }
 }
@@ -323,7 +322,7 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     let known = next.term.filter(|known| known.number == term);
     let term = known.unwrap_or(LeaderTerm { number: term, inherited_until_ms: time_ms });
     next.term = Some(term);
-    let now_ms = clock::not_before(time_ms);
+    let now_ms = node.now_ms();
     let mut due = DueActions::default();
     let is_full_scan = now_ms >= next.full_scan_ms;
     // Only a full scan finds a consumer group whose earliest owned delivery is kept long past its
@@ -640,7 +639,7 @@ pub(crate) mod tests {
         let term = create(&node, 2).await;
         let mut next = ScanSchedule::default();
         let count = DUE_MAX as u64 + 1;
-        deliver(&node, 0..count, "lives", clock::now_ms() + RENEWAL_LEAD_MS).await;
+        deliver(&node, 0..count, "lives", node.now_ms() + RENEWAL_LEAD_MS).await;
         for offset in (0..count).map(QueueOffset) {
             let state = node.state.read();
             let consumer_state =
@@ -671,7 +670,7 @@ pub(crate) mod tests {
         let term = create(&node, 2).await;
         deliver(&node, 0..MANY, "", 1).await;
         deliver(&node, MANY..2 * MANY, "gone", 1).await;
-        let soon_ms = clock::now_ms() + RENEWAL_LEAD_MS / 2;
+        let soon_ms = node.now_ms() + RENEWAL_LEAD_MS / 2;
         let receipt = deliver(&node, 2 * MANY..2 * MANY + 1, "lives", soon_ms).await;
         // Confirm only the live client's delivery.
         node.dispatchers
@@ -683,7 +682,7 @@ pub(crate) mod tests {
         let visible_at_ms = record.unwrap().visible_at_ms;
         assert!(visible_at_ms > soon_ms, "the delivery was not renewed");
 
-        let begin_ms = clock::now_ms();
+        let begin_ms = node.now_ms();
         let next = 2 * MANY + 1;
         let receipts = [
             deliver(&node, next..next + 1, "lives", begin_ms + RENEWAL_MS).await,
@@ -702,7 +701,7 @@ pub(crate) mod tests {
         tokio::time::sleep(Duration::from_millis(1_010)).await;
         assert_eq!(scan().await, [true, false], "only the confirmed delivery is renewed");
 
-        let soon_ms = clock::now_ms() + RENEWAL_MS;
+        let soon_ms = node.now_ms() + RENEWAL_MS;
         let receipt = deliver(&node, next + 2..next + 3, "lives", soon_ms).await;
         node.dispatchers.confirm(Some(term), receipt);
         // Confirm the delivery as if another node had been the leader at the time.
@@ -746,7 +745,7 @@ pub(crate) mod tests {
         assert_eq!(abandoned_after(UNCONFIRMED_LIMIT_MS), [inherited]);
 
         // An unconfirmed delivery of the current term is known not to have been sent.
-        while clock::now_ms() <= term.inherited_until_ms {
+        while node.now_ms() <= term.inherited_until_ms {
             tokio::task::yield_now().await;
         }
         let unsent = deliver(&node, 1..2, "lives", 1).await;
@@ -769,7 +768,7 @@ pub(crate) mod tests {
     async fn renewal_lost_in_a_leader_change_is_retried_by_the_next_leader() {
         let (node, raft, _directory) = single_node_fixture().await;
         let term = create(&node, 2).await;
-        let receipt = deliver(&node, 0..1, "lives", clock::now_ms() + RENEWAL_MS).await;
+        let receipt = deliver(&node, 0..1, "lives", node.now_ms() + RENEWAL_MS).await;
         node.dispatchers.confirm(Some(term), receipt);
         let take =
             || node.dispatchers.take_unrenewed(&node.raft, &node.state, Duration::ZERO, usize::MAX);
@@ -780,7 +779,7 @@ pub(crate) mod tests {
         assert_eq!(take(), [receipt]);
         let renew = wire::Renew {
             receipts: vec![receipt],
-            visible_at_ms: clock::now_ms() + RENEWAL_MS + 1,
+            visible_at_ms: node.now_ms() + RENEWAL_MS + 1,
             ..Default::default()
         };
         node.proposer.propose(&Command::Renew(renew)).await.unwrap();

@@ -44,7 +44,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::disk;
-use crate::log::clock::now_ms;
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command, Relocate, RelocatedRecord};
@@ -120,10 +119,11 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 /// Runs one retention round on the leader. Returns whether more can be deleted as soon as this
 /// round's segments are gone.
 async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
-    let now_ms = now_ms();
+    let now_ms = node.now_ms();
     let retention_ms = node.settings().retention_ms();
     let has_time_limit = retention_ms > 0;
-    let age_limit_ms = has_time_limit.then(|| now_ms.saturating_sub(retention_ms));
+    let age_limit_ms =
+        has_time_limit.then(|| node.state.clock_history().cutoff_ms(now_ms, retention_ms));
     let expired_ms = age_limit_ms.unwrap_or(0);
     let cached = *pending;
     let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms, cached));
@@ -330,9 +330,9 @@ impl PendingBytes {
             deleted_bytes +=
                 topic.queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>();
         }
-        let next_due_ms = node.state.read().next_due_ms;
+        let next_due = node.state.read().next_due;
         let mut bytes = 0;
-        state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
+        state::timers_from(node.raft.store(), next_due, |_, timer, entry| {
             // Messages of compacted topics are counted separately.
             if timer.newest.is_none() && topic_ids.contains(&timer.topic_id()) {
                 bytes += u64::from(entry.length);
@@ -457,7 +457,7 @@ fn compacted_bytes(node: &Node) -> u64 {
     bytes.into_iter().sum()
 }
 
-/// Returns the Unix time in milliseconds by which all segments before `log_index` were sealed.
+/// Returns the log time by which all segments before `log_index` were sealed.
 fn stored_by_ms(store: &StateStore, log_index: LogIndex) -> u64 {
     let mut time_ms = 0;
     store.manifest().scan(0, |segment| {
@@ -715,8 +715,8 @@ mod tests {
         for command in commands.into_iter().chain((0..10).map(send)) {
             node.proposer.propose(&command).await.unwrap();
         }
-        deliver(&node, 0..4, "", now_ms() - 31_000).await;
-        deliver(&node, 4..5, "", now_ms()).await;
+        deliver(&node, 0..4, "", node.now_ms() - 31_000).await;
+        deliver(&node, 4..5, "", node.now_ms()).await;
         run_round(&node, &mut PendingBytes::default()).await;
         let first = node.state.read().topics[&TopicId(1)].queues[0].min;
         assert_eq!(first, QueueOffset(4), "a live consumer could still receive offset 4 again");
@@ -759,8 +759,8 @@ mod tests {
                 .propose(&Command::Send(Send { topic_id: TopicId(1), messages }))
                 .await
                 .unwrap();
-            until_ms = until_ms.min(now_ms() + retention_ms + 10);
-            if now_ms() > until_ms {
+            until_ms = until_ms.min(node.now_ms() + retention_ms + 10);
+            if node.now_ms() > until_ms {
                 break;
             }
         }

@@ -20,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clients::key_hash;
 use crate::consume::lite_topics;
-use crate::log::clock;
 use crate::node::Node;
 
 /// The minimum interval between two passes, which coalesces a series of changes. A second pass
@@ -144,7 +143,7 @@ fn find_releases(node: &Node, replaced_keys: &ReplacedKeys) -> Vec<Command> {
         restricted_clients
             .extend(clients.map(|key| ((user_hash(&user.name), client_hash(&key)), key)));
     }
-    let now_ms = clock::not_before(node.state.read().time_ms);
+    let now_ms = node.now_ms();
     let mut commands = Vec::new();
     for ids in node.state.consumer_state_ids() {
         let names = {

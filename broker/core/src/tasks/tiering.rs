@@ -2,7 +2,8 @@
 //!
 //! The leader uploads sealed (closed) segments, oldest first, and marks each as remote in the
 //! segment manifest (the replicated list of segments). Every node then deletes its local file and
-//! reads the entries from the object store.
+//! reads the entries from the object store. A damaged segment stays local until it is repaired or its
+//! loss is accepted, and does not hold up the later ones.
 //!
 //! Each broker group has its own folder in the object store. Disaster recovery creates a new group,
 //! which inherits the old group's remote segments and copies them into its own folder.
@@ -28,7 +29,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::retention;
 use super::retention::Usage;
-use crate::log::clock::now_ms;
 use crate::node::Node;
 use raftmq_state::command::Command;
 
@@ -158,8 +158,10 @@ fn inherited_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
 fn due_segments(node: &Node, first: u64, inherited: Vec<SegmentRecord>) -> Vec<SegmentRecord> {
     let config = &node.config;
     let mut due = inherited;
+    due.retain(|segment| !node.raft.is_damaged(segment));
     let mut usage = Usage::from_manifest(node, LogIndex(first));
-    let now_ms = now_ms();
+    usage.local.retain(|segment| !node.raft.is_damaged(segment));
+    let now_ms = node.now_ms();
     for segment in std::mem::take(&mut usage.local) {
         let is_old =
             Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.local_retention;

@@ -15,7 +15,6 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::transaction_checks;
-use crate::log::clock;
 use crate::node::Node;
 use crate::produce::transaction;
 use crate::request::HandleError;
@@ -42,6 +41,7 @@ pub fn run(node: Node, stop: CancellationToken) -> BoxFuture<'static, ()> {
         tokio::select! {
             () = stop.cancelled() => (),
             () = fire_when_due(&node, &checks) => (),
+            () = Box::pin(super::clock::run(&node)) => (),
             () = Box::pin(transaction_checks::run(&node, due_checks)) => (),
         }
     })
@@ -53,7 +53,7 @@ async fn fire_when_due(node: &Node, checks: &mpsc::Sender<TransactionCheck>) {
     loop {
         let term = node.wait_for_leadership().await;
         let next_due_ms = *next_due.borrow_and_update();
-        let now_ms = clock::not_before(node.state.read().time_ms);
+        let now_ms = node.now_ms();
         if next_due_ms > now_ms {
             tokio::select! {
                 changed = next_due.changed() => if changed.is_err() { return },
@@ -80,7 +80,7 @@ async fn sleep_until_due(next_due_ms: u64, now_ms: u64) {
 
 /// Returns the time to sleep before the clock is read again. It is capped because `sleep` can drift
 /// from the clock that timestamps log entries: only that clock advances while the machine is
-/// suspended, and follows wall clock changes.
+/// suspended.
 fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(next_due_ms - now_ms).min(until_aligned(POLL_INTERVAL))
 }
@@ -136,7 +136,7 @@ mod tests {
         node.wait_for_leadership().await;
         let topic = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
-        let release = Visibility::Delayed(clock::now_ms() + 1000);
+        let release = Visibility::Delayed(node.now_ms() + 1000);
         let message = |number: u32| {
             let message_id = number.to_be_bytes().to_vec().into();
             NewMessage { message_id, visibility: release, ..Default::default() }

@@ -13,7 +13,7 @@ use tonic::{Code, Request};
 use super::{RemotingError, TargetBroker, admin_service};
 use crate::request::ClientRequest;
 use crate::{codes, consume};
-use raftmq_core::log::clock;
+use raftmq_raft_store::clock;
 
 const MESSAGES_MAX: i64 = 100;
 
@@ -70,7 +70,7 @@ pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame,
         return Err(RemotingError::new(codes::QUERY_NOT_FOUND, text));
     }
     let response =
-        request.response(codes::SUCCESS).with("indexLastUpdateTimestamp", clock::now_ms());
+        request.response(codes::SUCCESS).with("indexLastUpdateTimestamp", clock::system_ms());
     Ok(response.with("indexLastUpdatePhyoffset", 0).with_body(body))
 }
 

@@ -32,11 +32,11 @@ use raftmq_admin::replica::{QueueProgress, Replica};
 use raftmq_admin::service::{RequestJson, audit_change};
 use raftmq_core::clients::notification::{ClientQuery, Recipient};
 use raftmq_core::clients::{ConsumeFrom, Member, Profile};
-use raftmq_core::log::clock;
 use raftmq_core::metrics::throughput::ConsumedVolume;
 use raftmq_core::request::Resources;
 use raftmq_core::service::members::ListGroupClients;
 use raftmq_core::service::throughput::GetConsumed;
+use raftmq_raft_store::clock;
 
 /// RocketMQ's `SubscriptionGroupConfig`.
 #[derive(Deserialize)]
@@ -321,7 +321,8 @@ pub(super) async fn time_spans(
             let QueueProgress { queue_id, queue, offset, .. } = row;
             let stored_ms = |from: QueueOffset| replica.store_time_from(&row, from);
             let time = |from| stored_ms(from).map_or(-1, |time_ms| time_ms as i64);
-            let delay_ms = stored_ms(offset).map(|time_ms| clock::now_ms().saturating_sub(time_ms));
+            let delay_ms =
+                stored_ms(offset).map(|time_ms| clock::system_ms().saturating_sub(time_ms));
             json!({
                 "consumeTimeStamp": time(offset.saturating_sub(1)),
                 "delayTime": delay_ms.unwrap_or(0),
@@ -553,7 +554,7 @@ pub(crate) fn reset_notification(
     let request = Frame::request(codes::RESET_CONSUMER_CLIENT_OFFSET)
         .with("topic", topic)
         .with("group", group)
-        .with("timestamp", clock::now_ms())
+        .with("timestamp", clock::system_ms())
         .with("isForce", true);
     let body = if session.is_cpp() {
         offset_list(session, topic, offsets)
@@ -743,7 +744,7 @@ pub(super) async fn all_producers(request: &ClientRequest<'_>) -> Result<String,
     for client in request.call(&connected).await? {
         let mut producer = connection(&client);
         producer["remoteIP"] = producer["clientAddr"].take();
-        producer["lastUpdateTimestamp"] = json!(clock::now_ms());
+        producer["lastUpdateTimestamp"] = json!(clock::system_ms());
         for producer_group in &client.1.producer_groups {
             groups.entry(producer_group.clone()).or_default().push(producer.clone());
         }

@@ -17,9 +17,9 @@ use super::{MINUTE, RemotingError, TargetBroker, groups};
 use crate::codes::bad_request;
 use crate::request::ClientRequest;
 use crate::send_back::DELAY_LEVEL_SECS;
-use raftmq_core::log::clock;
 use raftmq_core::request::RequestError;
 use raftmq_core::service::throughput::{FlowStats, GetThroughput};
+use raftmq_raft_store::clock;
 use raftmq_state::Queue;
 
 /// The statistics that the Prometheus exporter requires but RaftMQ has no equivalent for. They are
@@ -73,7 +73,7 @@ pub(super) async fn runtime(
         ("brokerVersion", Frame::request(0).version.to_string()),
         ("bootTimestamp", started_ms.to_string()),
         ("earliestMessageTimeStamp", replica.oldest_message_ms().to_string()),
-        ("runtime", uptime(clock::now_ms().saturating_sub(started_ms) / 1000)),
+        ("runtime", uptime(clock::system_ms().saturating_sub(started_ms) / 1000)),
         ("putTps", rates(incoming)),
         ("getFoundTps", rates(outgoing)),
         ("getTotalTps", rates(outgoing)),

@@ -89,7 +89,9 @@ impl ApplyContext<'_> {
             }
         }
         let prefix = keys::log_index_key(table::LOSS, self.index);
-        for (number, record) in (0_u32..).zip(removed.records(self.state, self.time_ms)) {
+        for (number, record) in
+            (0_u32..).zip(removed.records(self.state, self.state.time().wall_ms()))
+        {
             self.state.lost_messages += record.count;
             self.batch.put(&[&prefix[..], &number.to_be_bytes()].concat(), &record.encode_to_vec());
         }
@@ -194,7 +196,7 @@ impl Recover for Applier {
             .iter()
             .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end });
         let accept = Command::AcceptLoss(wire::AcceptLoss { ranges: ranges.collect(), limit: 0 });
-        command::encode_entry(self.state.read().time_ms, &[command::encode(&accept)])
+        command::encode_entry(self.state.read().time(), &[command::encode(&accept)])
     }
 
     fn losses(&self, store: &StateStore, index: u64) -> Vec<wire::LossRecord> {

@@ -110,7 +110,7 @@ impl Applier {
     }
 
     /// Subscribes to the time at which the next delayed message or transaction check is due, as
-    /// Unix time in milliseconds. The value is `u64::MAX` if there is none.
+    /// log time. The value is `u64::MAX` if there is none.
     pub fn next_due(&self) -> watch::Receiver<u64> {
         self.next_due.subscribe()
     }
@@ -153,7 +153,7 @@ impl Apply for Applier {
         mut batch: Batch,
         write: &mut dyn FnMut(Batch),
     ) -> Reply {
-        let (time_ms, commands) = match command::decode_entry(body) {
+        let (mut time_ms, commands) = match command::decode_entry(body) {
             Ok(decoded) => decoded,
             Err(error) => panic!("failed to decode log entry {}: {error}", position.index),
         };
@@ -170,6 +170,13 @@ impl Apply for Applier {
             }
         }
         let mut state = self.state.write();
+        let offset_ms = self.entry_time(body).offset_ms;
+        if offset_ms != state.clock.offset_ms() {
+            // Earlier entries may have the same log time, and must keep their wall time.
+            time_ms = time_ms.max(state.time_ms + 1);
+            Arc::make_mut(&mut state.clock).step(time_ms, offset_ms);
+            batch.put(&[table::COUNTERS, 7], &state.clock.0.encode_to_vec());
+        }
         [state.messages_in, state.messages_out] = state.totals(time_ms);
         state.time_ms = state.time_ms.max(time_ms);
         let revision = state.revision;
@@ -215,6 +222,7 @@ impl Apply for Applier {
         // This only frees memory that no command reads, so it does not affect determinism.
         state.consumer_states.sweep(RELEASE_BATCH_MAX);
         state.sweep_lite(RELEASE_BATCH_MAX);
+        self.state.publish_clock_history(&state.clock);
         let pending_drops = std::mem::take(&mut state.pending_drops);
         drop(state);
         if is_metadata_changed {
@@ -229,6 +237,7 @@ impl Apply for Applier {
 
     fn load(&mut self, store: &StateStore) {
         let loaded = State::load(store);
+        self.state.publish_clock_history(&loaded.clock);
         // Dropping the previous state can take seconds, so do it outside the lock.
         let previous = std::mem::replace(&mut *self.state.write(), loaded);
         drop(previous);
@@ -238,8 +247,12 @@ impl Apply for Applier {
         self.on_batch_applied();
     }
 
-    fn time_ms(&self, body: &Bytes) -> u64 {
-        command::entry_time_ms(body).unwrap_or(0)
+    fn entry_time(&self, body: &Bytes) -> command::Time {
+        command::entry_time(body).unwrap_or_default()
+    }
+
+    fn applied_time(&self) -> command::Time {
+        self.state.read().time()
     }
 
     fn may_block(&self, body: &Bytes) -> bool {
@@ -250,7 +263,7 @@ impl Apply for Applier {
         let next_due_ms = {
             let state = self.state.read();
             self.state.publish_time_ms(state.time_ms);
-            state.next_due_ms
+            state.next_due_ms()
         };
         self.next_due
             .send_if_modified(|current| std::mem::replace(current, next_due_ms) != next_due_ms);
@@ -275,8 +288,7 @@ struct ApplyContext<'a> {
     term: u64,
     /// The index of the log entry being applied.
     index: LogIndex,
-    /// The highest leader timestamp of this and all earlier log entries, as Unix time in
-    /// milliseconds.
+    /// The highest log time of this and all earlier log entries.
     time_ms: u64,
     /// The position of the current command in the log entry.
     ordinal: u64,
@@ -330,6 +342,7 @@ impl ApplyContext<'_> {
             Command::RecordBackup(command) => Ok(self.record_backup(command)),
             Command::PutUser(command) => self.put_user(command),
             Command::DeleteUser(command) => self.delete_user(command.name),
+            Command::Tick(command) => Ok(self.tick(command)),
             Command::Drain(command) => Ok(self.drain(&command)),
             Command::UpdateManifest(command) => Ok(self.update_manifest(command)),
             Command::AcceptLoss(command) => Ok(self.accept_loss(&command)),
@@ -423,7 +436,7 @@ impl ApplyContext<'_> {
             |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, is_duplicate: false, timer };
         let queue_id = topics::queue_after_splits(&topic.record, &message);
         let sent = match message.visibility {
-            Visibility::Delayed(due_ms) if due_ms > self.time_ms => {
+            Visibility::Delayed(due_ms) if self.state.clock.fires_at(due_ms) > self.time_ms => {
                 let timer = self.delay(topic_id, due_ms, entry, &message);
                 not_enqueued(queue_id, Some(timer))
             }
@@ -628,6 +641,14 @@ impl ApplyContext<'_> {
     fn record_backup(&mut self, backup: wire::RecordBackup) -> CommandReply {
         self.batch.put(&[table::COUNTERS, 3], &backup.encode_to_vec());
         self.state.backup = backup;
+        CommandReply::Done
+    }
+
+    fn tick(&mut self, command: wire::Tick) -> CommandReply {
+        if command.accepted_until_ms > 0 {
+            Arc::make_mut(&mut self.state.clock).accept(command.accepted_until_ms);
+            self.batch.put(&[table::COUNTERS, 7], &self.state.clock.0.encode_to_vec());
+        }
         CommandReply::Done
     }
 

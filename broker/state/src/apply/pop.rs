@@ -76,15 +76,16 @@ impl ApplyContext<'_> {
         queue: Queue,
         start: &wire::Start,
     ) -> QueueOffset {
+        let start_ms = self.state.clock.to_log(start.timestamp_ms);
         match start.kind() {
             wire::start::Kind::Earliest => queue.min,
             wire::start::Kind::Latest => queue.max,
             // The search below cannot see the messages of this log entry, which are not in the
             // store yet. They also precede a future timestamp, so start after them.
-            wire::start::Kind::Timestamp if start.timestamp_ms > self.time_ms => queue.max,
+            wire::start::Kind::Timestamp if start_ms > self.time_ms => queue.max,
             wire::start::Kind::Timestamp => {
                 let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
-                crate::search_queue(queue, first, |entry| entry.stored_ms >= start.timestamp_ms)
+                crate::search_queue(queue, first, |entry| entry.stored_ms >= start_ms)
             }
         }
     }

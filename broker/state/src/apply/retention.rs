@@ -72,7 +72,9 @@ impl ApplyContext<'_> {
             self.delete_old_buckets(kind.generations(), command.stored_before_ms, window_ms);
         }
         self.delete_old_buckets(table::TRANSACTION_OUTCOME, u64::MAX, TRANSACTION_OUTCOME_TTL_MS);
-        self.delete_old_buckets(table::RECALLED, u64::MAX, DEDUP_WINDOW_MS);
+        for scale in crate::TimeScale::ALL {
+            self.delete_buckets(table::RECALLED, scale.due_at(0), self.recall_cutoff_ms(scale));
+        }
         self.batch.put(&[table::COUNTERS], &self.state.encode_counters());
         Ok(CommandReply::Done)
     }
@@ -200,9 +202,13 @@ impl ApplyContext<'_> {
     /// Deletes old rows from a table whose keys start with an hour number. An hour's rows are
     /// deleted if the hour ended by `before_ms` and at least `window_ms` ago.
     fn delete_old_buckets(&mut self, table: u8, before_ms: u64, window_ms: u64) {
-        let bucket = before_ms.min(self.time_ms.saturating_sub(window_ms)) / keys::BUCKET_MS;
-        let from = [table];
-        let to = keys::key(table, bucket as u32);
+        self.delete_buckets(table, 0, before_ms.min(self.time_ms.saturating_sub(window_ms)));
+    }
+
+    /// Deletes the rows from the hour of `from_ms` up to, but excluding, the hour of `to_ms`.
+    fn delete_buckets(&mut self, table: u8, from_ms: u64, to_ms: u64) {
+        let from = keys::key(table, keys::bucket(from_ms));
+        let to = keys::key(table, keys::bucket(to_ms));
         let mut is_empty = true;
         self.scan(&from, &to, |_| {
             is_empty = false;

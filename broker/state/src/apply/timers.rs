@@ -9,11 +9,9 @@ use prost::Message;
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 
-use super::{
-    ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, keys, table,
-};
-use crate::DEDUP_WINDOW_MS;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, keys};
 use crate::command::{NewMessage, Relocate};
+use crate::{DEDUP_WINDOW_MS, NextDue, TimeScale};
 
 impl ApplyContext<'_> {
     /// Sets a timer that enqueues the message at `due_ms`.
@@ -46,7 +44,7 @@ impl ApplyContext<'_> {
         let timer = wire::Timer { due_ms, log_index: entry.log_index.get(), offset: entry.offset };
         self.set(keys::timer_key(&timer), record.encode_to_vec());
         self.batch.put(&keys::timer_by_log_key(entry, &timer), &[]);
-        self.state.next_due_ms = self.state.next_due_ms.min(due_ms);
+        self.state.next_due.include(due_ms);
         timer
     }
 
@@ -76,13 +74,20 @@ impl ApplyContext<'_> {
     pub(super) fn fire_timers(&mut self, command: &wire::FireTimers) -> CommandReply {
         let until_ms = command.until_ms.min(self.time_ms);
         let count = command.count as usize;
-        let timers = self.next_timers(self.state.next_due_ms, until_ms, count + 1);
-        let due = timers.iter().take(count).take_while(|timer| timer.due_ms <= until_ms).count();
-        self.state.next_due_ms = timers.get(due).map_or(u64::MAX, |timer| timer.due_ms);
+        let clock = self.state.clock.clone();
+        let fires_at = |timer: &wire::Timer| clock.fires_at(timer.due_ms);
+        let mut timers =
+            TimeScale::ALL.map(|scale| self.next_timers(scale, until_ms, count + 1)).concat();
+        timers.sort_by_key(fires_at);
+        let due = timers.iter().take(count).take_while(|timer| fires_at(timer) <= until_ms).count();
+        self.state.next_due = NextDue::default();
+        for timer in &timers[due..] {
+            self.state.next_due.include(timer.due_ms);
+        }
         let mut fired = FiredTimers::default();
         for timer in &timers[..due] {
             assert!(
-                timer.due_ms <= self.time_ms,
+                fires_at(timer) <= self.time_ms,
                 "a timer must not fire early: {timer:?} at {}",
                 self.time_ms
             );
@@ -94,31 +99,36 @@ impl ApplyContext<'_> {
             } else if record.check {
                 self.check_transaction(command, &record, entry, &mut fired);
             } else if self.enqueue_delayed(&record, entry) {
-                fired.late_ms.push(self.time_ms.saturating_sub(timer.due_ms));
+                fired.late_ms.push(self.time_ms.saturating_sub(fires_at(timer)));
             }
         }
         CommandReply::Fired(fired)
     }
 
-    /// Returns the next timers in firing order: at least `count` if that many are due by
+    /// Returns the next timers on `scale` in firing order: at least `count` if that many are due by
     /// `until_ms`, and otherwise all due timers and the one that follows.
     ///
-    /// The caller guarantees that no timer is due before `from_ms`. Starting there avoids
-    /// rescanning the RocksDB tombstones of timers that have already fired.
-    fn next_timers(&self, from_ms: u64, until_ms: u64, count: usize) -> Vec<wire::Timer> {
+    /// It starts at `State::next_due`, to avoid rescanning the
+    /// RocksDB tombstones of timers that have already fired.
+    fn next_timers(&self, scale: TimeScale, until_ms: u64, count: usize) -> Vec<wire::Timer> {
+        let due_times = self.state.next_due.get(scale)..scale.due_times().end;
+        if due_times.is_empty() {
+            return Vec::new();
+        }
+        let [from, to] = [due_times.start, due_times.end]
+            .map(|due_ms| keys::timer_key(&wire::Timer { due_ms, ..Default::default() }));
         // Timers that the log entry being applied has set or removed are only in the overlay.
         let set = self.overlay.iter().filter(|(_, value)| value.is_some());
-        let set = set.map(|(key, _)| key).filter(|key| key[0] == table::TIMER);
+        let set = set.map(|(key, _)| key).filter(|key| (&from..&to).contains(key));
         let mut found: Vec<Vec<u8>> = set.cloned().collect();
         let mut remaining = count;
-        let from = keys::timer_key(&wire::Timer { due_ms: from_ms, ..Default::default() });
-        self.store.scan(&from, &[table::TIMER + 1], |key, _| {
+        self.store.scan(&from, &to, |key, _| {
             if self.overlay.contains_key(key) {
                 return true;
             }
             found.push(key.to_vec());
             remaining = remaining.saturating_sub(1);
-            remaining > 0 && keys::timer_at(key, 1).due_ms <= until_ms
+            remaining > 0 && self.state.clock.fires_at(keys::timer_at(key, 1).due_ms) <= until_ms
         });
         found.sort_unstable();
         found.iter().map(|key| keys::timer_at(key, 1)).collect()
@@ -132,6 +142,15 @@ impl ApplyContext<'_> {
         let Some(sent) = sent else { return false };
         self.record_message_id(record.topic_id(), message_id, &sent);
         true
+    }
+
+    /// Returns the due time on `scale` before whose hour the markers of recalled messages expire.
+    pub(super) fn recall_cutoff_ms(&self, scale: TimeScale) -> u64 {
+        let now_ms = match scale {
+            TimeScale::Log => self.time_ms,
+            TimeScale::Wall => self.state.time().wall_ms(),
+        };
+        scale.due_at(now_ms.saturating_sub(DEDUP_WINDOW_MS))
     }
 
     pub(super) fn recall(&mut self, command: &wire::Recall) -> ApplyResult {
@@ -150,11 +169,11 @@ impl ApplyContext<'_> {
         // A repeated recall succeeds until the `recalled` marker expires. Check the expiry here, so
         // that the result does not depend on whether retention has deleted the marker yet.
         let is_retained =
-            hours(timer.due_ms) >= hours(self.time_ms.saturating_sub(DEDUP_WINDOW_MS));
+            hours(timer.due_ms) >= hours(self.recall_cutoff_ms(TimeScale::of(timer.due_ms)));
         if is_retained && let Some(message_id) = self.get(&recalled) {
             return Ok(CommandReply::Recalled { message_id: message_id.into() });
         }
-        let text = if timer.due_ms <= self.time_ms {
+        let text = if self.state.clock.fires_at(timer.due_ms) <= self.time_ms {
             "cannot recall the message: it was already delivered or never existed"
         } else {
             "no delayed message with this recall handle is pending in this topic"

@@ -36,9 +36,9 @@ const SHARD_ROWS: usize = 2048;
 const ROW_BYTES: usize = 64;
 /// The size of the journal at which the buffers are spilled. It bounds their memory and the time
 /// that a spill takes.
-const JOURNAL_BYTES_MAX: usize = 2 << 20;
+const JOURNAL_BYTES_MAX: usize = raftmq_env::buffer_bytes(2 << 20);
 /// The size at which the journal continues in its next key. A checkpoint rewrites the last key.
-const JOURNAL_KEY_BYTES: usize = 16 << 10;
+const JOURNAL_KEY_BYTES: usize = raftmq_env::buffer_bytes(16 << 10);
 /// The memory limit of all Bloom filters. A new filter gets at most an eighth of what is left, so
 /// that false positives rise gradually with the send rate.
 static FILTER_BYTES_MAX: AtomicUsize = AtomicUsize::new(256 << 20);

@@ -21,7 +21,10 @@ const KIND_OFFSET: usize = 16;
 const FAR_FUTURE_MS: u64 = 9_000_000;
 
 fn entry(time_ms: u64, commands: &[Command]) -> Bytes {
-    command::encode_entry(time_ms, &commands.iter().map(command::encode).collect::<Vec<_>>())
+    command::encode_entry(
+        command::Time::unstepped(time_ms),
+        &commands.iter().map(command::encode).collect::<Vec<_>>(),
+    )
 }
 
 /// Returns the command kinds that this version can decode.
@@ -316,6 +319,7 @@ impl Writer {
         }
         let backup = wire::RecordBackup { broker_group_id: 7, begun_ms: self.time_ms };
         self.write_one(Command::RecordBackup(backup)).await;
+        self.write_one(Command::Tick(wire::Tick { accepted_until_ms: self.time_ms })).await;
         let topic_id = self.create(simple::restorable_topic("gone", 7)).await;
         let name = || "gone".to_owned();
         let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id, name: name() });

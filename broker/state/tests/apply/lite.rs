@@ -355,7 +355,7 @@ fn abandoned_message_wakes_subscribers() {
     let mut applier = Applier::new(replica.state.clone(), Box::new(wake));
     let abandoned = vec![commands::receipt(&popped[0])];
     let renew = Command::Renew(wire::Renew { abandoned, ..Default::default() });
-    let body = command::encode_entry(5_000, &[command::encode(&renew)]);
+    let body = command::encode_entry(command::Time::unstepped(5_000), &[command::encode(&renew)]);
     let position = LogPosition { term: 1, index: replica.next_index() };
     let batch = replica.store.batch(replica.applied.state_hash);
     let mut write = |batch| {

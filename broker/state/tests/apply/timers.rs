@@ -4,8 +4,8 @@
 use raftmq_proto::ids::{QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
-use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Visibility};
-use raftmq_state::{ApplyError, CommandReply, NO_OFFSET};
+use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Time, Visibility};
+use raftmq_state::{ApplyError, CommandReply, NO_OFFSET, TimeScale};
 
 use crate::replica::{Replica, commands};
 use crate::setup;
@@ -301,4 +301,23 @@ fn store_time_of_delayed_message_is_its_delivery_time() {
     assert_eq!(stored, [10, 600]);
     assert_eq!(queue.messages[1].1.tag_hash, 3);
     assert_eq!(queue.messages[1].1.enqueued_index().get(), replica.next_index() - 1);
+}
+
+#[test]
+fn step_of_the_wall_time_moves_delivery_times_but_not_durations() {
+    for (offset_ms, expected) in [(400, ["absolute", "relative"]), (-400, ["relative", "absolute"])]
+    {
+        let mut replica = new_replica();
+        send_delayed(&mut replica, 10, "relative", TimeScale::Log.due_at(1_000));
+        send_delayed(&mut replica, 10, "absolute", TimeScale::Wall.due_at(1_000));
+        let first_ms = if offset_ms > 0 { 600 } else { 1_000 };
+        for (log_ms, count) in
+            [(first_ms - 1, 0), (first_ms, 1), (first_ms + 399, 1), (first_ms + 400, 2)]
+        {
+            replica.apply_at(Time { log_ms, offset_ms }, &[commands::fire_timers(log_ms)]);
+            replica.reload();
+            assert_eq!(delivered_ids(&replica), expected[..count]);
+        }
+        assert_eq!(next_due_ms(&replica), u64::MAX);
+    }
 }

@@ -98,14 +98,21 @@ impl Replica {
     }
 
     pub fn apply(&mut self, time_ms: u64, commands: &[Command]) -> Vec<CommandReply> {
+        self.apply_at(command::Time::unstepped(time_ms), commands)
+    }
+
+    pub fn apply_at(&mut self, time: command::Time, commands: &[Command]) -> Vec<CommandReply> {
         let position = LogPosition { term: self.term, index: self.next_index() };
         let encoded: Vec<_> = commands.iter().map(command::encode).collect();
-        self.apply_entry(position, command::encode_entry(time_ms, &encoded))
+        self.apply_entry(position, command::encode_entry(time, &encoded))
     }
 
     /// Returns whether an entry with this command would be applied on the blocking thread pool.
     pub fn may_block(&self, command: &Command) -> bool {
-        self.applier.may_block(&command::encode_entry(0, &[command::encode(command)]))
+        self.applier.may_block(&command::encode_entry(
+            command::Time::unstepped(0),
+            &[command::encode(command)],
+        ))
     }
 
     /// Applies an encoded entry body at `position`.

@@ -247,7 +247,8 @@ impl From<&Survivor> for NodeView {
             last_index: survivor.last.index,
             last_term: survivor.last.term,
             gap_entries: gaps.map(entry_count).sum(),
-            last_written: command::entry_time_ms(&survivor.last_commands)
+            last_written: command::entry_time(&survivor.last_commands)
+                .map(command::Time::wall_ms)
                 .map_or_else(String::new, output::time_ms),
             damages: corruptions.map(corruption_text).collect(),
         }

@@ -197,7 +197,8 @@ const MACHINE: &[Case] = &[
             // Certificates are valid for one year, so create this certificate 355 days in the past.
             let directory = scenario.cluster.dir.path().join("security").display().to_string();
             let mut init_security = command(&["init-security", "node", "--directory", &directory]);
-            let output = init_security.envs(scenario.shim(-355 * 86_400, 0)).output().unwrap();
+            let output =
+                init_security.envs(scenario.cluster.shim(-355 * 86_400, 0)).output().unwrap();
             assert!(output.status.success(), "{}", output.err());
             let certificate = format!("--tls-certificate={directory}/node.crt");
             scenario.restart(0, &[&certificate, &format!("--tls-key={directory}/node.key")]);
@@ -208,9 +209,9 @@ const MACHINE: &[Case] = &[
     Case {
         fault: "a flush takes 300 ms",
         inject: |scenario| {
-            scenario.cluster.node_env = scenario.shim(0, 0);
+            scenario.cluster.node_env = scenario.cluster.shim(0, 0);
             scenario.restart(0, &[]);
-            scenario.shim(0, 300);
+            scenario.cluster.shim(0, 300);
             scenario.produce("t");
         },
         command: "doctor latency",
@@ -219,7 +220,7 @@ const MACHINE: &[Case] = &[
     Case {
         fault: "a broker's clock is a minute ahead",
         inject: |scenario| {
-            scenario.shim(60, 0);
+            scenario.cluster.shim(60, 0);
         },
         command: DOCTOR_WITHOUT_ADMIN,
         cause: "ahead of this machine's clock",
@@ -407,31 +408,6 @@ impl Scenario {
         let mut process = command(&line.split_whitespace().collect::<Vec<_>>());
         process.args(["--endpoint", &self.endpoint()]).stdout(Stdio::null()).stderr(Stdio::null());
         self.clients.push(Process::spawn(line, &mut process).unwrap());
-    }
-
-    /// Sets the clock offset and flush delay of the shim, a library that injects faults through
-    /// `LD_PRELOAD`. Returns the environment variables that load it. The new values also affect
-    /// running processes that have loaded it.
-    ///
-    /// `chaos-tests/src/disk/shim.rs` defines the layout of the control file. A process exits if
-    /// the layout does not match.
-    fn shim(&self, clock_ahead_seconds: i64, flush_delay_ms: u64) -> Vec<(&'static str, String)> {
-        let [library, control] = ["shim.so", "shim"].map(|name| self.cluster.dir.path().join(name));
-        if !library.exists() {
-            let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/shim/shim.c");
-            let mut compile = Command::new("cc");
-            compile.arg("-o").arg(&library).args([source, "-fPIC", "-shared", "-pthread", "-ldl"]);
-            assert!(compile.status().unwrap().success());
-        }
-        let mut bytes = vec![0_u8; 8192];
-        bytes[..8].copy_from_slice(b"RMQSHIM4");
-        bytes[16..24].copy_from_slice(&(clock_ahead_seconds * 1_000_000_000).to_le_bytes());
-        bytes[56..64].copy_from_slice(&flush_delay_ms.to_le_bytes());
-        // Overwrite without truncating, because running processes have the file memory-mapped.
-        let file = File::options().create(true).truncate(false).write(true).open(&control);
-        file.unwrap().write_all(&bytes).unwrap();
-        let variables = [("LD_PRELOAD", library), ("RAFTMQ_SHIM_CONTROL", control)];
-        variables.map(|(name, path)| (name, path.display().to_string())).into()
     }
 
     /// Runs a diagnostic command and returns the reported causes, or its error output. The result

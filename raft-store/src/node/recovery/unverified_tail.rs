@@ -35,7 +35,7 @@ pub(crate) async fn verify_tail(member: Arc<Member>) {
         Ok(()) => member.problems.clear(Problem::UnverifiedTail),
         Err(error) => tracing::warn!(%error, "failed to mark the log complete; elections stay off"),
     }
-    member.raft.runtime_config().elect(member.may_lead());
+    member.update_election_timer();
 }
 
 async fn is_log_complete(member: &Member) -> bool {

@@ -27,6 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::{PeerService, internal, validate_vote};
+use crate::clock::Time;
 use crate::commit_log::format;
 use crate::network::{HELLO_TIMEOUT, PEER_MESSAGE_BYTES_MAX};
 use crate::node::Member;
@@ -213,7 +214,7 @@ impl PeerService {
     }
 
     /// Serves a heartbeat connection. The next heartbeat cancels an unanswered one, for which the
-    /// leader no longer waits.
+    /// leader no longer waits. The leader still gets the report, so a slow disk does not hide a node.
     async fn serve_heartbeats(
         &self,
         mut stream: FramedStream,
@@ -224,20 +225,25 @@ impl PeerService {
             let (heartbeat, entries) = received;
             let mut response =
                 wire::HeartbeatResponse { number: heartbeat.number, ..Default::default() };
-            received = tokio::select! {
+            let mut next = None;
+            tokio::select! {
                 biased;
-                result = self.handle_heartbeat(target, &heartbeat, entries) => {
-                    match result {
-                        Ok(result) => response.append = Some(append_response(&result)),
-                        Err(status) => status.message().clone_into(&mut response.rejection),
-                    }
-                    if stream.queue().is_full() {
-                        stream.flush().await?;
-                    }
-                    stream.queue().push(&response);
-                    stream.receive().await?
-                }
-                next = stream.receive() => next?,
+                result = self.handle_heartbeat(target, &heartbeat, entries) => match result {
+                    Ok(result) => response.append = Some(append_response(&result)),
+                    Err(status) => status.message().clone_into(&mut response.rejection),
+                },
+                received = stream.receive() => next = Some(received?),
+            }
+            if response.rejection.is_empty() {
+                response.report = Some(self.member.report_to_leader(&heartbeat));
+            }
+            if stream.queue().is_full() {
+                stream.flush().await?;
+            }
+            stream.queue().push(&response);
+            received = match next {
+                Some(next) => next,
+                None => stream.receive().await?,
             };
         }
     }
@@ -253,6 +259,13 @@ impl PeerService {
             append_from_wire(&self.member, heartbeat.append.unwrap_or_default(), entries)?;
         *self.member.last_leader_contact.lock() = Some(raftmq_env::time::Instant::now());
         self.member.address_book.read_heartbeat(heartbeat);
+        let term = self.member.log.vote().map_or(0, |vote| vote.term);
+        if heartbeat.log_time_ms > 0 && request.vote.leader_id.term >= term {
+            self.member.clock.follow(Time {
+                log_ms: heartbeat.log_time_ms,
+                offset_ms: heartbeat.wall_offset_ms,
+            });
+        }
         let rate = heartbeat.recovery_bytes_per_second;
         self.member.backlog_throttle.bytes_per_second.store(rate, Ordering::Relaxed);
         self.member.raft.append_entries(request).await.map_err(internal)

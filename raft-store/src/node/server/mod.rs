@@ -175,6 +175,11 @@ impl Peer for PeerService {
         Ok(Response::new(self.member.handle_join(request.into_inner()).await))
     }
 
+    async fn ping(&self, request: Request<wire::PingRequest>) -> RpcResult<wire::PingResponse> {
+        self.check_admitted(&request)?;
+        Ok(Response::new(self.member.respond_to_ping()))
+    }
+
     async fn node_status(
         &self,
         _: Request<wire::NodeStatusRequest>,

@@ -14,7 +14,7 @@ use raftmq_raft_store::commit_log::ReadError;
 use super::{Delivered, PopAttempt};
 use crate::consume::{QueuedMessage, map_read_error, record_delivery_metrics};
 use crate::dispatch::{FilterResults, IndexEntries};
-use crate::log::{Record, clock};
+use crate::log::Record;
 use crate::request::{RequestError, handle};
 use raftmq_state::command::Command;
 use raftmq_state::{IndexEntry, Popped};
@@ -62,7 +62,13 @@ impl PopAttempt<'_> {
                 wire::Receipt::new(self.target.ids, grant.queue_id, grant.offset, grant.nonce);
             match self.check_message(message, grant, entry, filter_results) {
                 Ok(Some(message)) => messages.push(Delivered {
-                    placed: QueuedMessage::new(message, grant.queue_id, grant.offset, entry),
+                    placed: QueuedMessage::new(
+                        self.node,
+                        message,
+                        grant.queue_id,
+                        grant.offset,
+                        entry,
+                    ),
                     receipt_handle: handle::encode(&receipt, issuer),
                     attempt: grant.attempt,
                 }),
@@ -210,7 +216,7 @@ impl PopAttempt<'_> {
     /// Makes an undelivered message invisible for `time`. If `suspended` is set, the delivery does
     /// not count as an attempt.
     async fn change_invisible(&self, receipt: wire::Receipt, time: Duration, suspended: bool) {
-        let now_ms = clock::not_before(self.node.state.read().time_ms);
+        let now_ms = self.node.now_ms();
         let visible_at_ms = now_ms + time.as_millis() as u64;
         let change = wire::ChangeInvisible { receipt: Some(receipt), visible_at_ms, suspended };
         self.submit(&Command::ChangeInvisible(change)).await;

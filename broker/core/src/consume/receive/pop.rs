@@ -15,7 +15,6 @@ use crate::dispatch::{
     Demand, FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery,
     is_quick,
 };
-use crate::log::clock;
 use crate::log::proposer::ProposeResult;
 use crate::node::Node;
 use crate::request::HandleError;
@@ -147,7 +146,7 @@ impl PopAttempt<'_> {
     ) -> Option<SelectQuery<'a>> {
         let Self { node, caller, receive, target, .. } = *self;
         let state = node.state.read();
-        let now_ms = clock::not_before(state.time_ms);
+        let now_ms = node.now_ms();
         let group = state.groups.get(&target.ids.group)?;
         let capacity = node.memory.state.delivery_capacity();
         Some(SelectQuery {

@@ -337,9 +337,9 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::dispatch::{FilterResults, PendingPop, Selector};
-    use crate::log::clock;
     use crate::node::Node;
     use crate::node::test_util::single_node_fixture;
+    use raftmq_raft_store::clock;
     use raftmq_state::command::{Command, NewMessage, Send};
     use raftmq_state::{CommandReply, TailIndexCache};
 
@@ -429,7 +429,7 @@ pub(crate) mod tests {
         filter_results: &FilterResults,
     ) -> SelectOutcome {
         let slot = node.proposer.slot().await.unwrap();
-        let now_ms = clock::now_ms();
+        let now_ms = clock::system_ms();
         let request = SelectQuery {
             ids: GroupTopic::new(GroupId(1), TopicId(1)),
             filter,
@@ -794,7 +794,7 @@ pub(crate) mod tests {
         };
         let first = wire::QueuePop { queue_id: 2, again: vec![0], ..Default::default() };
         let skip_all = |queue_id| wire::QueuePop { queue_id, next_offset: 3, ..Default::default() };
-        let later_ms = clock::now_ms() + 600_000;
+        let later_ms = clock::system_ms() + 600_000;
         for (part, visible_at_ms) in
             [(skip_all(0), 1), (skip_all(1), 1), (all, 1), (first, later_ms)]
         {

@@ -231,7 +231,8 @@ impl Model {
             | Command::SubscribeLite(_)
             | Command::ExpireLiteTopics(_)
             | Command::LockQueues(_) => unreachable!("lite topics and locks are tested separately"),
-            Command::RecordBackup(_)
+            Command::Tick(_)
+            | Command::RecordBackup(_)
             | Command::PutUser(_)
             | Command::DeleteUser(_)
             | Command::UpdateManifest(_)

@@ -1,0 +1,38 @@
+//! The state that heartbeats and their responses carry for `node::progress`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+
+use crate::latency::Latencies;
+use crate::types::{NodeId, Vote};
+
+/// A leader's view of its own health and that of its followers.
+#[derive(Default)]
+pub(crate) struct LeaderHealth {
+    /// The entries between their proposal and their application, and the periods in which the
+    /// leader accepts no proposals.
+    pub(crate) commits: Arc<Latencies>,
+    /// The size of the trial that heartbeats request, or 0 for none.
+    pub(crate) trial_bytes: AtomicU32,
+    /// The last report of each follower, and the time of its arrival.
+    pub(crate) reports: Mutex<BTreeMap<NodeId, (wire::FollowerReport, Instant)>>,
+    /// The last term in which this node has stepped down.
+    stepped_down_term: AtomicU64,
+}
+
+impl LeaderHealth {
+    /// Stops all heartbeats and replication of `term`, so that the followers' leases expire.
+    pub(crate) fn step_down(&self, term: u64) {
+        self.stepped_down_term.fetch_max(term, Ordering::Relaxed);
+    }
+
+    /// Returns whether this node has stepped down in the term of `vote`.
+    pub(crate) fn has_stepped_down(&self, vote: &Vote) -> bool {
+        (1..=self.stepped_down_term.load(Ordering::Relaxed)).contains(&vote.leader_id.term)
+    }
+}

@@ -1,0 +1,237 @@
+//! The follower's side of the progress rule: trials, pings of the leader, and demotion.
+//!
+//! A node that has stepped down as too slow is *demoted* until it has been healthy for a minute. It
+//! campaigns only if the other voters fail to elect a leader.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::TRIAL_BYTES_MAX;
+use crate::clock;
+use crate::latency::SLOW;
+use crate::network::{self, RaftClient, TargetIdentity};
+use crate::node::Member;
+use crate::problems::Problem;
+use crate::timer::sleep_aligned;
+use crate::types::{Node, NodeId};
+
+/// The minimum size of a ping and of its response. It exceeds a jumbo frame, so a ping fails on a
+/// link that drops large packets.
+const PING_BYTES_MIN: usize = 10 << 10;
+const PING_TIMEOUT: Duration = Duration::from_millis(1500);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two trials.
+const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which the result of a trial is reported.
+const TRIAL_TTL: Duration = Duration::from_millis(1500);
+/// The time for which a demoted node must be healthy.
+const RECOVERY_TIME: Duration = Duration::from_secs(60);
+/// The time without a leader after which a demoted node campaigns, in maximum election timeouts.
+const ABSTENTION_ELECTION_TIMEOUTS: u32 = 7;
+
+/// The state behind a follower's reports to its leader.
+#[derive(Default)]
+pub(in crate::node) struct FollowerHealth {
+    /// The leader that has last requested a trial, and the size of that trial in bytes.
+    requested_trial: watch::Sender<(NodeId, usize)>,
+    /// The latency and the end time of the last trial, if it has reached a quorum.
+    trial: Mutex<Option<(Duration, Instant)>>,
+    /// Whether this node has forwarded a request since its last ping.
+    has_forwarded: AtomicBool,
+    /// The term of the leader that has not responded to the last ping.
+    unreachable_term: Mutex<Option<u64>>,
+    demotion: Mutex<Option<Demotion>>,
+    /// The connections whose last ping has succeeded.
+    clients: Mutex<BTreeMap<NodeId, (Node, RaftClient)>>,
+}
+
+#[derive(Clone, Copy)]
+struct Demotion {
+    /// The last time at which this node was slow or could not reach the leader.
+    faulty_at: Instant,
+    /// The last time at which the group had a leader.
+    led_at: Instant,
+}
+
+impl Member {
+    /// Records that clients depend on the link from this node to the leader. An idle follower does
+    /// not test that link.
+    pub fn record_forwarded_request(&self) {
+        self.follower.has_forwarded.store(true, Ordering::Relaxed);
+    }
+
+    /// Starts the trial that `heartbeat` requests, if any, and returns this node's report.
+    pub(in crate::node) fn report_to_leader(
+        &self,
+        heartbeat: &wire::Heartbeat,
+    ) -> wire::FollowerReport {
+        let follower = &self.follower;
+        let leader = heartbeat.append.and_then(|append| append.vote).unwrap_or_default();
+        if heartbeat.trial_bytes > 0 {
+            follower.requested_trial.send_replace((leader.node_id, heartbeat.trial_bytes as usize));
+        }
+        let trial = follower.trial.lock().filter(|(_, at)| at.elapsed() < TRIAL_TTL);
+        let latency = trial.and_then(|(latency, _)| Some(latency.max(self.storage_latency()?)));
+        wire::FollowerReport {
+            heartbeat_sent_us: heartbeat.sent_us,
+            system_us: clock::system_us(),
+            trial_latency_ms: latency.map(|latency| latency.as_millis() as u32),
+            cannot_reach_leader: *follower.unreachable_term.lock() == Some(leader.term),
+            is_demoted: self.is_demoted(),
+        }
+    }
+
+    pub(in crate::node) fn respond_to_ping(&self) -> wire::PingResponse {
+        wire::PingResponse {
+            padding: vec![0; PING_BYTES_MIN].into(),
+            storage_latency_ms: self.storage_latency().map(|latency| latency.as_millis() as u32),
+        }
+    }
+
+    /// Returns the worst recent latency of this node's log and state store, or `None` if the node
+    /// cannot help to commit.
+    fn storage_latency(&self) -> Option<Duration> {
+        let is_usable =
+            self.may_vote() && !self.is_installing() && self.disk_full_message().is_none();
+        is_usable.then(|| self.log.flushes().max() + self.shared.applies.max())
+    }
+
+    pub(in crate::node) fn is_demoted(&self) -> bool {
+        self.follower.demotion.lock().is_some()
+    }
+
+    /// Enables or disables this node's election timer, according to its current state.
+    pub(in crate::node) fn update_election_timer(&self) {
+        let abstention = ABSTENTION_ELECTION_TIMEOUTS * self.config.election.1;
+        let demotion = self.follower.demotion.lock();
+        let abstains = demotion.is_some_and(|demotion| demotion.led_at.elapsed() < abstention);
+        self.raft.runtime_config().elect(self.may_lead() && !abstains);
+    }
+}
+
+/// Demotes this node, whose commits have taken `latency`.
+pub(super) fn demote(member: &Member, latency: Duration) {
+    let now = Instant::now();
+    *member.follower.demotion.lock() = Some(Demotion { faulty_at: now, led_at: now });
+    member.update_election_timer();
+    let text = format!(
+        "this node stepped down as leader because its writes waited for {} ms, and avoids the role \
+         until it has been healthy for a minute; check its disk and its network",
+        latency.as_millis()
+    );
+    member.problems.set(Problem::Demoted, text);
+}
+
+/// Runs the trials that the leader requests.
+pub(in crate::node) async fn run_trials(member: Arc<Member>) {
+    let mut requested = member.follower.requested_trial.subscribe();
+    while requested.changed().await.is_ok() {
+        let (leader, bytes) = *requested.borrow_and_update();
+        let latency = trial(&member, leader, bytes).await;
+        *member.follower.trial.lock() = latency.map(|latency| (latency, Instant::now()));
+        sleep(TRIAL_INTERVAL).await;
+    }
+}
+
+/// Returns the time in which this node could commit `bytes` without `leader`, if it could at all.
+async fn trial(member: &Member, leader: NodeId, bytes: usize) -> Option<Duration> {
+    let own_id = member.config.node_id;
+    if !member.may_lead()
+        || member.server_metrics().membership_config.voter_ids().all(|id| id != own_id)
+    {
+        return None;
+    }
+    let started_at = Instant::now();
+    let peers = member.other_voters().into_iter().filter(|node_id| *node_id != leader);
+    let mut pings: FuturesUnordered<_> =
+        peers.map(|node_id| async move { (node_id, ping(member, node_id, bytes).await) }).collect();
+    let mut latencies = BTreeMap::from([(own_id, Duration::ZERO)]);
+    let mut best = None;
+    while best.is_none_or(|best| best >= SLOW)
+        && let Some((node_id, response)) = pings.next().await
+    {
+        if let Some(storage_ms) = response.and_then(|response| response.storage_latency_ms) {
+            latencies
+                .insert(node_id, started_at.elapsed() + Duration::from_millis(storage_ms.into()));
+        }
+        let commits_within = |limit: &Duration| {
+            member.is_quorum(|node_id| {
+                latencies.get(&node_id).is_some_and(|latency| latency <= limit)
+            })
+        };
+        best = latencies.values().copied().filter(commits_within).min();
+    }
+    best
+}
+
+/// Sends about `bytes` to a peer, and returns its response if it arrives in time.
+async fn ping(member: &Member, node_id: NodeId, bytes: usize) -> Option<wire::PingResponse> {
+    let node = member.address_book.get(node_id)?;
+    let cached = member.follower.clients.lock().remove(&node_id);
+    let mut client = match cached {
+        Some((connected_to, client)) if connected_to == node => client,
+        _ => {
+            let target = TargetIdentity::new(member.broker_group_id(), node_id, &node.volume_id);
+            network::client(target, &node.peer_address)
+        }
+    };
+    let padding = vec![0; bytes.clamp(PING_BYTES_MIN, TRIAL_BYTES_MAX)].into();
+    let response =
+        timeout(PING_TIMEOUT, client.ping(wire::PingRequest { padding })).await.ok()?.ok()?;
+    member.follower.clients.lock().insert(node_id, (node, client));
+    Some(response.into_inner())
+}
+
+/// Tests the link to the leader while it is in use or in doubt, and ends a demotion.
+pub(in crate::node) async fn ping_leader(member: Arc<Member>) {
+    let follower = &member.follower;
+    loop {
+        sleep_aligned(PING_INTERVAL).await;
+        let metrics = member.server_metrics();
+        let leader = metrics.current_leader.filter(|node_id| *node_id != member.config.node_id);
+        // If the leader has lost a follower, the others must tell whose fault that is.
+        let is_needed = follower.has_forwarded.swap(false, Ordering::Relaxed)
+            || follower.unreachable_term.lock().is_some()
+            || member.is_demoted()
+            || member.members().iter().any(|peer| peer.unreachable);
+        let is_unreachable = match leader {
+            Some(leader) if is_needed && member.receives_heartbeats() => {
+                ping(&member, leader, 0).await.is_none()
+            }
+            _ => false,
+        };
+        *follower.unreachable_term.lock() = is_unreachable.then_some(metrics.vote.leader_id.term);
+        let text = "this node receives heartbeats, but its requests do not reach the leader; check \
+                    the firewall and the MTU of the network between them";
+        let is_reported = is_unreachable && member.receives_heartbeats();
+        member.problems.update(Problem::LeaderUnreachable, is_reported.then(|| text.to_owned()));
+        review_demotion(&member, is_unreachable);
+    }
+}
+
+fn review_demotion(member: &Member, is_cut_off: bool) {
+    let Some(mut demotion) = *member.follower.demotion.lock() else { return };
+    if let Some(contact) = *member.last_leader_contact.lock() {
+        demotion.led_at = demotion.led_at.max(contact);
+    }
+    let is_slow = member.storage_latency().is_none_or(|latency| latency >= SLOW);
+    if is_slow || is_cut_off || !member.has_leader_contact() {
+        demotion.faulty_at = Instant::now();
+    }
+    let has_recovered = demotion.faulty_at.elapsed() >= RECOVERY_TIME;
+    *member.follower.demotion.lock() = (!has_recovered).then_some(demotion);
+    if has_recovered {
+        member.problems.clear(Problem::Demoted);
+    }
+    member.update_election_timer();
+}

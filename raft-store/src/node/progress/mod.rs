@@ -1,0 +1,203 @@
+//! Replaces a leader that makes no progress (`docs/decisions/0030-leader-progress.md`).
+//!
+//! The leader measures one thing: how long clients wait for it, whatever the cause. While that
+//! latency stays high, its heartbeats ask the followers for a *trial*, in which each measures how fast
+//! it could commit the same data without the leader. The leader steps down if a follower is much
+//! faster. If all nodes are equally slow, nothing changes.
+//!
+//! A leader that hears from no quorum steps down without a trial (CheckQuorum, Raft thesis §6.2).
+//!
+//! This module is the leader's side, and `follower` is the other one.
+
+pub(super) mod follower;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::{Instant as _, ServerState};
+use raftmq_proto::raftmq as wire;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::{Leadership, Member, leadership, match_index};
+use crate::latency::SLOW;
+use crate::types::NodeId;
+
+/// The total time of recent slow commits from which the leader requests trials.
+const TRIAL_THRESHOLD: Duration = Duration::from_secs(1);
+/// The total time of recent slow commits from which the leader steps down.
+const STALL_THRESHOLD: Duration = Duration::from_secs(2);
+/// The minimum ratio of the leader's latency to that of a trial. Equally slow disks differ by less,
+/// because an append waits for between one and two flushes.
+const LATENCY_RATIO_MIN: u32 = 3;
+/// The maximum size of a trial, which is what a leader normally has in flight at most.
+const TRIAL_BYTES_MAX: usize = 3 << 20;
+/// The time without a response after which a follower no longer counts for CheckQuorum, in maximum
+/// election timeouts. openraft's own check uses one, which an overloaded machine exceeds.
+const SILENCE_ELECTION_TIMEOUTS: u32 = 3;
+/// The number of consecutive heartbeats at which the quorum must be missing. It gives a new or
+/// resumed leader the time to receive responses.
+const QUORUM_CHECKS: u32 = 5;
+/// The interval at which a slow leader looks for a successor.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Checks the leader at each heartbeat. It runs on the replica thread, which wakes then anyway.
+pub(super) async fn check_leader(member: Arc<Member>, leadership: watch::Receiver<Leadership>) {
+    let mut changes = member.role_changes.clone();
+    let mut blocked = None;
+    let mut failed_checks = 0;
+    loop {
+        let metrics = member.server_metrics();
+        if metrics.state != ServerState::Leader {
+            blocked = None;
+            failed_checks = 0;
+            if changes.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        let is_serving = matches!(*leadership.borrow(), Leadership::Local { .. });
+        if is_serving && accepts_writes(&member) {
+            blocked = None;
+        } else {
+            blocked.get_or_insert_with(|| member.health.commits.track(0));
+        }
+        failed_checks = if hears_quorum(&member) { 0 } else { failed_checks + 1 };
+        if failed_checks >= QUORUM_CHECKS
+            && let Some(successor) = member
+                .other_voters()
+                .into_iter()
+                .min_by_key(|id| member.silence(*id).unwrap_or(Duration::MAX))
+        {
+            tracing::error!("no quorum responds; stepping down as leader");
+            step_down(&member, metrics.vote.leader_id.term, successor).await;
+        } else if member.health.commits.sustained(TRIAL_THRESHOLD).is_some() {
+            member.slow_leader_notify.notify_one();
+        }
+        sleep(member.config.heartbeat).await;
+    }
+}
+
+/// Returns whether writes reach Raft, so that the latency of the commits shows any other fault.
+fn accepts_writes(member: &Member) -> bool {
+    let acked = member.metrics().last_quorum_acked;
+    let has_lease = acked.is_some_and(|at| at.elapsed() < member.config.election.1);
+    let reports = recent_reports(member);
+    let reaches = |node_id| reports.get(&node_id).is_none_or(|report| !report.cannot_reach_leader);
+    (has_lease || member.is_only_voter())
+        && member.is_quorum(reaches)
+        && member.disk_full_message().is_none()
+}
+
+fn silence_max(member: &Member) -> Duration {
+    SILENCE_ELECTION_TIMEOUTS * member.config.election.1
+}
+
+fn hears_quorum(member: &Member) -> bool {
+    let reports = recent_reports(member);
+    member.is_quorum(|node_id| {
+        node_id == member.config.node_id
+            || reports.contains_key(&node_id)
+            || member.silence(node_id).is_some_and(|silence| silence < silence_max(member))
+    })
+}
+
+fn recent_reports(member: &Member) -> BTreeMap<NodeId, wire::FollowerReport> {
+    let reports = member.health.reports.lock();
+    let recent = reports.iter().filter(|(_, (_, at))| at.elapsed() < silence_max(member));
+    recent.map(|(node_id, (report, _))| (*node_id, *report)).collect()
+}
+
+/// Returns the followers that have stepped down as leaders, and have not recovered yet.
+pub(super) fn demoted_followers(member: &Member) -> BTreeSet<NodeId> {
+    let reports = recent_reports(member).into_iter();
+    reports.filter_map(|(node_id, report)| report.is_demoted.then_some(node_id)).collect()
+}
+
+/// Looks for a successor whenever [`check_leader`] finds this node slow. It runs on the peer thread,
+/// because the fault may block the replica thread most of the time.
+pub(super) async fn replace_slow_leader(member: Arc<Member>) {
+    let health = &member.health;
+    loop {
+        let metrics = member.server_metrics();
+        if metrics.state != ServerState::Leader
+            || health.commits.sustained(TRIAL_THRESHOLD).is_none()
+        {
+            health.trial_bytes.store(0, Ordering::Relaxed);
+            member.slow_leader_notify.notified().await;
+            continue;
+        }
+        // A stall that has ended is no reason for a trial or an election.
+        if health.commits.oldest_pending() >= SLOW {
+            let bytes = health.commits.pending_bytes().clamp(1, TRIAL_BYTES_MAX);
+            health.trial_bytes.fetch_max(bytes as u32, Ordering::Relaxed);
+            if let Some(latency) = health.commits.sustained(STALL_THRESHOLD)
+                && let Some(successor) = find_successor(&member, latency)
+            {
+                let latency_ms = latency.as_millis();
+                tracing::error!(
+                    latency_ms,
+                    successor,
+                    "a follower can commit much faster; stepping down as leader"
+                );
+                metrics::counter!("raftmq_leader_stalls_total").increment(1);
+                follower::demote(&member, latency);
+                leadership::prepare(&member).await;
+                step_down(&member, metrics.vote.leader_id.term, successor).await;
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the follower with the longest log among those that are much faster than `latency`. A
+/// demoted follower is the last resort if this leader commits nothing at all.
+fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
+    let metrics = member.metrics();
+    let mut reports = recent_reports(member);
+    reports.retain(|_, report| {
+        let trial = report.trial_latency_ms.map(|trial_ms| Duration::from_millis(trial_ms.into()));
+        trial.is_some_and(|trial| trial * LATENCY_RATIO_MIN < latency)
+            && (!report.is_demoted || latency >= 2 * STALL_THRESHOLD)
+    });
+    let rank = |node_id: &NodeId| (!reports[node_id].is_demoted, match_index(&metrics, *node_id));
+    reports.keys().copied().max_by_key(rank)
+}
+
+/// Ends this node's leadership in `term`. If the fault also defeats the transfer to `successor`, the
+/// followers hold a normal election.
+async fn step_down(member: &Member, term: u64, successor: NodeId) {
+    if member.server_metrics().vote.leader_id.term != term {
+        return;
+    }
+    // openraft has no other way to make a leader campaign again. It fails only if Raft has stopped.
+    let _stopped = member.raft.trigger().transfer_leader(successor).await;
+    let mut changes = member.role_changes.clone();
+    let transferred = async {
+        while member.server_metrics().vote.leader_id.term == term && changes.changed().await.is_ok()
+        {
+        }
+    };
+    let _late = timeout(member.config.election.1, transferred).await;
+    member.health.step_down(term);
+    member.leadership_notify.notify_one();
+}
+
+impl Member {
+    /// Returns the ids of the voters, except for this node.
+    pub(super) fn other_voters(&self) -> Vec<NodeId> {
+        let membership = self.server_metrics().membership_config;
+        membership.voter_ids().filter(|node_id| *node_id != self.config.node_id).collect()
+    }
+
+    /// Returns whether the voters that satisfy `includes` are a quorum, also during joint consensus.
+    fn is_quorum(&self, includes: impl Fn(NodeId) -> bool) -> bool {
+        let stored = self.server_metrics().membership_config;
+        let has_majority = |voters: &BTreeSet<NodeId>| {
+            voters.iter().filter(|node_id| includes(**node_id)).count() > voters.len() / 2
+        };
+        stored.membership().get_joint_config().iter().all(has_majority)
+    }
+}
